@@ -7,9 +7,18 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from budgets import FASTER, FINISH_RATIO
-from peers_figures import WHOLE, Result, best, data_share, figures, identical, percentile, to_plain
-from peers_runs import RANKS, TIMEOUT_S
+from benchmarks.budgets import FASTER, FINISH_RATIO
+from benchmarks.comparison.figures import (
+    WHOLE,
+    Result,
+    best,
+    data_share,
+    figures,
+    identical,
+    percentile,
+    to_plain,
+)
+from benchmarks.comparison.runs import RANKS, TIMEOUT_S
 
 DOCS = Path(__file__).resolve().parent.parent / "docs"
 PAGE, CHART = DOCS / "comparison.md", DOCS / "comparison.png"
@@ -37,7 +46,7 @@ EXPLAINED = f"""\
 - **recomputed**: finished steps that were done again. **step ÷ plain**: the median step before the first fault.
 - **identical**: every loss of every step and rank equals the undisturbed run's, bit for bit (a rank that is killed
   between its update and its line in the log takes that one line along).
-- **memory**: peak of all processes together, shared pages counted once. **lines**: new or different beside `benchmarks/peers_plain.py`.
+- **memory**: peak of all processes together, shared pages counted once. **lines**: new or different beside `benchmarks/comparison/train_plain.py`.
 - **others**: the share of the cores that other programs had during the run. Above some percent the row's times are too long.
 
 Everybody has the best settings that we found. Data come by step number, so no peer needs a sampler's state. Faults fall half

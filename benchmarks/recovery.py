@@ -31,9 +31,9 @@ from benchmarks.support.node_loss import CUTS, NODES, NodeKill, NodePartition, l
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
-from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob
+from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal
 from tests.support.cluster import Cluster
-from tests.support.network import Network, NoNetworksError, network
+from tests.support.network import Network, NetworkUnavailableError, network
 
 JOB = Path(__file__).resolve().parent / "workloads" / "recovery_job.py"
 BURST_STEPS = {"ddp": 45, "hsdp": 21}
@@ -206,7 +206,7 @@ def inject_in_burst(
     number: signal.Signals,
     choice: random.Random,
     pids: Mapping[int, int],
-) -> Harm:
+) -> SentSignal:
     """Send the signal to a random rank, at a random point in a random step of the burst."""
     rank = choice.randrange(series.ranks)
     step = first_step + choice.randrange(EARLIEST, series.latest)
@@ -221,10 +221,10 @@ def inject_in_burst(
     job.wait_until(
         lambda: time.monotonic() >= moment_s, timeout_s=10, what="the injection time", poll_s=0.0005
     )
-    return job.strike(rank, number, pids)
+    return job.send_signal(rank, number, pids)
 
 
-def await_new_step(job: LaunchedJob, fault: Harm) -> float:
+def await_new_step(job: LaunchedJob, fault: SentSignal) -> float:
     took_s: float | None = None
 
     def resumed() -> bool:
@@ -370,7 +370,7 @@ def main(options: Options) -> None:
         else:
             try:
                 net = {figure: machines.enter_context(network()) for figure in CUTS}
-            except NoNetworksError as error:
+            except NetworkUnavailableError as error:
                 print(f"skipping network partitions: {error}", file=sys.stderr)
         series = plan(options.quick, net)
         results = run_all(series, at_once=len(series) if options.quick else 1)

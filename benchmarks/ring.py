@@ -14,12 +14,12 @@ from statistics import median
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, start, table, write_results
-from keepstep.wire.flight_recorder import CODES, GroupRing, Ring
+from keepstep.wire.flight_recorder import CODES, FlightRecorder, GroupRecorder
 
 CALLS = 20_000
 
 
-def call_us(group: GroupRing) -> float:
+def call_us(group: GroupRecorder) -> float:
     """Return the microseconds per collective."""
     code = CODES["allreduce"]
     began_ns = time.process_time_ns()
@@ -30,7 +30,7 @@ def call_us(group: GroupRing) -> float:
 
 def main(options: Options) -> None:
     with tempfile.TemporaryDirectory(prefix="keepstep-ring-", dir="/dev/shm") as name:
-        group = Ring.create(str(Path(name) / "worker-0.ring"), 0).add_group()
+        group = FlightRecorder.create(str(Path(name) / "worker-0.ring"), 0).add_group()
         assert group is not None
         group.begin(0, "0-1#0", "0-1", 2, 0)
         found = [call_us(group) for _ in range(10 if options.quick else 50)]

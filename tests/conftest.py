@@ -51,14 +51,14 @@ def _sitecustomize() -> None:
 
 
 @pytest.fixture(scope="session")
-def of_session(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def session_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Return a directory shared by all pytest-xdist processes of this session."""
     base = tmp_path_factory.getbasetemp()
     return base.parent if "PYTEST_XDIST_WORKER" in os.environ else base
 
 
 @pytest.fixture(scope="session")
-def nursery(of_session: Path) -> Iterator[None]:
+def prefork(session_dir: Path) -> Iterator[None]:
     """Run jobs with --preload, and fork their fork servers and `keepstep` commands from prefork servers.
 
     See tests/prefork. Set KEEPSTEP_TEST_PRELOAD=0 to start every process normally.
@@ -66,7 +66,7 @@ def nursery(of_session: Path) -> Iterator[None]:
     if os.environ.get("KEEPSTEP_TEST_PRELOAD") == "0":
         yield
         return
-    folder = of_session / "nursery"
+    folder = session_dir / "prefork"
     workers, commands = folder / "workers", folder / "commands"
     with (
         shared_servers(
@@ -76,7 +76,7 @@ def nursery(of_session: Path) -> Iterator[None]:
         ),
         pytest.MonkeyPatch.context() as patch,
     ):
-        patch.setenv("TEST_NURSERY", str(workers))
+        patch.setenv("TEST_PREFORK_SOCKET", str(workers))
         patch.setenv("KEEPSTEP_PRELOAD", "torch")
         patch.setattr(PreforkPopen, "path", str(commands))
         patch.setattr(PreforkPopen, "with_torch", f"{workers}{SCRIPTS}")

@@ -28,7 +28,7 @@ def prefork_servers() -> Iterator[None]:
     with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp") as folder:  # socket paths must be short
         workers, commands = Path(folder) / "workers", Path(folder) / "commands"
         paths = [os.environ.get("PYTHONPATH", ""), str(ROOT / "tests" / "prefork")]
-        found = {"TEST_NURSERY": str(workers), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+        found = {"TEST_PREFORK_SOCKET": str(workers), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
         with (
             running_server("tests.prefork.workers", str(workers), "torch"),
             running_server("tests.prefork.commands", str(commands)),

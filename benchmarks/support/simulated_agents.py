@@ -28,8 +28,8 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
 
 from benchmarks.support.simulated_readings import diagnostics, sensors
 from keepstep.agent.control.client import ping_s
-from keepstep.agent.watchdog.health import REPEATED_ONCE_IN
-from keepstep.agent.watchdog.sampler import TIMED_ONCE_IN
+from keepstep.agent.watchdog.health import REPEAT_EVERY_REPORTS
+from keepstep.agent.watchdog.sampler import TIMINGS_EVERY_REPORTS
 from keepstep.agent.workers import limits
 from keepstep.core.actions import Announce, KillWorker, Probe, StandBy, StartWorker
 from keepstep.core.events import (
@@ -42,10 +42,10 @@ from keepstep.core.events import (
     WorkerExited,
     WorkerIdle,
 )
-from keepstep.core.job.batching import joined
+from keepstep.core.job.batching import merge_events
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.deltas import changed
+from keepstep.wire.deltas import apply_change
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
@@ -97,7 +97,7 @@ class Fleet:
         number = update.number if isinstance(update, AnnounceChange) else update.generation.number
         if self.newest is None or number > self.newest.generation.number:
             self.first_received_s = time.monotonic()
-            self.newest = changed(self.newest, update) if isinstance(update, AnnounceChange) else update
+            self.newest = apply_change(self.newest, update) if isinstance(update, AnnounceChange) else update
             generation = self.newest.generation
             self.rank_by_worker = {worker: rank for rank, worker in enumerate(generation.ranks)}
             self.rank_by_worker.update(generation.donors)
@@ -233,25 +233,25 @@ class SimulatedAgent:
                 for worker in members
             ]
             resumed = [Resumed(worker=worker, generation=number, step=step + 1) for worker in members]
-            await self._send(joined(self.node, plans))
-            await self._send(joined(self.node, resumed))
+            await self._send(merge_events(self.node, plans))
+            await self._send(merge_events(self.node, resumed))
 
     async def _heartbeat(self) -> None:
         fleet = self._fleet
         await asyncio.sleep(random.random() * self._pace.heartbeat_s)
         due_s = math.inf
-        reports = random.randrange(TIMED_ONCE_IN)
+        reports = random.randrange(TIMINGS_EVERY_REPORTS)
         while True:
             if due_s == math.inf and fleet.newest is not None:  # stagger the first progress reports
                 due_s = time.monotonic() + random.random() * self._pace.progress_s
             if fleet.newest is None or time.monotonic() < due_s:
                 assert self._socket is not None
                 with contextlib.suppress(ConnectionError):
-                    await self._socket.pong()
+                    await self._socket.send(b"")
             else:
                 due_s = time.monotonic() + self._pace.progress_s
                 reports += 1
-                await self._report(fleet.newest.generation, timed=reports % TIMED_ONCE_IN == 0)
+                await self._report(fleet.newest.generation, timed=reports % TIMINGS_EVERY_REPORTS == 0)
             await asyncio.sleep(self._pace.heartbeat_s)
 
     async def _ping(self) -> None:
@@ -264,10 +264,10 @@ class SimulatedAgent:
     async def _read_sensors(self) -> None:
         """Resend the unchanged sensor readings periodically."""
         readings = tuple(sensors(self.node))
-        await asyncio.sleep(random.random() * REPEATED_ONCE_IN * self._pace.progress_s)
+        await asyncio.sleep(random.random() * REPEAT_EVERY_REPORTS * self._pace.progress_s)
         while True:
             await self._send(HealthSeen(node=self.node, signals=readings))
-            await asyncio.sleep(REPEATED_ONCE_IN * self._pace.progress_s)
+            await asyncio.sleep(REPEAT_EVERY_REPORTS * self._pace.progress_s)
 
     async def _report(self, generation: Generation, *, timed: bool) -> None:
         """Report the workers' progress, and their compute times if `timed`."""

@@ -40,9 +40,9 @@ def main() -> None:
         now_s = time.perf_counter()
         steps.append(now_s - began_s)
         began_s = now_s
-        spent.append(session.keeper.spent_s)
+        spent.append(session.backup.spent_s)
     if run.rank == 0:
-        record = session.page.records()[0]
+        record = session.segment.records()[0]
         args.result.write_text(
             json.dumps({"spent_s": spent, "steps_s": steps, "record_bytes": len(record.payload)})
         )

@@ -74,7 +74,7 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
     from keepstep.trainer.state.fingerprint import digest
     from keepstep.transfer import Manifest, StateServer, TensorSpec, receive
     from keepstep.transfer.device_copy import DeviceCopy
-    from keepstep.transfer.staging import Landing, outgoing
+    from keepstep.transfer.staging import ReceiveBuffers, outgoing
 
     torch.cuda.set_device(ROLES.index(role))
     store, never = dist.FileStore(str(folder / "store")), threading.Event()
@@ -101,11 +101,11 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
                 store.set("address", server.address)
                 store.get("received")
         else:
-            landing = Landing([state])
+            landing = ReceiveBuffers([state])
             receive(
                 [store.get("address").decode()], token, "state", manifest, landing.views, TIMEOUT_S, never
             )
-            landing.land()
+            landing.commit()
             store.set("received", "1")
 
     results = {}

@@ -17,13 +17,13 @@ from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.client import ControllerConnection, ProtocolMismatchError
 from keepstep.agent.control.failover import RaftFollower
 from keepstep.agent.control.outbox import ResendBuffer
-from keepstep.agent.control.rpc import Questions
+from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
-from keepstep.agent.draining import Draining
+from keepstep.agent.draining import NodeDrainer
 from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.metrics import create_metrics_listener
-from keepstep.agent.peers.bandwidth import Measuring
-from keepstep.agent.peers.service import Peers
+from keepstep.agent.peers.bandwidth import BandwidthService
+from keepstep.agent.peers.service import PeerService
 from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.tasks import TaskSet
 from keepstep.agent.watchdog.health import HealthFilter, watch_health
@@ -32,7 +32,7 @@ from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.workers import cleanup, procfs
 from keepstep.agent.workers.adoption import Adoption
 from keepstep.agent.workers.backfill import BackfillRunner
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
@@ -41,7 +41,7 @@ from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion
 from keepstep.core.events import Event, UsageRejected, WorkerExited
-from keepstep.core.process_status import say_status
+from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
@@ -68,7 +68,7 @@ class Agent:
 
     def __init__(self, config: AgentConfig) -> None:
         self._config = config
-        self._notify = config.say or (lambda text, level: None)
+        self._notify = config.log_line or (lambda text, level: None)
         self._spec: JobSpec | None = None
         self._dirs = RuntimeDirs()
         self._tasks = TaskSet()
@@ -79,10 +79,10 @@ class Agent:
         self.ended: Stop | None = None  # the controller's message that ended the job
 
         run_dir = config.run_dir.absolute()
-        self._announcements = Announcements()
+        self._announcements = Membership()
         self._console_router = ConsoleRouter(config, self._announcements)
-        self.rpc_handlers = Questions()
-        Measuring(config.advertise, config.tls).answer(self.rpc_handlers)
+        self.rpc_handlers = RpcHandlers()
+        BandwidthService(config.advertise, config.tls).answer(self.rpc_handlers)
         self._store = GenerationStore()
         self._workers = WorkerPool(
             node=config.node,
@@ -101,10 +101,10 @@ class Agent:
             self._execute,
             named=config.controller_named,
             tls=config.tls,
-            say=self._notify,
+            log_line=self._notify,
             has_job=lambda: self._spec is not None,
         )
-        self._peers = Peers(
+        self._peers = PeerService(
             config, self._announcements, self._store, self._workers.segment_of, self._workers.published
         )
         self._follower = RaftFollower(config, self._controller.outage_s, self._controller.move)
@@ -119,7 +119,7 @@ class Agent:
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
         self._backfill = BackfillRunner(run_dir, self._controller.send)
-        self.draining = Draining(self._workers, self._announcements, self._controller.send, self.leave)
+        self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
         self._suspects = SuspectReporter(
             self._diagnostics.worker_dumps, self._workers.published, self._controller.send
         )
@@ -308,7 +308,7 @@ class Agent:
                     if action.grace_s > 0:
                         self._forward(worker, _signal_by_name(action.signal), action.grace_s)
                     self._tasks.spawn(self._suspects.kill(worker, action))
-            case _ if isinstance(action, act.FOR_FILL_JOBS):
+            case _ if isinstance(action, act.FOR_BACKFILL_JOBS):
                 self._backfill.execute(action)
             case Probe():
                 self._peers.probe(action, self._controller.send)
@@ -389,7 +389,7 @@ class Agent:
         if not event.gone:
             return
         self._diagnostics.ended(worker.number, event.status)
-        self._notify(f"worker {worker.number} {say_status(event.status, event.oom_killed)}", "info")
+        self._notify(f"worker {worker.number} {describe_status(event.status, event.oom_killed)}", "info")
         self._resend.ended(worker.number)
         self._adoption.save()
         # Report the exit first, then print the last lines. The job's Stop message cannot overtake them,

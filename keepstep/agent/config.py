@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.agent.watchdog.health import HealthWatch
-from keepstep.core.detection.hangs import VitalsConfig
+from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.messages import JobSpec
@@ -79,10 +79,10 @@ class AgentConfig:
     stop_grace_s: float = 5.0
     signal_grace_s: float | None = None
     cpus: Mapping[int, frozenset[int]] = field(default_factory=dict)
-    vitals: VitalsConfig | None = None
+    vitals: HangConfig | None = None
     working_dir: str | None = None
     tls: TlsFiles | None = None
-    say: Callable[[str, str], None] | None = None
+    log_line: Callable[[str, str], None] | None = None
     metrics: MetricsAddress | None = None
     health: HealthWatch | None = None
     host_controller: Callable[[Path], Awaitable[None]] | None = None

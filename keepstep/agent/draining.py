@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import WorkerPool
 from keepstep.core.events import LeaveAnnounced
 from keepstep.core.timeouts import DRAIN
@@ -18,13 +18,13 @@ from keepstep.core.timeouts import DRAIN
 POLL_INTERVAL_S = 0.05
 
 
-class Draining:
+class NodeDrainer:
     """Runs one drain. `send(event)` notifies the controller and `leave(reason)` stops the agent."""
 
     def __init__(
         self,
         workers: WorkerPool,
-        announcements: Announcements,
+        announcements: Membership,
         send: Callable[[LeaveAnnounced], None],
         leave: Callable[[str], None],
     ) -> None:

@@ -19,7 +19,7 @@ from keepstep.agent.control.client import ControllerConnection
 from keepstep.agent.metrics_listener import MetricsListener
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -36,7 +36,7 @@ class NodeMetrics:
         node: str,
         slots: int,
         workers: WorkerPool,
-        announcements: Announcements,
+        announcements: Membership,
         controller: ControllerConnection,
     ) -> None:
         self._node, self._slots = node, slots
@@ -137,7 +137,7 @@ class NodeMetrics:
 def create_metrics_listener(
     config: AgentConfig,
     workers: WorkerPool,
-    announcements: Announcements,
+    announcements: Membership,
     controller: ControllerConnection,
 ) -> MetricsListener:
     """Create the metrics listener. It opens no port unless one is configured."""

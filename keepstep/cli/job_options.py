@@ -17,11 +17,16 @@ TokenFile = Annotated[str | None, typer.Option("--token-file", metavar="FILE", h
 
 
 def find_job(
-    run_dir: str | None, run: str | None, join: str | None, token_file: str | None, *, nodes_do: bool = False
+    run_dir: str | None,
+    run: str | None,
+    join: str | None,
+    token_file: str | None,
+    *,
+    include_agent_only: bool = False,
 ) -> Job:
     """Return the job that the options select. TLS certificates come from the settings.
 
-    With `nodes_do`, a node's own run directory, which has no ledger, is accepted too. Raises UsageError.
+    With `include_agent_only`, a node's own run directory, which has no ledger, is accepted too. Raises UsageError.
     """
     from keepstep.client.job import RemoteJob, find_run
     from keepstep.errors import UsageError
@@ -29,7 +34,7 @@ def find_job(
     if join is None:
         if token_file is not None:
             raise UsageError("--token-file requires --join URL; a run directory has its own token")
-        return find_run(run_dir, run, nodes_do=nodes_do)
+        return find_run(run_dir, run, include_agent_only=include_agent_only)
     if run_dir or run:
         raise UsageError("--join and a run directory are mutually exclusive")
     from keepstep.config.auth import resolve_controller

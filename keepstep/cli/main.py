@@ -120,9 +120,9 @@ def run(arguments: Sequence[str]) -> int:
     except PermissionError as error:
         if not isinstance(error.filename, str):
             raise
-        from keepstep.ledger.rundir import NotForYou
+        from keepstep.ledger.rundir import AccessDeniedError
 
-        return _fail(str(NotForYou(Path(error.filename))), EXIT_USAGE)
+        return _fail(str(AccessDeniedError(Path(error.filename))), EXIT_USAGE)
     except Exception as error:
         # Typer's usage errors (unknown flag, missing value) have only this method in common.
         if not hasattr(error, "format_message"):

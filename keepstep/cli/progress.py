@@ -8,7 +8,7 @@ from typing import Any
 
 import typer
 
-from keepstep.client.job import Job, NoAnswer, rows_by_rank, status_of
+from keepstep.client.job import Job, RequestFailed, rows_by_rank, status_of
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
 POLL_S = 0.1
@@ -33,7 +33,7 @@ def follow_migrations(job: Job, before: Mapping[int, int | None], limit_s: float
     while True:
         try:
             status = status_of(job)
-        except NoAnswer as error:
+        except RequestFailed as error:
             typer.echo(f"keepstep: {error}: the result of the migration is unknown", err=True)
             return EXIT_TEMPFAIL
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}

@@ -9,14 +9,14 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from keepstep.sim.fleet import Month
-from keepstep.sim.replay import SAYS, Replayed, rates
+from keepstep.sim.fleet import FleetConfig
+from keepstep.sim.replay import RESOLUTION_LABELS, ReplayResult, rates
 from keepstep.tools.guarantee.view import percent
 
 MAX_LISTED = 10  # maximum number of unresolved failures to list
 
 
-def json_body(month: Month, result: Replayed) -> dict[str, Any]:
+def json_body(month: FleetConfig, result: ReplayResult) -> dict[str, Any]:
     every, supported = rates(result.failures)
     return {
         "gpus": month.ranks,
@@ -37,12 +37,12 @@ def json_body(month: Month, result: Replayed) -> dict[str, Any]:
     }
 
 
-def show(month: Month, result: Replayed) -> None:
+def show(month: FleetConfig, result: ReplayResult) -> None:
     console, found = Console(), result.failures
-    hows = [how for how in SAYS if any(one.how == how for one in found)]
+    hows = [how for how in RESOLUTION_LABELS if any(one.how == how for one in found)]
     table = Table(box=None, padding=(0, 2, 0, 0))
     table.add_column("cause")
-    for name in ("failures", *(SAYS[how] for how in hows)):
+    for name in ("failures", *(RESOLUTION_LABELS[how] for how in hows)):
         table.add_column(name, justify="right")
     for cause, count in Counter(one.failure.cause for one in found).most_common():
         each = Counter(one.how for one in found if one.failure.cause == cause)
@@ -65,7 +65,7 @@ def show(month: Month, result: Replayed) -> None:
     lost = [one for one in found if not one.kept and one.how not in ("down", "nothing")]
     for one in lost[:MAX_LISTED]:
         console.print(
-            f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {SAYS[one.how]} ({one.reason})",
+            f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {RESOLUTION_LABELS[one.how]} ({one.reason})",
             markup=False,
         )
     if len(lost) > MAX_LISTED:

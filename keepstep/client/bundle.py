@@ -17,7 +17,7 @@ from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
 from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.client.job import Job, NoAnswer, RemoteJob, fetch
+from keepstep.client.job import Job, RemoteJob, RequestFailed, fetch
 from keepstep.client.views.incident import format_incident
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
@@ -72,7 +72,7 @@ class _Collector:
                 for name, data, modified_s in bundle.unpack_node(self._fetch_node(node)):
                     yield f"{node}/{name}", data, modified_s
                 self.nodes.append(node)
-            except (NoAnswer, OSError, tarfile.TarError, EOFError) as error:
+            except (RequestFailed, OSError, tarfile.TarError, EOFError) as error:
                 self.missing[node] = str(error)
 
     def _location_hint(self, node: str) -> str:
@@ -85,9 +85,9 @@ class _Collector:
     def _saved_copy(self, run: RunDirectory, node: str) -> bytes:
         """Return the copy that the controller saved before the node left."""
         try:
-            return run.evidence_of(self._number, node).read_bytes()
+            return run.diagnostics_path(self._number, node).read_bytes()
         except FileNotFoundError:
-            raise NoAnswer(self._location_hint(node)) from None
+            raise RequestFailed(self._location_hint(node)) from None
 
     def _fetch_node(self, node: str) -> bytes:
         """Read a node's archive locally (one node, or a shared directory), or else through the controller."""
@@ -102,10 +102,10 @@ class _Collector:
         path = f"/api/incidents/{self._number}/evidence/{quote(node, safe='')}"
         try:
             return fetch(address, path, MAX_NODE_ARCHIVE_BYTES, NODE_TIMEOUT_S)
-        except NoAnswer as error:
+        except RequestFailed as error:
             if self._node_reports.get(node, {}).get("folder") is None:
                 raise
-            raise NoAnswer(f"{error}; {self._location_hint(node)}") from None
+            raise RequestFailed(f"{error}; {self._location_hint(node)}") from None
 
 
 def _format_nodes(nodes: list[str]) -> str:

@@ -15,7 +15,7 @@ from typing import Any
 from keepstep.config.addresses import Endpoint
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.wire.address import parse_address
-from keepstep.wire.tls import TlsFiles, await_objection, explain
+from keepstep.wire.tls import TlsFiles, explain, wait_for_rejection
 
 ATTEMPT_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20
@@ -58,7 +58,7 @@ def probe_controller(endpoint: Endpoint, token: str, tls: TlsFiles | None) -> Co
         local = str(connection.sock.getsockname()[0])
         if isinstance(connection.sock, ssl.SSLSocket):
             verifying_certificate = True
-            await_objection(connection.sock)
+            wait_for_rejection(connection.sock)
             verifying_certificate = False
         connection.request("GET", "/api/job", headers={"Authorization": f"Bearer {token}"})
         answer = connection.getresponse()

@@ -10,20 +10,20 @@ from typing import Any
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.client.connect import http_url
 from keepstep.config.auth import Credentials
-from keepstep.controller.failover import take_seats
-from keepstep.core.failover.election import Council
+from keepstep.controller.failover import apply_membership_change
+from keepstep.core.failover.election import Quorum
 from keepstep.core.failover.messages import ControllerMoved, LeaderQuery
-from keepstep.ledger.rundir import NotForYou, RunDirectory
+from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
 from keepstep.ledger.store import Entry
 
 CALL_TIMEOUT_S = 2.0
 
 
-def quorum_from_ledger(entries: Sequence[Entry]) -> Council:
+def quorum_from_ledger(entries: Sequence[Entry]) -> Quorum:
     """Rebuild the failover membership from ledger entries."""
-    council = Council()
+    council = Quorum()
     for entry in entries:
-        if take_seats(council, entry):
+        if apply_membership_change(council, entry):
             body = entry.value()
             council.seat, council.term = body["seat"], body["term"]
     return council
@@ -51,7 +51,7 @@ def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, An
     fields = {"heirs": list(council.deputies), "goes_on_at": None}
     try:
         left = run.address(dead=True)
-    except NotForYou:
+    except AccessDeniedError:
         return fields
     if left is None:
         return fields
@@ -60,7 +60,7 @@ def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, An
 
 
 def successor_from_ledger(
-    entries: Sequence[Entry], council: Council, job: str, trust: Credentials
+    entries: Sequence[Entry], council: Quorum, job: str, trust: Credentials
 ) -> ControllerMoved | None:
     """Ask the followers listed in a ledger for a newer controller."""
     peers = peers_from_ledger(entries)

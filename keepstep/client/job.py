@@ -18,8 +18,8 @@ from keepstep.client.connect import connection_to, http_url
 from keepstep.config.addresses import parse_join
 from keepstep.core.replicas.rules import past_replicas
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.incidents import IncidentBook
-from keepstep.ledger.rundir import Address, NotForYou, RunDirectory, newest_run
+from keepstep.ledger.incidents import IncidentIndex
+from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run
 from keepstep.ledger.status import past_status
 from keepstep.ledger.store import Entry, LedgerReader
 
@@ -30,7 +30,7 @@ WATCH_INTERVAL_S = 0.5
 Warn = Callable[[str], None]  # shows a one-line message to the user
 
 
-class NoAnswer(KeepstepError):  # noqa: N818  # an expected outcome: the job may have just ended
+class RequestFailed(KeepstepError):  # noqa: N818  # an expected outcome: the job may have just ended
     """A request to the controller failed."""
 
 
@@ -51,26 +51,26 @@ class RemoteJob:
 Job = RunDirectory | RemoteJob
 
 
-def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False) -> RunDirectory:
+def find_run(argument: str | None, option: str | None, *, include_agent_only: bool = False) -> RunDirectory:
     """Return the given run directory, or the newest one. Raises UsageError if there is none.
 
-    With `nodes_do`, a node's directory, which has logs but no ledger, is accepted too.
+    With `include_agent_only`, a node's directory, which has logs but no ledger, is accepted too.
     """
     if argument and option and Path(argument) != Path(option):
         raise UsageError("two run directories given: pass only one")
     named = argument or option
     if named is None:
-        return newest_run(nodes_do=nodes_do)
+        return newest_run(include_agent_only=include_agent_only)
     run = RunDirectory(Path(named))
     if not run.path.is_dir():
         raise UsageError(f"there is no run directory {named}")
-    if nodes_do and run.is_a_nodes:
+    if include_agent_only and run.is_agent_only:
         return run
-    run = run.heir()
+    run = run.latest()
     if not run.ledger.is_file():
-        from keepstep.agent.control.failover import where_moved
+        from keepstep.agent.control.failover import read_controller_move
 
-        moved = where_moved(run.path)
+        moved = read_controller_move(run.path)
         where = "HOST:PORT" if moved is None else http_url(moved.url)
         raise UsageError(
             f"{named} has no ledger, which is in the controller's run directory: from any node, use "
@@ -79,19 +79,19 @@ def find_run(argument: str | None, option: str | None, *, nodes_do: bool = False
     return run
 
 
-def ask(address: Address, path: str) -> Any:
-    """GET a JSON value from the controller, bypassing proxies. Raises NoAnswer."""
+def get_json(address: Address, path: str) -> Any:
+    """GET a JSON value from the controller, bypassing proxies. Raises RequestFailed."""
     try:
         return json.loads(fetch(address, path, MAX_RESPONSE_BYTES))
     except ValueError as error:
-        raise NoAnswer(f"the controller at {address.url} is not responding: {error}") from None
+        raise RequestFailed(f"the controller at {address.url} is not responding: {error}") from None
 
 
 def fetch(address: Address, path: str, limit: int, timeout_s: float = REQUEST_TIMEOUT_S) -> bytes:
-    """GET at most `limit` raw bytes from the controller. Raises NoAnswer."""
+    """GET at most `limit` raw bytes from the controller. Raises RequestFailed."""
     status, data = _exchange(address, "GET", path, None, limit, timeout_s)
     if status != 200:
-        raise NoAnswer(
+        raise RequestFailed(
             f"the controller at {address.url} rejected the request: {_error_message(data) or status}"
         )
     return data
@@ -108,7 +108,7 @@ def controller_of(job: Job) -> Address:
 
 
 def request(job: Job, path: str, body: Mapping[str, Any]) -> None:
-    """POST to the job's controller. Raises UsageError if it rejects the request, or NoAnswer."""
+    """POST to the job's controller. Raises UsageError if it rejects the request, or RequestFailed."""
     address = controller_of(job)
     data = json.dumps(body).encode()
     status, answer = _exchange(address, "POST", path, data, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S)
@@ -121,18 +121,18 @@ def request(job: Job, path: str, body: Mapping[str, Any]) -> None:
 def _exchange(
     address: Address, method: str, path: str, body: bytes | None, limit: int, timeout_s: float
 ) -> tuple[int, bytes]:
-    """Send one request and return the HTTP status and body. Raises NoAnswer."""
+    """Send one request and return the HTTP status and body. Raises RequestFailed."""
     endpoint = replace(parse_join(address.url)[0], named=address.named)
     try:
         connection = connection_to(endpoint, address.tls, timeout_s)
     except UsageError as error:
-        raise NoAnswer(str(error)) from None
+        raise RequestFailed(str(error)) from None
     try:
         connection.request(method, path, body, headers={"Authorization": f"Bearer {address.token}"})
         answer = connection.getresponse()
         return answer.status, answer.read(limit)
     except (OSError, http.client.HTTPException) as error:
-        raise NoAnswer(f"the controller at {address.url} is not responding: {error}") from None
+        raise RequestFailed(f"the controller at {address.url} is not responding: {error}") from None
     finally:
         connection.close()
 
@@ -151,7 +151,7 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
     If the controller did not respond and the job has not ended, these fields are added:
 
     - `silence`: why it did not respond; None if it is dead.
-    - `again`: the command that restarts it; None if the job cannot be resumed.
+    - `restart_command`: the command that restarts it; None if the job cannot be resumed.
     - `heirs`: the nodes that can replace it.
     - `goes_on_at`: the URL of the replacement, if one of those nodes knows it.
 
@@ -160,14 +160,18 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
             keeps the controller busy.
 
     Raises:
-        NoAnswer: If a remote job does not respond.
+        RequestFailed: If a remote job does not respond.
     """
     answer, entries, silence = _query_or_read(job, "/api/status" + ("" if most is None else f"?most={most}"))
     if answer is not None:
         return {**answer, "live": True, "run_dir": str(job)}
     status = {**past_status(entries), "live": False, "run_dir": str(job)}
     if status["state"] == "lost" and isinstance(job, RunDirectory):
-        status |= {"state": "unreachable" if silence else "lost", "silence": silence, "again": job.again()}
+        status |= {
+            "state": "unreachable" if silence else "lost",
+            "silence": silence,
+            "again": job.restart_command(),
+        }
         status |= {"ranks_beside": job.ranks_beside(), "ran_here": job.ran_here()}
         from keepstep.client.discovery import failover_status  # slow: loads much of the controller
 
@@ -176,15 +180,15 @@ def status_of(job: Job, most: int | None = None) -> dict[str, Any]:
 
 
 def incidents_of_run(job: Job) -> list[dict[str, Any]]:
-    """Return all incidents, oldest first. Raises NoAnswer if a remote job does not respond."""
+    """Return all incidents, oldest first. Raises RequestFailed if a remote job does not respond."""
     answer, entries, _ = _query_or_read(job, "/api/incidents")
-    return IncidentBook.from_entries(entries).all() if answer is None else list(answer["incidents"])
+    return IncidentIndex.from_entries(entries).all() if answer is None else list(answer["incidents"])
 
 
 def replicas_of(job: Job) -> dict[str, Any]:
     """Return the replication of the job's state; for a finished job, as of its last generation.
 
-    Raises NoAnswer if a remote job does not respond.
+    Raises RequestFailed if a remote job does not respond.
     """
     answer, entries, _ = _query_or_read(job, "/api/replicas")
     if answer is not None:
@@ -201,12 +205,12 @@ def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | Non
     address, silence = None, None
     try:
         address = job.address()
-    except NotForYou as error:
+    except AccessDeniedError as error:
         silence = str(error)
     if address is not None:
         try:
-            return ask(address, path), (), None
-        except NoAnswer as error:
+            return get_json(address, path), (), None
+        except RequestFailed as error:
             if isinstance(job, RemoteJob):
                 raise
             # It is exiting or unreachable, or its PID was reused. Fall back to the ledger.
@@ -222,7 +226,7 @@ def watch_status(job: Job, most: int | None, warn: Warn) -> Iterator[dict[str, A
     while True:
         try:
             now = status_of(job, most)
-        except NoAnswer as error:
+        except RequestFailed as error:
             if not seen:
                 raise
             warn(f"{error}: the job has ended, or its controller is down")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from keepstep.agent.logs.reader import Line, Query, workers_with_logs
-from keepstep.client.job import Job, NoAnswer, RemoteJob, Warn, status_of
+from keepstep.client.job import Job, RemoteJob, RequestFailed, Warn, status_of
 from keepstep.client.log_query import live_nodes, open_saved_tails, warn_failed_streams, warn_remote_logs
 from keepstep.client.logs import MergedLog, Stream, from_files, from_node
 from keepstep.config.settings import SETTINGS_BY_KEY
@@ -40,7 +40,7 @@ class LogFollower:
         self._down_since_s: float | None = None
 
     def run(self) -> None:
-        """Follow the logs until the job ends. Raises NoAnswer if its controller does not come back."""
+        """Follow the logs until the job ends. Raises RequestFailed if its controller does not come back."""
         while True:
             status = self._poll_status()  # query first, so that lines written before the end are still shown
             live = status is not None and status["live"]
@@ -63,7 +63,7 @@ class LogFollower:
     def _poll_status(self) -> Mapping[str, Any] | None:
         try:
             return status_of(self._job, most=1)
-        except NoAnswer:
+        except RequestFailed:
             return None
 
     def _add_new_nodes(self, status: Mapping[str, Any]) -> None:
@@ -84,7 +84,7 @@ class LogFollower:
         self._missing = failed
 
     def _should_stop(self, status: Mapping[str, Any] | None) -> bool:
-        """Warn once that the controller is down. Return True, or raise NoAnswer, when it is time to stop."""
+        """Warn once that the controller is down. Return True, or raise RequestFailed, when it is time to stop."""
         now_s = time.monotonic()
         if self._down_since_s is None:
             self._down_since_s = now_s
@@ -95,9 +95,11 @@ class LogFollower:
                 self._show_rest()
             return down_s >= REMOTE_TIMEOUT_S
         if status["state"] == "lost" and status["again"] is None and down_s >= DEAD_JOB_TIMEOUT_S:
-            raise NoAnswer(f"the controller of {self._job} died, and the job with it: no end was recorded")
+            raise RequestFailed(
+                f"the controller of {self._job} died, and the job with it: no end was recorded"
+            )
         if down_s >= DOWN_TIMEOUT_S:
-            raise NoAnswer(
+            raise RequestFailed(
                 f"the controller of {self._job} has been unavailable for {down_s:.0f} s: see keepstep status"
             )
         return False

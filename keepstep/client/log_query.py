@@ -38,7 +38,7 @@ def parse_since(text: str, now_s: float) -> int:
 
 def check_query(job: Job, query: Query) -> None:
     """Raise UsageError if the query names a rank or node that the job does not have."""
-    if not isinstance(job, RemoteJob) and job.is_a_nodes:
+    if not isinstance(job, RemoteJob) and job.is_agent_only:
         _check_node(job, query)
         return
     status = status_of(job)
@@ -78,7 +78,7 @@ def live_nodes(status: Mapping[str, Any]) -> list[str]:
 
 def open_streams(job: Job, query: Query, warn: Warn) -> list[Stream]:
     """Read through the controller if the job is running and has remote nodes; otherwise read local files."""
-    if isinstance(job, RemoteJob) or not job.is_a_nodes:
+    if isinstance(job, RemoteJob) or not job.is_agent_only:
         status = status_of(job)
         nodes = live_nodes(status)
         if status["live"] and (

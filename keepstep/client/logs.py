@@ -15,8 +15,8 @@ from typing import Any
 from urllib.parse import quote
 
 from keepstep.agent.logs.reader import Batch, Line, Query, read_batch, workers_with_logs
-from keepstep.client.job import Job, NoAnswer, fetch
-from keepstep.ledger.rundir import NotForYou, RunDirectory
+from keepstep.client.job import Job, RequestFailed, fetch
+from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
 from keepstep.ledger.store import LedgerReader
 
 REQUEST_TIMEOUT_S = 20.0
@@ -26,11 +26,11 @@ Read = Callable[[dict[str, int]], Batch]
 
 
 def from_files(run_dir: Path, query: Query) -> Read:
-    """Return a reader for the local log files. Raises NotForYou if they are not readable by this user."""
+    """Return a reader for the local log files. Raises AccessDeniedError if they are not readable by this user."""
     logs = run_dir / "logs"
     for path in (logs, *logs.glob("worker-*.std*")):
         if path.exists() and not os.access(path, os.R_OK):
-            raise NotForYou(path)
+            raise AccessDeniedError(path)
     return lambda cursors: read_batch(run_dir, query, cursors)
 
 
@@ -46,11 +46,11 @@ def nodes_in_ledger(run: RunDirectory) -> dict[str, bool]:
 
 
 def from_node(job: Job, node: str, query: Query) -> Read:
-    """Return a reader for a node's logs through the job's current controller. The reader raises NoAnswer."""
+    """Return a reader for a node's logs through the job's current controller. The reader raises RequestFailed."""
 
     def read(cursors: dict[str, int]) -> Batch:
         if (address := job.address()) is None:
-            raise NoAnswer("the job has no running controller")
+            raise RequestFailed("the job has no running controller")
         about = json.dumps({**dataclasses.asdict(query), "cursors": cursors})
         path = f"/api/nodes/{quote(node, safe='')}/logs?about={quote(about)}"
         try:
@@ -59,7 +59,7 @@ def from_node(job: Job, node: str, query: Query) -> Read:
             after = {str(name): int(at) for name, at in value["cursors"].items()}
             return Batch(lines, after, bool(value["more"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise NoAnswer(f"node {node} sent an invalid response: {error}") from None
+            raise RequestFailed(f"node {node} sent an invalid response: {error}") from None
 
     return read
 
@@ -70,7 +70,7 @@ def saved_tails(run: RunDirectory, query: Query) -> list[Stream]:
     return [
         Stream(node, _from_last_lines(path, query))
         for node in remote
-        if (path := run.last_lines_of(node)).exists()
+        if (path := run.log_tail_path(node)).exists()
     ]
 
 
@@ -79,7 +79,7 @@ def _from_last_lines(path: Path, query: Query) -> Read:
         try:
             lines = [Line.from_list(value) for value in json.loads(path.read_bytes())]
         except (OSError, ValueError, TypeError) as error:
-            raise NoAnswer(f"{path} cannot be read: {error}") from None
+            raise RequestFailed(f"{path} cannot be read: {error}") from None
         wanted = [
             line for line in lines if line.time_ns >= query.since_ns and query.rank in (None, line.rank)
         ]
@@ -102,7 +102,7 @@ class Stream:
         while True:
             try:
                 batch = self._read(self.cursors)
-            except NoAnswer as error:
+            except RequestFailed as error:
                 self.failed = str(error)
                 return
             self.failed = ""

@@ -15,7 +15,7 @@ from statistics import median
 
 from keepstep.client.report_files import ReportEntry, ReportFiles
 
-HEAD = ("step", "generation", "worker", "time_s")
+HEADER_FIELDS = ("step", "generation", "worker", "time_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,8 +33,10 @@ class Line:
     def from_entry(entry: ReportEntry, ignored: Collection[str] = ()) -> Line:
         """Build a line from a report entry, leaving out the values named in `ignored`."""
         fields = entry.fields
-        values = {name: value for name, value in fields.items() if name not in HEAD and name not in ignored}
-        return Line(rank=entry.rank, values=values, **{name: fields[name] for name in HEAD})
+        values = {
+            name: value for name, value in fields.items() if name not in HEADER_FIELDS and name not in ignored
+        }
+        return Line(rank=entry.rank, values=values, **{name: fields[name] for name in HEADER_FIELDS})
 
     @property
     def loss(self) -> float | None:

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.control.failover import ENTRIES, ESTATE
+from keepstep.agent.control.failover import ENTRIES_FILE, FAILOVER_STATE_FILE
 from keepstep.config.policy_file import write_policy
-from keepstep.core.failover.election import Council
+from keepstep.core.failover.election import Quorum
 from keepstep.core.policy.rules import Policy
 from keepstep.errors import UsageError, in_short
 from keepstep.wire.codec import as_json, stored_job_spec
@@ -33,7 +33,7 @@ class FailoverState:
         gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
     """
 
-    council: Council
+    council: Quorum
     spec: JobSpec
     settings: Mapping[str, str]
     policy: str
@@ -60,13 +60,13 @@ def build_failover_state(
 def read_failover_state(folder: Path) -> FailoverState:
     """Read the failover state that this node's agent wrote. Raises UsageError."""
     try:
-        raw = json.loads((folder / ESTATE).read_text())
+        raw = json.loads((folder / FAILOVER_STATE_FILE).read_text())
         kit = raw["kit"]
         spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
             raise ValueError("invalid job spec")
         return FailoverState(
-            council=Council(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
+            council=Quorum(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
             spec=spec,
             settings=dict(kit["settings"]),
             policy=str(kit["policy"]),
@@ -74,7 +74,7 @@ def read_failover_state(folder: Path) -> FailoverState:
             advertise=str(raw["advertise"]),
             port=int(kit["port"]),
             gone_since_s=float(raw["gone_since_s"]),
-            entries=folder / ENTRIES,
+            entries=folder / ENTRIES_FILE,
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{folder} has no usable failover state: {in_short(error)}") from None

@@ -44,13 +44,13 @@ def visible_gpus() -> int:
     return count
 
 
-def warn_of_shortage(slots: int, say: Callable[[str, str], None]) -> None:
+def warn_of_shortage(slots: int, log_line: Callable[[str, str], None]) -> None:
     """Check in the background, since the driver can take seconds. Not an error: the job may train on the CPU."""
 
     def check() -> None:
         with contextlib.suppress(UsageError):  # workers that need the driver report its failure
             if 0 < (gpus := visible_gpus()) < slots:
-                say(
+                log_line(
                     f"this node has {slots} slots but {counted(gpus, 'visible GPU')}. In a GPU job, each rank "
                     "and each spare needs its own GPU: lower --nproc-per-node, --spares or --slots, or add a "
                     "--spare-node. To train on the CPU, set CUDA_VISIBLE_DEVICES to an empty value.",

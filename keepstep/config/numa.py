@@ -6,12 +6,12 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from keepstep.core.devices import Card, slot_of, visible_devices
+from keepstep.core.devices import GpuIdentity, slot_of, visible_devices
 
 Cpus = frozenset[int]
 
 
-def bindings(mode: str | None, slots: int, say: Callable[[str, str], None]) -> Mapping[int, Cpus]:
+def bindings(mode: str | None, slots: int, log_line: Callable[[str, str], None]) -> Mapping[int, Cpus]:
     """Return the CPUs of each slot. Slots that cannot be bound are omitted, with a warning."""
     if mode is None:
         return {}
@@ -21,15 +21,17 @@ def bindings(mode: str | None, slots: int, say: Callable[[str, str], None]) -> M
     try:
         found = cpus_by_slot(mode, cards(), visible, frozenset(os.sched_getaffinity(0)), Path("/sys"))
     except (OSError, ValueError) as error:
-        say(f"--numa-binding has no effect: cannot read the CPU topology: {error}", "warning")
+        log_line(f"--numa-binding has no effect: cannot read the CPU topology: {error}", "warning")
         return {}
     if unbound := ", ".join(str(slot) for slot in range(slots) if slot not in found):
-        say(f"--numa-binding has no effect on slots {unbound}: no GPU, or no usable CPU near it", "warning")
+        log_line(
+            f"--numa-binding has no effect on slots {unbound}: no GPU, or no usable CPU near it", "warning"
+        )
     return found
 
 
 def cpus_by_slot(
-    mode: str, cards: Sequence[Card], visible: tuple[str, ...] | None, allowed: Cpus, sysfs: Path
+    mode: str, cards: Sequence[GpuIdentity], visible: tuple[str, ...] | None, allowed: Cpus, sysfs: Path
 ) -> dict[int, Cpus]:
     """Return the allowed CPUs for each visible GPU. Raises OSError or ValueError if sysfs is unreadable."""
     slots_by_node: dict[int, list[int]] = {}

@@ -13,7 +13,7 @@ from keepstep.config.addresses import Endpoint, parse_endpoint
 from keepstep.config.units import duration_s
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.errors import UsageError
-from keepstep.wire.shared_memory import MOST_RECORD_BYTES
+from keepstep.wire.shared_memory import MAX_RECORD_BYTES
 
 MAX_RANKS = 4096
 _NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
@@ -135,7 +135,7 @@ def signal_names(text: str) -> tuple[signal.Signals, ...]:
 def record_size(text: str) -> int:
     """Parse the size limit of a state record."""
     value = size(text)
-    if not 4096 <= value <= MOST_RECORD_BYTES:
+    if not 4096 <= value <= MAX_RECORD_BYTES:
         raise ValueError(f"must be between 4KiB and 8MiB, not {text}")
     return value
 

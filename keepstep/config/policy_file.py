@@ -14,7 +14,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy, Rule
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
 from keepstep.errors import UsageError, in_short
 
 MAX_FILE_BYTES = 1 << 20
@@ -161,7 +161,7 @@ def _value_error(key: str, value: Any) -> str | None:
     if key not in RULE_KEYS:
         return f"unknown setting {key!r}: valid settings are {', '.join(RULE_KEYS)}"
     if key == "action":
-        acts = [act.value for act in Act]
+        acts = [act.value for act in PolicyAction]
         return None if value in acts else f"action must be one of {', '.join(acts)}, not {value!r}"
     if key == "codes":
         whole = isinstance(value, list) and all(type(code) is int for code in value)
@@ -181,7 +181,7 @@ def _rule(table: Mapping[str, Any]) -> Rule:
     values: dict[str, Any] = {
         key: float(value) if key in FLOAT_KEYS else value for key, value in table.items()
     }
-    values["action"] = Act(values["action"])
+    values["action"] = PolicyAction(values["action"])
     if "codes" in values:
         values["codes"] = tuple(values["codes"])
     return Rule(**values)

@@ -28,11 +28,11 @@ from keepstep.controller.diagnostics.bandwidth import run_link_measurement
 from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.log_collection import LogCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
-from keepstep.controller.failover import Replicator, Succession, SupersededError
+from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError
 from keepstep.controller.health import HealthMonitor
 from keepstep.controller.metrics import EventCounters, JobMetrics
 from keepstep.controller.persistence import LedgerWriter
-from keepstep.controller.preemption import Lending
+from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.shutdown import INTERNAL_ERROR_END, ShutdownCoordinator, crash_message
 from keepstep.core import actions as act
 from keepstep.core import events as evt
@@ -40,7 +40,7 @@ from keepstep.core.detection.heartbeats import DEFAULT_TIMEOUT_S
 from keepstep.core.events import HealthSeen, PreemptionEvent
 from keepstep.core.job.requests import Request
 from keepstep.core.policy.rules import Policy
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from keepstep.ledger.store import Ledger
 from keepstep.wire.messages import AgentHello, Answer, JobSpec
@@ -63,7 +63,7 @@ class Machine(Protocol):
 
     def away(self) -> frozenset[str]: ...
 
-    def to_give_back(self) -> list[act.ReturnMachine]: ...
+    def machines_to_return(self) -> list[act.ReturnMachine]: ...
 
 
 ACCEPT_S = 20.0  # allows for a slow ledger disk
@@ -110,7 +110,7 @@ class Controller:
     """The controller of one job. `run` returns the job's exit code.
 
     Args:
-        say: Called as `say(text, level)` to log a line for the user.
+        say: Called as `log_line(text, level)` to log a line for the user.
         heartbeat_timeout_s: Time without a message after which an agent is reported as missing heartbeats.
         outlived: Whether agents and training continue if this controller crashes, so that another
             controller can resume from the ledger. Otherwise the job ends with the controller.
@@ -123,17 +123,17 @@ class Controller:
         spec: JobSpec,
         token: str,
         ledger: Ledger,
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
         heartbeat_timeout_s: float = DEFAULT_TIMEOUT_S,
         outlived: bool = False,
         policy: Policy | None = None,
-        succession: Succession | None = None,
+        succession: FailoverConfig | None = None,
     ) -> None:
         self.token = token
         self.spec = spec
-        self.incidents = IncidentBook()
+        self.incidents = IncidentIndex()
         self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
-        self._machine, self._ledger, self._say = machine, ledger, say
+        self._machine, self._ledger, self._log_line = machine, ledger, log_line
         self._outlived, self._abandoned = outlived, False
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
         self._consecutive = 0
@@ -143,7 +143,7 @@ class Controller:
         self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
         self._requests = PendingRequests()
         self._places: dict[int, tuple[str, int]] = {}  # worker -> node, slot
-        self._admission = Admission(spec.world_size, self._places, say)
+        self._admission = Admission(spec.world_size, self._places, log_line)
         self._announcer = Announcer()
         self._batcher = ReportBatcher(self._events, lambda: len(self._links))
         self._counters = EventCounters()
@@ -157,24 +157,24 @@ class Controller:
             agents=self._agent_counts,
         )
         self._end: act.EndJob | None = None
-        self.lending: Lending | None = None  # set if preemption is configured
+        self.preemption: PreemptionRunner | None = None  # set if preemption is configured
         self._measurements: set[asyncio.Task[None]] = set()
         self._shutdown = ShutdownCoordinator(self._links, machine.away)
         self._ask_all = partial(ask_all, self._links)
         self.deputies = Replicator(
-            ledger, self._ask_all, succession, links=self._links, note=self.note, say=say
+            ledger, self._ask_all, succession, links=self._links, note=self.note, log_line=log_line
         )
         self._writer = LedgerWriter(
-            ledger, self.incidents, self._counters, self.deputies, say, self._ledger_failed
+            ledger, self.incidents, self._counters, self.deputies, log_line, self._ledger_failed
         )
         self._log_collector = LogCollector(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
         self._incident_collector = IncidentCollector(
-            ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, say=say
+            ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, log_line=log_line
         )
         self._stall_detector = StallDetector(
             ask_all=self._ask_all,
             nodes=lambda: self.nodes,
-            say=say,
+            log_line=log_line,
             abort=lambda reason: self.request_stop(refusal=reason),
             hang_timeout_s=spec.hang_timeout_s,
         )
@@ -295,13 +295,13 @@ class Controller:
             return self._end.exit_code
         except SupersededError as reason:
             self._end, self._abandoned = act.EndJob(exit_code=SUPERSEDED, reason=str(reason)), True
-            self._say(f"{reason}: this controller is exiting", "error")
+            self._log_line(f"{reason}: this controller is exiting", "error")
             self._shutdown.hard.set()
             return SUPERSEDED
         except Exception:
             log.exception("internal error in the controller")
             self._end, self._abandoned = INTERNAL_ERROR_END, self._outlived
-            self._say(crash_message(self._outlived), "error")
+            self._log_line(crash_message(self._outlived), "error")
             if not self._outlived:
                 self.incidents.ended(
                     {"exit_code": INTERNAL_ERROR_END.exit_code, "reason": INTERNAL_ERROR_END.reason}
@@ -316,9 +316,9 @@ class Controller:
             await self._finish_diagnostics()
             if not self._abandoned:
                 await self._shutdown.stop_agents(self._end)
-                if self.lending is not None:
-                    await self.lending.return_machines(
-                        self._machine.to_give_back(), self._say, self._writer.write
+                if self.preemption is not None:
+                    await self.preemption.return_machines(
+                        self._machine.machines_to_return(), self._log_line, self._writer.write
                     )
             for task in self._measurements:
                 task.cancel()
@@ -383,8 +383,8 @@ class Controller:
                 self._measurements.add(task := asyncio.create_task(self._measure(action)))
                 task.add_done_callback(self._measurements.discard)
             case act.FindPreemptible() | act.PreemptMachine() | act.ReturnMachine():
-                assert self.lending is not None
-                self.lending.execute(action)
+                assert self.preemption is not None
+                self.preemption.execute(action)
             case _ if isinstance(action, (act.StandBy, act.KillWorker, *act.FOR_ONE_WORKER)):
                 self._send(self._places.get(action.worker, ("", -1))[0], action)
             case act.Announce() | act.AnnounceTo():
@@ -399,7 +399,7 @@ class Controller:
                 for node in self._links:
                     self._send(node, action)
             case act.Log():
-                self._say(action.text, action.level)
+                self._log_line(action.text, action.level)
             case act.EndJob():
                 self._end = action
             case act.Persist():

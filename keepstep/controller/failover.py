@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from keepstep.core.failover.election import FIRST_SEAT, Council, best_deputies
+from keepstep.core.failover.election import FIRST_SEAT, Quorum, choose_followers
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply
 from keepstep.core.types import Generation
 from keepstep.errors import KeepstepError, WireError
@@ -55,7 +55,7 @@ class Link(Protocol):
     def connected(self) -> bool: ...
 
     @property
-    def heard_s(self) -> float: ...
+    def last_seen_s(self) -> float: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,14 +67,14 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Succession:
+class FailoverConfig:
     """Failover configuration.
 
     `kit` is the state that a new controller needs in addition to the ledger. `after_s` is how long the
     controller may be unreachable before a follower takes over.
     """
 
-    council: Council
+    council: Quorum
     kit: Mapping[str, Any]
     after_s: float
 
@@ -89,16 +89,16 @@ class Replicator:
         self,
         ledger: Ledger,
         ask: Ask,
-        succession: Succession | None,
+        succession: FailoverConfig | None,
         *,
         links: Mapping[str, Link],
         note: Callable[[dict[str, Any]], None],
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
     ) -> None:
         self._succession = succession
-        self.council = Council() if succession is None else succession.council
+        self.council = Quorum() if succession is None else succession.council
         self._ledger, self._ask = ledger, ask
-        self._links, self._note, self._say = links, note, say
+        self._links, self._note, self._log_line = links, note, log_line
         self._nodes: dict[str, Node] = {}
         self._generation: Generation | None = None
         self._rank_nodes: set[str] = set()  # nodes with ranks
@@ -143,7 +143,7 @@ class Replicator:
         """
         self._recent.extend(entries)
         for entry in entries:
-            take_seats(self.council, entry)
+            apply_membership_change(self.council, entry)
 
     async def wait_for_commit(self) -> None:
         """Wait until all written entries are committed, so that any later controller has them. Raises
@@ -161,7 +161,7 @@ class Replicator:
                 waited_s = time.monotonic() - began_s
                 if waited_s > LOG_AFTER_S and not warned:
                     warned = True
-                    self._say(f"cannot commit decisions until {self._missing(length)} responds", "error")
+                    self._log_line(f"cannot commit decisions until {self._missing(length)} responds", "error")
                 if waited_s > COMMIT_TIMEOUT_S:
                     raise SupersededError(
                         f"this controller could not reach its followers for {COMMIT_TIMEOUT_S:.0f} s"
@@ -223,7 +223,7 @@ class Replicator:
         }
         connected = [name for name in self._nodes if self._connected(name) and name not in gone]
         eligible = [name for name in connected if self._ineligible_until_s.get(name, now_s) <= now_s]
-        voters = council.next_seats(self._choose_followers(eligible), connected, gone)
+        voters = council.next_voters(self._choose_followers(eligible), connected, gone)
         if voters is None:
             if not gone:
                 self._log_availability()
@@ -244,7 +244,7 @@ class Replicator:
         current = [name for name in self.council.deputies if name in eligible]
         ranked = list(dict.fromkeys([*current, *places.values(), *eligible]))
         with_ranks = [name for name in ranked if name in self._rank_nodes]
-        return best_deputies(with_ranks, [name for name in ranked if name not in self._rank_nodes])
+        return choose_followers(with_ranks, [name for name in ranked if name not in self._rank_nodes])
 
     def _log_availability(self) -> None:
         """Log whether failover is available, if that has changed."""
@@ -252,9 +252,11 @@ class Replicator:
         before = self._inherited if logged is None else logged
         self._logged = followers
         if len(followers) > 1 and followers != logged:
-            self._say(f"if this controller fails, {join_with_or(followers)} will take over the job", "info")
+            self._log_line(
+                f"if this controller fails, {join_with_or(followers)} will take over the job", "info"
+            )
         elif len(followers) < 2 <= len(before):
-            self._say(
+            self._log_line(
                 "failover is no longer available: no other node can take over if this controller fails",
                 "warning",
             )
@@ -281,7 +283,9 @@ class Replicator:
                     await self._change_within(POLL_S)
                 continue
             link = self._links[name]
-            if time.monotonic() - link.heard_s > max(UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s):
+            if time.monotonic() - link.last_seen_s > max(
+                UNRESPONSIVE_S, MISSED_HEARTBEATS * link.heartbeat_s
+            ):
                 # Unacknowledged data would be queued ahead of the message that tells the node it was
                 # replaced.
                 await asyncio.sleep(RETRY_S)
@@ -354,7 +358,7 @@ def join_with_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def take_seats(council: Council, entry: Entry) -> bool:
+def apply_membership_change(council: Quorum, entry: Entry) -> bool:
     """Apply a membership change entry and return True. Ignore other entries, and changes based on a stale
     membership.
     """
@@ -364,7 +368,7 @@ def take_seats(council: Council, entry: Entry) -> bool:
     body = entry.value()
     if {*body["were"]} != {*council.seats}:
         return False
-    council.reseat(tuple(body["seats"]), entry.sequence)
+    council.set_voters(tuple(body["seats"]), entry.sequence)
     return True
 
 

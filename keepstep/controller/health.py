@@ -15,7 +15,7 @@ from typing import Any
 
 from keepstep.core.detection.stragglers import Stragglers
 from keepstep.core.events import OTHERS, SEVERITIES, UNKNOWN, HealthSeen, SignalSeen
-from keepstep.core.policy.explain import decided, outlook
+from keepstep.core.policy.explain import describe_decision, describe_response
 from keepstep.core.policy.rules import ANY, Policy
 from keepstep.errors import WireError
 
@@ -99,7 +99,7 @@ class HealthMonitor:
         """Build the response to GET /api/health: every node with its readings, most severe first."""
         snapshot = self._snapshot()
         slots = {item["node"]: item["slots"] for item in snapshot["nodes"]}
-        decisions = {(item["node"], item["slot"]): decided(item) for item in snapshot["verdicts"]}
+        decisions = {(item["node"], item["slot"]): describe_decision(item) for item in snapshot["verdicts"]}
         return {
             "now_s": time.time(),
             "dry_run": self._policy.dry_run or bool(snapshot["observe"]),
@@ -130,7 +130,9 @@ class HealthMonitor:
                 "detail": item.signal.detail,
                 "seen_s": item.seen_s,
                 "count": item.count,
-                "verdict": "" if item.signal.kind == "source" else outlook(self._policy, item.signal),
+                "verdict": ""
+                if item.signal.kind == "source"
+                else describe_response(self._policy, item.signal),
             }
             for item in self._nodes.get(node, {}).values()
         ]

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from keepstep.controller.failover import Replicator
 from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Persist
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger, LedgerWriteFailed
 
 
@@ -25,14 +25,14 @@ class LedgerWriter:
     def __init__(
         self,
         ledger: Ledger,
-        incidents: IncidentBook,
+        incidents: IncidentIndex,
         counters: EventCounters,
         replicator: Replicator,
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
         failed: Callable[[str], None],
     ) -> None:
         self._ledger, self._incidents, self._counters = ledger, incidents, counters
-        self._replicator, self._say, self._failed = replicator, say, failed
+        self._replicator, self._log_line, self._failed = replicator, log_line, failed
         self._lost = 0
         self._executor = ThreadPoolExecutor(1, "keepstep-ledger")
 
@@ -59,7 +59,7 @@ class LedgerWriter:
         for line in written:
             self._incidents.read(line)
         if self._lost:
-            self._say(f"the ledger is writable again ({self._lost} entries are missing)", "warning")
+            self._log_line(f"the ledger is writable again ({self._lost} entries are missing)", "warning")
         self._lost = 0
         self._replicator.on_written(written)
         await self._replicator.wait_for_commit()

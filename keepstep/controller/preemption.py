@@ -12,7 +12,7 @@ from keepstep.platforms.slurm.preemption import Slurm
 PreemptionAction = FindPreemptible | PreemptMachine | ReturnMachine
 
 
-class Lending:
+class PreemptionRunner:
     """Runs preemption actions on a scheduler. `put(event)` sends each result to the state machine."""
 
     def __init__(self, scheduler: Slurm, put: Callable[[PreemptionEvent], None]) -> None:
@@ -31,7 +31,7 @@ class Lending:
     async def return_machines(
         self,
         held: Sequence[ReturnMachine],
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
         persist: Callable[[list[Persist]], Awaitable[None]],
     ) -> None:
         """Return all preempted machines when the job ends."""
@@ -41,8 +41,8 @@ class Lending:
             detail = (await self._scheduler.execute(action)).detail
             what = f"job {action.lent_job}" if action.lent_job else f"preempted machine {action.number}"
             if detail:
-                say(f"{what} was not released and must be released manually: {detail}", "error")
+                log_line(f"{what} was not released and must be released manually: {detail}", "error")
             else:
-                say(f"{what} was released", "info")
+                log_line(f"{what} was released", "info")
             body = {"about": "borrow_over", "number": action.number, "detail": detail}
             await persist([Persist(kind="note", body=body)])

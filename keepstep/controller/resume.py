@@ -27,7 +27,7 @@ _IDENTITY = ("script", "args", "world_size", "launch")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class TakenUp:
+class ResumedRun:
     """A run to resume. `ledger` is open and locked, and the caller must close it."""
 
     ledger: Ledger
@@ -57,22 +57,28 @@ class TakenUp:
         return 0.0
 
 
-def keep(
-    run_dir: RunDirectory, spec: JobSpec, host: str, port: int, again: str = "", *, ranks_beside: bool = False
+def save_job_file(
+    run_dir: RunDirectory,
+    spec: JobSpec,
+    host: str,
+    port: int,
+    restart_command: str = "",
+    *,
+    ranks_beside: bool = False,
 ) -> None:
     """Save what the next controller needs in addition to the ledger. Raises OSError.
 
-    `again` is the restart command to show to users. `ranks_beside` means that the ranks of one node exit with
+    `restart_command` is the restart command to show to users. `ranks_beside` means that the ranks of one node exit with
     this controller.
     """
     body = {"spec": as_json(spec), "host": host, "port": port, "ranks_beside": ranks_beside}
-    body |= {"again": again} if again else {}
+    body |= {"again": restart_command} if restart_command else {}
     write_private(run_dir.job_file, json.dumps(body, indent=2) + "\n")
 
 
-def take_up(
+def open_run(
     run_dir: RunDirectory, spec: JobSpec, *, job: str | None = None, token: str | None = None
-) -> TakenUp:
+) -> ResumedRun:
     """Open a run whose controller is gone. Raises UsageError if it cannot be resumed.
 
     `spec` must match the stored job in its identifying fields. `job` is the job name, if the user gave one.
@@ -84,7 +90,7 @@ def take_up(
         check = ledger.verify()
         if check.flaw is not None:
             raise UsageError(f"{ledger.path} is damaged and cannot be resumed: {check.flaw}")
-        if is_over(ledger):
+        if has_ended(ledger):
             code = next(entry for entry in entries if entry.kind == "end").value().get("exit_code")
             raise UsageError(
                 f"{run_dir.path} already holds a run that has ended (exit code {code}): choose another "
@@ -95,13 +101,13 @@ def take_up(
         if token is None:
             token = _token(run_dir)
         merged = replace(spec, job=stored.job, working_dir=stored.working_dir, env=stored.env)
-        return TakenUp(ledger=ledger, entries=entries, spec=merged, token=token, host=host, port=port)
+        return ResumedRun(ledger=ledger, entries=entries, spec=merged, token=token, host=host, port=port)
     except BaseException:
         ledger.close()
         raise
 
 
-def is_over(ledger: Ledger) -> bool:
+def has_ended(ledger: Ledger) -> bool:
     """Return whether the ledger records the job's end, after which it must not be resumed."""
     return any(entry.kind == "end" for entry in ledger.entries())
 

@@ -110,6 +110,6 @@ class ShutdownCoordinator:
             return False
         heard_after_s = now_s - UNRESPONSIVE_S
         return not any(
-            max(connected_s, self._links[node].heard_s) > heard_after_s
+            max(connected_s, self._links[node].last_seen_s) > heard_after_s
             for node, connected_s in self._connected.items()
         )

@@ -45,7 +45,7 @@ class BatchingSelector(selectors.DefaultSelector):
         return found
 
 
-def gathering_loop() -> asyncio.AbstractEventLoop:
+def batching_loop() -> asyncio.AbstractEventLoop:
     """Create an event loop, for `asyncio.Runner(loop_factory=...)`."""
     return asyncio.SelectorEventLoop(BatchingSelector())
 
@@ -58,7 +58,7 @@ THRESHOLDS = (5_000, 5, 2)
 
 
 @contextlib.contextmanager
-def short_pauses() -> Generator[None]:
+def short_gc_pauses() -> Generator[None]:
     """Keep garbage collection pauses short for the whole process while the block runs."""
     unfrozen_s = time.monotonic()
 

@@ -59,20 +59,20 @@ class _Message:
 
 
 class Webhook:
-    """Delivers events to `url`. Call `start` in the controller's event loop before `tell`."""
+    """Delivers events to `url`. Call `start` in the controller's event loop before `notify`."""
 
     def __init__(
         self,
         url: str,
         secret: str | None,
         job: str,
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
         *,
         first_pause_s: float = FIRST_PAUSE_S,
         max_age_s: float = MAX_AGE_S,
         request_timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> None:
-        self._url, self._secret, self._job, self._say = url, secret, job, say
+        self._url, self._secret, self._job, self._log_line = url, secret, job, log_line
         self._first_pause_s = first_pause_s
         self._max_age_s = max_age_s
         self._request_timeout_s = request_timeout_s
@@ -87,7 +87,7 @@ class Webhook:
         """Start the delivery task."""
         self._task = asyncio.create_task(self._deliver_all(), name="webhook")
 
-    def tell(self, event: str, about: Mapping[str, Any]) -> None:
+    def notify(self, event: str, about: Mapping[str, Any]) -> None:
         """Queue a message without blocking.
 
         `about` is the incident for "incident.opened" and "incident.closed", and the ledger's end entry for
@@ -99,7 +99,7 @@ class Webhook:
         self._waiting.append(_Message(self._body(event, about), time.monotonic()))
         self._more.set()
 
-    def numbers(self) -> dict[str, int]:
+    def stats(self) -> dict[str, int]:
         """Return the delivery counts by outcome and the queue length, for the metrics."""
         return {**self.counts, "waiting": len(self._waiting)}
 
@@ -145,12 +145,12 @@ class Webhook:
             self.counts["delivered"] += 1
             if self._failure_logged:
                 self._failure_logged = False
-                self._say("webhook deliveries are succeeding again", "info")
+                self._log_line("webhook deliveries are succeeding again", "info")
             self._done(message)
             return
         if not self._failure_logged:
             self._failure_logged = True
-            self._say(f"webhook delivery failed ({problem}); retrying", "warning")
+            self._log_line(f"webhook delivery failed ({problem}); retrying", "warning")
         message.tries += 1
         longest_s = min(LAST_PAUSE_S, self._first_pause_s * 2 ** min(message.tries - 1, 10))
         pause_s = longest_s * random.uniform(0.5, 1.0)
@@ -194,7 +194,7 @@ class Webhook:
     def _drop(self, why: str) -> None:
         self.counts["dropped"] += 1
         if self.counts["dropped"] == 1:
-            self._say(f"dropped a webhook message: {why}", "warning")
+            self._log_line(f"dropped a webhook message: {why}", "warning")
 
 
 def _bounded(value: Any) -> Any:

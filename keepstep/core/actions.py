@@ -255,4 +255,4 @@ Action = (
 
 # Actions that the agent only forwards to the worker.
 FOR_ONE_WORKER = (CheckSpare, KeepPerRank, ServeMigration, Prepare)
-FOR_FILL_JOBS = (StartBackfill, StopBackfill)
+FOR_BACKFILL_JOBS = (StartBackfill, StopBackfill)

@@ -11,7 +11,7 @@ from keepstep.core.events import OTHERS, UNKNOWN
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Card:
+class GpuIdentity:
     """A GPU's driver index and, if known, its PCI address ("0000:3b:00") and UUID ("GPU-...")."""
 
     index: int
@@ -31,7 +31,7 @@ def visible_devices(setting: str | None) -> tuple[str, ...] | None:
     return tuple(found)
 
 
-def slot_of(card: Card | None, slots: int, visible: tuple[str, ...] | None) -> tuple[int | None, str]:
+def slot_of(card: GpuIdentity | None, slots: int, visible: tuple[str, ...] | None) -> tuple[int | None, str]:
     """Return (slot, "") for a GPU of this job, otherwise (None, OTHERS) or, if undecidable, (None, UNKNOWN)."""
     if card is None:
         return None, UNKNOWN

@@ -454,10 +454,10 @@ class WorkerFinished:
 
 SEVERITIES = ("info", "warn", "critical")
 # The fields of `SignalSeen` by type, for parsing JSON.
-TEXTS = ("node", "source", "kind", "severity", "device", "detail", "whose")
-WHOLE = ("slot", "code")
-NUMBERS = ("value", "limit", "age_s")
-FLAGS = ("counter",)
+SIGNAL_TEXT_FIELDS = ("node", "source", "kind", "severity", "device", "detail", "whose")
+SIGNAL_INT_FIELDS = ("slot", "code")
+SIGNAL_FLOAT_FIELDS = ("value", "limit", "age_s")
+SIGNAL_BOOL_FIELDS = ("counter",)
 # Values of `SignalSeen.whose` for a device that is not known to belong to the job.
 OTHERS = "others"  # no slot uses it: the signal is displayed but not acted on
 UNKNOWN = "unknown"  # ownership is unknown: the policy alerts but leaves ranks alone

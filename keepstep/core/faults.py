@@ -79,7 +79,7 @@ class CheckFault:
         who = f"worker={self.worker}" if self.slot is None else f"slot={self.slot}"
         return f"{who},check=bad" + (f",since={self.since}" if self.since > 1 else "")
 
-    def strikes(self, worker: int, slot: int, count: int) -> bool:
+    def applies_to(self, worker: int, slot: int, count: int) -> bool:
         """Return whether check number `count` of this worker on this slot should fail."""
         return count >= self.since and (worker == self.worker if self.slot is None else slot == self.slot)
 

@@ -14,7 +14,7 @@ def exit_code_of(status: int | None) -> int:
     return status if status >= 0 else 128 - status
 
 
-def say_status(status: int | None, oom_killed: bool = False) -> str:
+def describe_status(status: int | None, oom_killed: bool = False) -> str:
     """Describe a process status, which is None if the exit was not observed."""
     why = f" ({OUT_OF_MEMORY})" if oom_killed else ""
     if status is None:

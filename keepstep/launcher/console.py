@@ -57,12 +57,12 @@ class _Descriptor:
 class _TerminalHandler(logging.Handler):
     """Sends log records to the terminal's queue. The default handler could block on a full pipe."""
 
-    def __init__(self, say: Callable[[str, str], None]) -> None:
+    def __init__(self, log_line: Callable[[str, str], None]) -> None:
         super().__init__(logging.WARNING)
-        self._say = say
+        self._log_line = log_line
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._say(self.format(record), "error" if record.levelno >= logging.ERROR else "warning")
+        self._log_line(self.format(record), "error" if record.levelno >= logging.ERROR else "warning")
 
 
 class Terminal:
@@ -86,7 +86,7 @@ class Terminal:
         self._last_progress = ""
         self._thread = threading.Thread(target=self._work, name="keepstep-console", daemon=True)
         self._thread.start()
-        self._handler = _TerminalHandler(self.say)
+        self._handler = _TerminalHandler(self.log_line)
         logging.getLogger("keepstep").addHandler(self._handler)
 
     @property
@@ -94,7 +94,7 @@ class Terminal:
         """The interval at which the caller should refresh the status that is displayed."""
         return REFRESH_S if self._draw is not None else PLAIN_PROGRESS_S / 10
 
-    def say(self, text: str, level: str = "info") -> None:
+    def log_line(self, text: str, level: str = "info") -> None:
         """Print a Keepstep message with the "keepstep:" prefix. Errors go to stderr."""
         mark = "" if level == "info" else f"{level}: "
         for line in text.splitlines() or [""]:

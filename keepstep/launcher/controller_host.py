@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.agent.control.failover import where_moved
+from keepstep.agent.control.failover import read_controller_move
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.process import Process
 from keepstep.config.addresses import Endpoint, parse_join
@@ -24,15 +24,15 @@ ATTEMPTS = 5
 
 def moved_to(run_dir: Path | None) -> Endpoint | None:
     """Return the controller's new endpoint, if an earlier agent in this run directory saw a failover."""
-    moved = None if run_dir is None else where_moved(run_dir)
+    moved = None if run_dir is None else read_controller_move(run_dir)
     return None if moved is None else replace(parse_join(moved.url)[0], named=False)
 
 
 class ControllerHost:
     """Runs a controller in a separate process, and restarts it if it is killed."""
 
-    def __init__(self, trust: Credentials, say: Callable[[str, str], None]) -> None:
-        self._trust, self._say = trust, say
+    def __init__(self, trust: Credentials, log_line: Callable[[str, str], None]) -> None:
+        self._trust, self._log_line = trust, log_line
         self._process: Process | None = None
         self._watching: asyncio.Task[None] | None = None
 
@@ -42,7 +42,7 @@ class ControllerHost:
         write_private(folder / "token", self._trust.token)
         self._process = self._spawn(folder)
         self._watching = asyncio.create_task(self._watch(folder))
-        self._say(
+        self._log_line(
             f"the controller is down: this node is replacing it (keepstep status --run {folder})", "warning"
         )
 
@@ -66,7 +66,7 @@ class ControllerHost:
                 stdout=console.fileno(),
                 stderr=console.fileno(),
                 on_exit=lambda: None,
-                group_ends_with_it=False,
+                kill_group_on_exit=False,
             )
 
     async def _watch(self, folder: Path) -> None:
@@ -80,7 +80,7 @@ class ControllerHost:
                 code = -1 if RunDirectory(folder).address_file.exists() else 0
             if code >= 0 and code != EXIT_INTERNAL:
                 return
-            self._say("the controller on this node was killed: restarting it", "warning")
+            self._log_line("the controller on this node was killed: restarting it", "warning")
             await asyncio.sleep(POLL_S)
             self._process = self._spawn(folder)
 

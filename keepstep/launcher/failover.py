@@ -20,7 +20,7 @@ from keepstep.config.auth import Credentials
 from keepstep.config.failover_state import FailoverState, build_failover_state
 from keepstep.config.options import RunOptions
 from keepstep.controller import resume
-from keepstep.controller.failover import Succession
+from keepstep.controller.failover import FailoverConfig
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.errors import UsageError
 from keepstep.ledger.store import Entry
@@ -37,7 +37,7 @@ RECONNECT_WAIT_S, RECONNECT_POLL_S = 2.0, 0.05
 
 def failover_config(
     options: RunOptions, spec: JobSpec, entries: Sequence[Entry], port: int
-) -> Succession | None:
+) -> FailoverConfig | None:
     """Return the controller's failover configuration, or None if failover does not apply to this job."""
     if not options.workers_may_outlive or not options.takeover_s:
         return None
@@ -48,7 +48,7 @@ def failover_config(
     kit = build_failover_state(
         spec, options.failover_settings, options.policy, embedded_node=embedded_node, port=port
     )
-    return Succession(council=council, kit=kit, after_s=options.takeover_s)
+    return FailoverConfig(council=council, kit=kit, after_s=options.takeover_s)
 
 
 async def contact_absent_nodes(
@@ -91,7 +91,7 @@ async def _declare_previous_node_lost(failover_state: FailoverState, controller:
     controller.lose_agent(failover_state.embedded_node, reason, failover_state.gone_since_s)
 
 
-def check_not_superseded(resumed: resume.TakenUp, options: RunOptions) -> None:
+def check_not_superseded(resumed: resume.ResumedRun, options: RunOptions) -> None:
     """Close the ledger and raise UsageError if another node has already replaced this run's controller."""
     council = quorum_from_ledger(resumed.entries)
     if options.failover_state is not None and options.failover_state.council.term > council.term:

@@ -34,10 +34,10 @@ from keepstep.controller import resume
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
 from keepstep.controller.controller import Controller
-from keepstep.controller.preemption import Lending
-from keepstep.controller.tuning import gathering_loop, short_pauses
+from keepstep.controller.preemption import PreemptionRunner
+from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.policy.explain import judged_above
+from keepstep.core.policy.explain import value_thresholds
 from keepstep.core.replicas.formatting import counted
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.timeouts import RULES
@@ -48,7 +48,7 @@ from keepstep.launcher.console import Terminal
 from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
-from keepstep.ledger.signing import Heads
+from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
 from keepstep.platforms.slurm.preemption import Slurm
 from keepstep.wire.auth import read_token
@@ -95,11 +95,11 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
         app = build_app(job.controller, open_metrics=options.telemetry.open_metrics, beside=job.agent_address)
         server = Server(app, sock, name=name, tls=options.trust.tls)
         try:
-            with asyncio.Runner(loop_factory=gathering_loop) as runner:
+            with asyncio.Runner(loop_factory=batching_loop) as runner:
                 return runner.run(job.run(server, warnings))
         finally:
             job.terminal.close()
-            over = not options.workers_may_outlive or resume.is_over(ledger)
+            over = not options.workers_may_outlive or resume.has_ended(ledger)
     finally:
         with contextlib.suppress(LedgerWriteFailed):
             ledger.close()
@@ -126,7 +126,7 @@ def _archive_finished_run(run_dir: RunDirectory, options: RunOptions) -> Path | 
         raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
 
 
-def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.TakenUp | None:
+def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.ResumedRun | None:
     """Open the run in the run directory for resumption, or return None for a new run. Raises UsageError."""
     if not run_dir.ledger.exists():
         return None
@@ -134,12 +134,12 @@ def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.Tak
         Ledger(run_dir.ledger).close()  # raises a more specific error for a newer or foreign ledger
         raise UsageError(f"{run_dir.path} already contains a run: choose another --log-dir")
     name = options.job if options.job_named else None
-    resumed = resume.take_up(run_dir, _spec(options), job=name, token=options.trust.token)
+    resumed = resume.open_run(run_dir, _spec(options), job=name, token=options.trust.token)
     failover.check_not_superseded(resumed, options)
     return resumed
 
 
-def _listen_address(options: RunOptions, resumed: resume.TakenUp | None) -> tuple[str, int]:
+def _listen_address(options: RunOptions, resumed: resume.ResumedRun | None) -> tuple[str, int]:
     """Return where to listen. A restarted controller reuses the address that its agents know."""
     if resumed is None or options.bind.port != 0:
         return options.bind.host, options.bind.port
@@ -156,7 +156,7 @@ class _Job:
         ledger: Ledger,
         bound: tuple[str, int],
         advertise: str,
-        resumed: resume.TakenUp | None,
+        resumed: resume.ResumedRun | None,
     ) -> None:
         self._options = options
         self._bound = bound
@@ -180,7 +180,7 @@ class _Job:
             spec=spec,
             token=options.trust.token or (new_token() if resumed is None else resumed.token),
             ledger=ledger,
-            say=self.terminal.say,
+            log_line=self.terminal.log_line,
             outlived=options.workers_may_outlive,
             policy=options.policy,
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
@@ -193,23 +193,25 @@ class _Job:
             return None
         from keepstep.controller.webhook import Webhook  # importing its HTTP client adds 10% to startup
 
-        webhook = Webhook(telemetry.webhook, telemetry.secret, self.controller.spec.job, self.terminal.say)
-        self.controller.incidents.on_change = webhook.tell
-        self.controller.metrics.webhook = webhook.numbers
+        webhook = Webhook(
+            telemetry.webhook, telemetry.secret, self.controller.spec.job, self.terminal.log_line
+        )
+        self.controller.incidents.on_change = webhook.notify
+        self.controller.metrics.webhook = webhook.stats
         return webhook
 
     async def run(self, server: Server, warnings: Sequence[str]) -> int:
-        options, say = self._options, self.terminal.say
+        options, log_line = self._options, self.terminal.log_line
         for warning in warnings:
-            say(warning, "warning")
+            log_line(warning, "warning")
         job = self.controller.spec.job
         size = f"{counted(options.world_size, 'rank')}, {counted(options.spares, 'spare')}"
-        say(f"job {job}: {size}, run directory {self._run_dir.path}")
+        log_line(f"job {job}: {size}, run directory {self._run_dir.path}")
         if self._resumed is not None:
             count = len(self._resumed.entries)
-            say(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
+            log_line(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
         if options.node is None or options.endpoint is not None:
-            say(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
+            log_line(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
         with self._signals():
             server.start()
             try:
@@ -224,22 +226,22 @@ class _Job:
                 if options.workers_may_outlive:
                     again = build_restart_command(sys.argv, options.script, self._run_dir.path, os.environ)
                     has_ranks = options.node is not None
-                    resume.keep(
+                    resume.save_job_file(
                         self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=has_ranks
                     )
             except OSError as error:
-                say(
+                log_line(
                     "cannot save the job's address, so keepstep status and a restarted controller will "
                     f"not find it: {error}",
                     "warning",
                 )
             if options.slurm_borrow is not None:
                 backend = slurm_backend(options, self._run_dir, server.url, job)
-                self.controller.lending = Lending(backend, self.controller.report)
+                self.controller.preemption = PreemptionRunner(backend, self.controller.report)
             node = options.node
             agent = None if node is None else asyncio.create_task(self._agent(server.url, node), name="agent")
             status_task = asyncio.create_task(self._refresh_status(), name="look")
-            heads = Heads(self._ledger, options.telemetry.signer, self.controller.note, say)
+            heads = HeadRecorder(self._ledger, options.telemetry.signer, self.controller.note, log_line)
             heads_task = asyncio.create_task(heads.run(), name="heads")
             contact_task = asyncio.create_task(
                 failover.contact_absent_nodes(self.controller, self._entries, server.url, options)
@@ -248,7 +250,7 @@ class _Job:
                 self._webhook.start()
             try:
                 limits.raise_open_files()  # one socket per agent, and there may be no local agent to raise it
-                with short_pauses():
+                with short_gc_pauses():
                     code = await self.controller.run()
             finally:
                 status_task.cancel()
@@ -260,7 +262,7 @@ class _Job:
                     await self._webhook.close()
                 await server.stop()
         heads.seal()
-        say(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
+        log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code
 
     def _token_hint(self) -> str:
@@ -271,7 +273,7 @@ class _Job:
         """Run the embedded agent, and notify the controller when it exits for any reason."""
         reason = "the agent has ended"
         name = node.name or "node0"
-        gpu_count.warn_of_shortage(node.slots, self.terminal.say)
+        gpu_count.warn_of_shortage(node.slots, self.terminal.log_line)
         try:
             self._embedded_agent = Agent(
                 AgentConfig(
@@ -283,14 +285,14 @@ class _Job:
                     labels=node.labels,
                     metrics=node.metrics,
                     health=build_source_runner(
-                        node.sources, name, node.slots, self._run_dir.path, self.terminal.say
+                        node.sources, name, node.slots, self._run_dir.path, self.terminal.log_line
                     ),
                     run_dir=self._run_dir.path,
                     advertise=self._advertise,
                     peer_port=node.peer_port,
                     embedded=True,
                     stop_grace_s=node.stop_grace_s,
-                    cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.say),
+                    cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.log_line),
                     console=self._show,
                 )
             )
@@ -301,7 +303,7 @@ class _Job:
             if isinstance(error, UsageError) and self._resumed is None:  # training has not started
                 self.controller.request_stop(hard=True, refusal=str(error))
             else:
-                self.terminal.say(reason, "error")
+                self.terminal.log_line(reason, "error")
         finally:
             self._has_agent = False
             self.controller.lose_agent(name, reason)
@@ -352,9 +354,9 @@ class _Job:
         self._stop_signals += 1
         name = signal.Signals(number).name
         if self._stop_signals == 1:
-            self.terminal.say(f"{name}: stopping the job gracefully (repeat to force)", "warning")
+            self.terminal.log_line(f"{name}: stopping the job gracefully (repeat to force)", "warning")
         else:
-            self.terminal.say(f"{name} again: stopping the job immediately", "warning")
+            self.terminal.log_line(f"{name} again: stopping the job immediately", "warning")
         self.controller.request_stop(name, hard=self._stop_signals > 1)
 
 
@@ -395,7 +397,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         scale_switch_timeout="switch" not in options.timeouts,
         spare_check_s=options.spare_check_s,
         spare_memory_bytes=options.spare_memory_bytes,
-        borrows=options.slurm_borrow is not None,
+        can_preempt=options.slurm_borrow is not None,
         stop_grace_s=options.stop_grace_s,
         observe=options.mode == "observe",
         nodes=options.nnodes,
@@ -430,7 +432,7 @@ def _spec(options: RunOptions) -> JobSpec:
         replica_check_steps=options.replica_check_steps,
         timeouts=options.timeouts,
         state_transport=options.state_transport,
-        judged_above=judged_above(options.policy),
+        judged_above=value_thresholds(options.policy),
     )
 
 

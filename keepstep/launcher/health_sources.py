@@ -9,7 +9,7 @@ from pathlib import Path
 from keepstep.config.health import SourceOptions
 from keepstep.core.devices import visible_devices
 from keepstep.monitor.gpus import GPUS
-from keepstep.monitor.runner import Watch
+from keepstep.monitor.runner import SourceRunner
 from keepstep.monitor.source import Place, Source
 from keepstep.monitor.sources.host import HostSource
 from keepstep.monitor.sources.infiniband import PORTS, InfinibandSource
@@ -18,14 +18,14 @@ from keepstep.monitor.sources.kubernetes import KubernetesSource
 from keepstep.monitor.sources.nvml import NvmlSource
 from keepstep.monitor.sources.prometheus import PrometheusSource
 from keepstep.monitor.sources.slurm import SlurmSource
-from keepstep.monitor.sources.spool import DroppedReports
+from keepstep.monitor.sources.spool import SpoolSource
 
 # In the order of `config.SOURCES`.
-CLASSES: Mapping[str, type[Source]] = {
+SOURCE_CLASSES: Mapping[str, type[Source]] = {
     "host": HostSource,
     "kernel": KernelSource,
     "nvml": NvmlSource,
-    "report": DroppedReports,
+    "report": SpoolSource,
     "prometheus": PrometheusSource,
     "infiniband": InfinibandSource,
     "slurm": SlurmSource,
@@ -34,14 +34,14 @@ CLASSES: Mapping[str, type[Source]] = {
 
 
 def build_source_runner(
-    options: SourceOptions, node: str, slots: int, run_dir: Path, say: Callable[[str, str], None]
-) -> Watch | None:
+    options: SourceOptions, node: str, slots: int, run_dir: Path, log_line: Callable[[str, str], None]
+) -> SourceRunner | None:
     """Return the health monitor for this node, or None if no source is selected."""
     place = Place(node, slots, visible_devices(os.environ.get("CUDA_VISIBLE_DEVICES")))
     sources = [_source(name, options, place, run_dir) for name in options.names]
     if not sources:
         return None
-    return Watch(node, sources, say=say, asked=options.names if options.asked else ())
+    return SourceRunner(node, sources, log_line=log_line, asked=options.names if options.asked else ())
 
 
 def drop_directory(run_dir: Path, node: str) -> Path:
@@ -60,7 +60,7 @@ def _source(name: str, options: SourceOptions, place: Place, run_dir: Path) -> S
             return NvmlSource(place)
         case "report":
             folder = options.of("report", "directory")
-            return DroppedReports(place, Path(folder) if folder else drop_directory(run_dir, place.node))
+            return SpoolSource(place, Path(folder) if folder else drop_directory(run_dir, place.node))
         case "prometheus":
             return PrometheusSource(place, _where(name, options), options.of(name, "metrics"))
         case "infiniband":

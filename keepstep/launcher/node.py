@@ -60,7 +60,7 @@ class _Node:
 
     async def run(self, warnings: Sequence[str]) -> int:
         for warning in warnings:
-            self._terminal.say(warning, "warning")
+            self._terminal.log_line(warning, "warning")
         with self._signals():
             info = await self._find_controller()
             if info is None:
@@ -69,21 +69,21 @@ class _Node:
             return await self._serve(info)
 
     async def _serve(self, info: ControllerInfo) -> int:
-        node, say = self._node, self._terminal.say
+        node, log_line = self._node, self._terminal.log_line
         advertise = own_address(node.advertise, "--advertise") if node.advertise else info.local_address
         run_dir = node.run_dir or Path.cwd() / DEFAULT_PARENT / info.job
         name = node.name or node_name(advertise)
         if node.unranked:
             name = unique_name(name, info.job)
-        say(
+        log_line(
             f"{name} ({advertise}, {counted(node.slots, 'slot')}) joins job {info.job} at {self._endpoint}, "
             f"run directory {run_dir}"
         )
         url = self._endpoint.url(tls=node.trust.tls is not None)
         assert node.trust.token is not None
-        host = ControllerHost(node.trust, say)
+        host = ControllerHost(node.trust, log_line)
         host.adopt(run_dir, name)
-        gpu_count.warn_of_shortage(node.slots, say)
+        gpu_count.warn_of_shortage(node.slots, log_line)
         self._agent = Agent(
             AgentConfig(
                 controller_url=url.replace("http", "ws", 1) + "/agent",
@@ -94,17 +94,17 @@ class _Node:
                 slots=node.slots,
                 labels=node.labels,
                 metrics=node.metrics,
-                health=build_source_runner(node.sources, name, node.slots, run_dir, say),
+                health=build_source_runner(node.sources, name, node.slots, run_dir, log_line),
                 run_dir=run_dir,
                 advertise=advertise,
                 peer_port=node.peer_port,
                 working_dir=self._working_dir,
                 stop_grace_s=node.stop_grace_s,
                 signal_grace_s=node.signal_grace_s,
-                cpus=numa.bindings(node.numa_binding, node.slots, say),
+                cpus=numa.bindings(node.numa_binding, node.slots, log_line),
                 isolation_timeout_s=node.isolation_timeout_s,
                 console=self._show,
-                say=say,
+                log_line=log_line,
                 host_controller=host.start,
             )
         )
@@ -114,7 +114,7 @@ class _Node:
             await self._agent.run()
         except ProtectionError as error:
             if self._signal is None:
-                say(f"{name} is leaving the job: {error}", "error")
+                log_line(f"{name} is leaving the job: {error}", "error")
                 return EXIT_TEMPFAIL if self._agent.joined else 1
         finally:
             await host.end(over=self._agent.ended is not None)
@@ -122,9 +122,11 @@ class _Node:
         if ended is None:
             assert self._signal is not None
             where = ", and its ranks were migrated" if self._agent.draining.done else ""
-            say(f"{name} has left the job after {self._signal.name}{where}")
+            log_line(f"{name} has left the job after {self._signal.name}{where}")
             return 0 if self._agent.draining.done else 128 + self._signal
-        say(f"job {info.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": "))
+        log_line(
+            f"job {info.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": ")
+        )
         return ended.exit_code
 
     async def _find_controller(self) -> ControllerInfo | None:
@@ -151,7 +153,7 @@ class _Node:
                         f"no controller at {self._endpoint} after {timeout_s:.0f} s: {error}"
                     ) from None
                 if now_s >= next_log_s:
-                    self._terminal.say(f"waiting for the controller at {self._endpoint}: {error}")
+                    self._terminal.log_line(f"waiting for the controller at {self._endpoint}: {error}")
                     next_log_s = now_s + LOG_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopped.wait(), RETRY_S)
@@ -178,16 +180,20 @@ class _Node:
         self._stopped.set()
         node, agent = self._node, self._agent
         if again:
-            self._terminal.say(f"{number.name} again: stopping this node's workers immediately", "warning")
+            self._terminal.log_line(
+                f"{number.name} again: stopping this node's workers immediately", "warning"
+            )
         elif (
             agent is not None and agent.can_drain and number == node.drain_signal and node.drain_grace_s != 0
         ):
             grace_s = node.drain_grace_s or agent.draining.default_grace_s()
             text = f"{number.name}: draining this node, which leaves the job within {grace_s:g} s"
-            self._terminal.say(f"{text} (repeat to force)", "warning")
+            self._terminal.log_line(f"{text} (repeat to force)", "warning")
             agent.drain(number.name, grace_s)
             return
         else:
-            self._terminal.say(f"{number.name}: this node is leaving the job (repeat to force)", "warning")
+            self._terminal.log_line(
+                f"{number.name}: this node is leaving the job (repeat to force)", "warning"
+            )
         if self._agent is not None:
             self._agent.leave(number.name, hard=again, forward=number)

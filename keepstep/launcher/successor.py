@@ -24,7 +24,7 @@ def run_successor(folder: Path) -> int:
         lines = failover_state.entries.read_text().splitlines()
         restore(run_dir.ledger, [Entry(*json.loads(line)) for line in lines])
         port = failover_state.port if _is_free(failover_state.advertise, failover_state.port) else 0
-        resume.keep(run_dir, failover_state.spec, failover_state.advertise, port)
+        resume.save_job_file(run_dir, failover_state.spec, failover_state.advertise, port)
     return launch(_options(failover_state, folder), ())
 
 

@@ -16,7 +16,7 @@ PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
 _KINDS = ("incident", "incident_phase", "incident_closed")
 
 
-class IncidentBook:
+class IncidentIndex:
     """All incidents of a job. An incident's `state` is open, closed, or observed (no action taken in observe
     mode).
     """
@@ -28,7 +28,7 @@ class IncidentBook:
         self.on_change: Callable[[str, Mapping[str, Any]], None] | None = None
 
     @classmethod
-    def from_entries(cls, entries: Iterable[Entry]) -> IncidentBook:
+    def from_entries(cls, entries: Iterable[Entry]) -> IncidentIndex:
         """Build the index from all entries of a ledger."""
         index = cls()
         for entry in entries:
@@ -93,7 +93,7 @@ class IncidentBook:
         return len(self._incidents)
 
 
-def incidents_of(run_dir: Path) -> list[dict[str, Any]]:
+def read_incidents(run_dir: Path) -> list[dict[str, Any]]:
     """Return the incidents in a run directory, oldest first. Raises UsageError if it has no ledger."""
     with LedgerReader(run_dir / "ledger.sqlite") as reader:
-        return IncidentBook.from_entries(reader.entries()).all()
+        return IncidentIndex.from_entries(reader.entries()).all()

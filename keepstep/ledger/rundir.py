@@ -39,7 +39,7 @@ class Address:
     named: bool = True
 
 
-class NotForYou(UsageError):  # noqa: N818
+class AccessDeniedError(UsageError):
     """The current user cannot access a file or directory. The message names its owner."""
 
     def __init__(self, path: Path) -> None:
@@ -80,20 +80,20 @@ class RunDirectory:
     def read_token_file(self) -> Path:
         return self.path / "token.read"
 
-    def evidence_of(self, incident: int, node: str) -> Path:
+    def diagnostics_path(self, incident: int, node: str) -> Path:
         """Return the path of the diagnostics archive collected from a node for an incident."""
         return self.path / "evidence" / f"incident-{incident}" / f"{node}.tar.gz"
 
-    def last_lines_of(self, node: str) -> Path:
+    def log_tail_path(self, node: str) -> Path:
         """Return the path of the log tails collected from a node."""
         return self.path / "logs" / f"{node}.last.json"
 
     @property
-    def is_a_nodes(self) -> bool:
+    def is_agent_only(self) -> bool:
         """Whether only an agent has written here: there are logs but no ledger."""
         return (self.path / "logs").is_dir() and not self.ledger.exists()
 
-    def heir(self) -> RunDirectory:
+    def latest(self) -> RunDirectory:
         """Return the directory with the latest ledger.
 
         After a failover, the new controller writes to its own subdirectory, because several nodes may share a
@@ -143,7 +143,7 @@ class RunDirectory:
         for file in (self.address_file, self.token_file, self.read_token_file):
             file.unlink(missing_ok=True)
 
-    def again(self) -> str | None:
+    def restart_command(self) -> str | None:
         """Return the command that restarts this run's controller, or None if the job cannot outlive its
         controller.
         """
@@ -163,7 +163,7 @@ class RunDirectory:
         check.
 
         A controller on another machine cannot be checked from here and is assumed to be running. Raises
-        `NotForYou` if the address file is unreadable, since another user's controller may be running.
+        `AccessDeniedError` if the address file is unreadable, since another user's controller may be running.
         """
         try:
             raw: Any = json.loads(self.address_file.read_text())
@@ -176,7 +176,7 @@ class RunDirectory:
                 named=bool(raw.get("named", True)),
             )  # fmt: skip
         except PermissionError:
-            raise NotForYou(self.address_file) from None
+            raise AccessDeniedError(self.address_file) from None
         except (OSError, ValueError, KeyError, TypeError):
             return None
         return found if dead or elsewhere or _alive(found.pid) else None
@@ -187,19 +187,19 @@ def new_token() -> str:
     return secrets.token_urlsafe(32)
 
 
-def newest_run(parent: Path = DEFAULT_PARENT, *, nodes_do: bool = False) -> RunDirectory:
+def newest_run(parent: Path = DEFAULT_PARENT, *, include_agent_only: bool = False) -> RunDirectory:
     """Return the most recent run under `parent`. Raises UsageError if there is none.
 
-    With `nodes_do`, directories that only an agent has written to count as runs too.
+    With `include_agent_only`, directories that only an agent has written to count as runs too.
     """
     ledgers = [*parent.glob("*/ledger.sqlite"), *parent.glob("*/controller-*-*/ledger.sqlite")]
-    runs = {RunDirectory(parent / path.relative_to(parent).parts[0]).heir().path for path in ledgers}
-    if nodes_do:
+    runs = {RunDirectory(parent / path.relative_to(parent).parts[0]).latest().path for path in ledgers}
+    if include_agent_only:
         runs |= {path.parent for path in parent.glob("*/logs")}
     if not runs:
         for folder in (parent, *parent.glob("*/")):  # glob silently skips unreadable directories
             if folder.is_dir() and not os.access(folder, os.R_OK | os.X_OK):
-                raise NotForYou(folder)
+                raise AccessDeniedError(folder)
         raise UsageError(
             f"no run found under {parent}/: specify the run directory (--run DIR), or query the "
             "controller: keepstep status --join HOST:PORT --token-file FILE"

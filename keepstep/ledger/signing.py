@@ -51,7 +51,7 @@ class Signer:
         return self._key.sign(statement(sequence, digest)).hex()
 
 
-class Heads:
+class HeadRecorder:
     """Periodically logs the ledger's head and records it through `note`."""
 
     def __init__(
@@ -59,10 +59,10 @@ class Heads:
         ledger: Ledger,
         signer: Signer | None,
         note: Callable[[dict[str, Any]], None],
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
     ) -> None:
         self._ledger, self._signer = ledger, signer
-        self._note, self._say = note, say
+        self._note, self._log_line = note, log_line
 
     def body(self) -> dict[str, Any]:
         """Return a note with the latest entry's sequence and hash, signed if there is a key."""
@@ -76,7 +76,7 @@ class Heads:
             await asyncio.sleep(interval_s)
             body = self.body()
             self._note(body)
-            self._say(f"ledger: {body['sequence']} entries, head {body['hash']}", "info")
+            self._log_line(f"ledger: {body['sequence']} entries, head {body['hash']}", "info")
 
     def seal(self) -> None:
         """Sign the last entry of a finished job. Call this after the controller has stopped writing."""
@@ -84,7 +84,7 @@ class Heads:
             try:
                 self._ledger.append("note", self.body())
             except LedgerWriteFailed as failure:
-                self._say(f"could not sign the end of the ledger: {failure}", "warning")
+                self._log_line(f"could not sign the end of the ledger: {failure}", "warning")
 
 
 def check_signatures(entries: Iterable[Entry], public_key: Path) -> str:

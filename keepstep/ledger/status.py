@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Entry
 
 
 def live_status(
-    snapshot: Mapping[str, Any], index: IncidentBook, *, mode: str, started_s: float
+    snapshot: Mapping[str, Any], index: IncidentIndex, *, mode: str, started_s: float
 ) -> dict[str, Any]:
     """Return the status of a running job. `started_s` is a Unix time."""
     over = snapshot["exit_code"] is not None
@@ -112,7 +112,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
 
     `state` is "lost" if there is no end entry: the controller was killed or its machine went down.
     """
-    index = IncidentBook.from_entries(entries)
+    index = IncidentIndex.from_entries(entries)
     job: dict[str, Any] = {}
     generation: dict[str, Any] = {}
     places: dict[int, dict[str, Any]] = {}

@@ -20,7 +20,7 @@ from typing import Any, Self
 
 from keepstep.controller.verify_ledger import GENESIS, entry_hash, first_flaw
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.rundir import NotForYou
+from keepstep.ledger.rundir import AccessDeniedError
 
 FORMAT_VERSION = 1
 APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
@@ -264,7 +264,7 @@ def _connect(path: Path, *, read_only: bool) -> sqlite3.Connection:
         # The controller writes from one helper thread and reads from others, but never concurrently.
         return sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=5.0)
     if not os.access(path, os.R_OK):
-        raise NotForYou(path)
+        raise AccessDeniedError(path)
     file = path.resolve()
     log = file.with_name(f"{file.name}-wal")
     for suffix in ("?mode=ro", "?mode=ro&immutable=1"):  # immutable: a finished ledger on a read-only disk

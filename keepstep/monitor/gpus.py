@@ -9,16 +9,16 @@ import re
 import threading
 from pathlib import Path
 
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 
 GPUS = Path("/proc/driver/nvidia/gpus")
 DRIVER_TIMEOUT_S = 5.0
 _UUID = re.compile(r"^GPU UUID:\s*(GPU-\S+)", re.MULTILINE)
 
 
-def cards(folder: Path = GPUS) -> tuple[Card, ...]:
+def cards(folder: Path = GPUS) -> tuple[GpuIdentity, ...]:
     """Return all GPUs. If `folder` is not the default, read it instead of querying the driver."""
-    found: list[Card] = []
+    found: list[GpuIdentity] = []
     if folder == GPUS:
         # Query in a thread, so that a hung driver does not block the caller.
         thread = threading.Thread(target=_query_driver, args=(found,), name="health-gpus", daemon=True)
@@ -27,7 +27,9 @@ def cards(folder: Path = GPUS) -> tuple[Card, ...]:
         if found and not thread.is_alive():
             return tuple(found)
     buses = sorted((bus_of(entry.name), entry) for entry in folder.glob("*:*"))
-    return tuple(Card(index=index, bus=bus, uuid=_uuid(entry)) for index, (bus, entry) in enumerate(buses))
+    return tuple(
+        GpuIdentity(index=index, bus=bus, uuid=_uuid(entry)) for index, (bus, entry) in enumerate(buses)
+    )
 
 
 def bus_of(address: str) -> str:
@@ -38,7 +40,7 @@ def bus_of(address: str) -> str:
     return f"{int(domain, 16):04x}:{bus}:{device}"
 
 
-def _query_driver(found: list[Card]) -> None:
+def _query_driver(found: list[GpuIdentity]) -> None:
     """Append the driver's GPUs to `found`. Appends nothing if the driver is missing or reports no PCI
     addresses.
     """
@@ -56,7 +58,7 @@ def _query_driver(found: list[Card]) -> None:
             handle = nvml.nvmlDeviceGetHandleByIndex(index)
             pci = nvml.nvmlDeviceGetPciInfo(handle)
             bus = f"{pci.domain:04x}:{pci.bus:02x}:{pci.device:02x}"
-            listed.append(Card(index=index, bus=bus, uuid=nvml.nvmlDeviceGetUUID(handle)))
+            listed.append(GpuIdentity(index=index, bus=bus, uuid=nvml.nvmlDeviceGetUUID(handle)))
         found.extend(listed)
     except nvml.NVMLError:
         return

@@ -27,7 +27,7 @@ CLOSE_TIMEOUT_S = 0.5
 log = logging.getLogger(__name__)
 
 
-class Watch:
+class SourceRunner:
     """Runs the health sources of one node. `run` polls until cancelled.
 
     `asked` lists the sources that the user requested explicitly. If one of those is unavailable, a warning is
@@ -39,12 +39,12 @@ class Watch:
         node: str,
         sources: Sequence[Source],
         *,
-        say: Callable[[str, str], None] | None = None,
+        log_line: Callable[[str, str], None] | None = None,
         asked: Sequence[str] = (),
         deadline_s: float = DEADLINE_S,
     ) -> None:
         self._node = node
-        self._say = say or (lambda text, level: None)
+        self._log_line = log_line or (lambda text, level: None)
         self._asked = frozenset(asked)
         self._deadline_s = deadline_s
         self._waiting: collections.deque[SignalSeen] = collections.deque(maxlen=MAX_WAITING)
@@ -96,7 +96,7 @@ class Watch:
     def _report_status(self, source: str, severity: str, detail: str) -> None:
         """Report the status of a source itself."""
         if severity != "info" or (detail.startswith("requires") and source in self._asked):
-            self._say(f"health source {source}: {detail}", "warning")
+            self._log_line(f"health source {source}: {detail}", "warning")
         else:
             log.info("health source %s: %s", source, detail)
         self._put(

@@ -6,7 +6,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-from keepstep.core.devices import Card, slot_of
+from keepstep.core.devices import GpuIdentity, slot_of
 from keepstep.core.events import OTHERS, SignalSeen
 
 
@@ -24,7 +24,7 @@ class Place:
     slots: int = 1
     visible: tuple[str, ...] | None = None
 
-    def about(self, card: Card | None, signal: SignalSeen) -> SignalSeen:
+    def about(self, card: GpuIdentity | None, signal: SignalSeen) -> SignalSeen:
         """Return the signal with the GPU's slot filled in. Signals about a GPU that no slot uses are
         downgraded to info.
         """

@@ -9,7 +9,7 @@ import sys
 import time
 
 from keepstep.errors import InvariantError
-from keepstep.sim.fleet import Month, MonthCluster
+from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
 from keepstep.sim.rates import DAY_S
 from keepstep.sim.run import run_seed, sweep
@@ -54,11 +54,11 @@ def _one(seed: int, trace: bool) -> int:
 
 
 def _month(arguments: argparse.Namespace) -> int:
-    month = Month(
+    month = FleetConfig(
         ranks=arguments.ranks, spares=arguments.spares, days=arguments.days, seed=arguments.seed or 1
     )
     try:
-        result = MonthCluster(month, print if arguments.trace else lambda text: None).run()
+        result = FleetSimulation(month, print if arguments.trace else lambda text: None).run()
     except (Violation, InvariantError) as broken:
         print(f"FAILED: {broken}")
         return 1

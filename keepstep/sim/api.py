@@ -12,13 +12,13 @@ from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.events import WorkerEvent
 from keepstep.sim.event_queue import Callback, Channel, EventQueue
 from keepstep.sim.invariants import Invariants, WorkerState
-from keepstep.sim.scenario import Story
+from keepstep.sim.scenario import Scenario
 
 
 class Cluster(Protocol):
     """Implemented by `keepstep.sim.cluster.Cluster`."""
 
-    scenario: Story
+    scenario: Scenario
     event_queue: EventQueue
     invariants: Invariants
     controller: JobMachine | None

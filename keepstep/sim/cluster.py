@@ -53,7 +53,7 @@ from keepstep.sim.faults import inject_fault, on_cue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.migration import handle_migration_action, schedule_migrations
 from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_idle
-from keepstep.sim.scenario import Story
+from keepstep.sim.scenario import Scenario
 from keepstep.sim.virtual_worker import VirtualWorker
 
 LIVENESS_TIMEOUT_S = 3000.0
@@ -65,7 +65,7 @@ class Cluster:
 
     def __init__(
         self,
-        scenario: Story,
+        scenario: Scenario,
         worker_machine: type[WorkerMachine] = WorkerMachine,
         job_machine: type[JobMachine] = JobMachine,
         trace: list[str] | None = None,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from keepstep.core.types import Generation, Vote
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.core.worker.recovery_plan import verdict
+from keepstep.core.worker.recovery_plan import compute_plan
 from keepstep.sim import api
 from keepstep.sim.invariants import Violation
 
@@ -100,7 +100,7 @@ class Communicator:
         self.votes[worker.number] = vote
         self._wait(worker)
         if len(self.votes) == len(self.generation.members):
-            if verdict(tuple(self.votes.values())).target is None:
+            if compute_plan(tuple(self.votes.values())).target is None:
                 self.cluster.invariants.rolled_back(self.generation.number, self.arrived.values())
             for member in list(self.arrived.values()):
                 self._deliver(member, member.votes_counted)

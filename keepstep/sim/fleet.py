@@ -31,11 +31,11 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
-from keepstep.core.job.batching import joined
+from keepstep.core.job.batching import merge_events
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Course, Generation, Lineage, RecoveryPlan, Vote
-from keepstep.core.worker.recovery_plan import verdict
+from keepstep.core.worker.recovery_plan import compute_plan
 from keepstep.sim.event_queue import EventQueue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.rates import CAUSES, DAY_S, FAILURES_PER_RANK_DAY
@@ -44,7 +44,7 @@ SETTLE_S = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Month:
+class FleetConfig:
     """Simulation parameters, with times in seconds.
 
     `rate` is a multiple of the published failure rate. `recovery_s` is the time from an announcement to the
@@ -83,17 +83,17 @@ class Outcome:
         return sum(self.failures.values())
 
 
-class MonthCluster:
+class FleetSimulation:
     """One simulation run. Raises Violation if an invariant fails or training does not resume."""
 
     def __init__(
         self,
-        month: Month,
-        say: Callable[[str], None] = lambda text: None,
+        month: FleetConfig,
+        log_line: Callable[[str], None] = lambda text: None,
         same_failure_limit: int = 1_000_000,
     ) -> None:
         self.month = month
-        self._say = say
+        self._log_line = log_line
         self._rng = Random(month.seed)
         self._event_queue = EventQueue()
         self._machine = JobMachine(
@@ -197,7 +197,7 @@ class MonthCluster:
                 case EndJob():
                     self._end = action
                 case Log():
-                    self._say(f"{self._event_queue.now_s / DAY_S:7.3f} d  {action.text}")
+                    self._log_line(f"{self._event_queue.now_s / DAY_S:7.3f} d  {action.text}")
 
     def _starter(self, order: StartWorker) -> Callable[[], None]:
         def start() -> None:
@@ -283,7 +283,7 @@ class MonthCluster:
                 )
             elif members:
                 resumed = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
-                self._dispatch(joined(node, resumed))
+                self._dispatch(merge_events(node, resumed))
         self._trained_s = self._event_queue.now_s
         if self._stopped_s is not None and not generation.fresh:
             self._stalled_s += self._event_queue.now_s - self._stopped_s
@@ -314,7 +314,7 @@ class MonthCluster:
             )
             for worker, rank in places.items()
         ]
-        found = verdict(votes)
+        found = compute_plan(votes)
         if found.target != self._step:
             return self._no_copy_left(generation, found)
         for node, workers in self._live_workers.items():
@@ -334,7 +334,7 @@ class MonthCluster:
                         )
                     )
             for course, plans in by_course.items():
-                self._dispatch(joined(node, plans))
+                self._dispatch(merge_events(node, plans))
                 if course is Course.RECEIVE:
                     for item in plans:
                         assert isinstance(item, RecoveryPlanned)

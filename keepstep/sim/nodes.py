@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from keepstep.core.actions import Probe
-from keepstep.core.detection.heartbeats import ASKING_S
+from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
@@ -125,7 +125,7 @@ def partition_node(cluster: api.Cluster) -> None:
         cluster.reachability.leave(VICTIM)
         _rejoin(cluster)
 
-    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S - ASKING_S, heartbeat_late)
+    cluster.event_queue.after(HEARTBEAT_TIMEOUT_S - PROBE_TIMEOUT_S, heartbeat_late)
     cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
     cluster.event_queue.after(heals_s, heal)
 

@@ -12,22 +12,22 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from keepstep.core.accounting.classify import Recorded, classify
+from keepstep.core.accounting.classify import FailureRecord, classify
 from keepstep.core.accounting.guarantee import Failure as Counted
 from keepstep.core.accounting.guarantee import Tally
 from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.core.actions import Action, Persist
 from keepstep.core.events import FingerprintTaken, RecoveryPlanned, Resumed
-from keepstep.core.job.batching import joined
+from keepstep.core.job.batching import merge_events
 from keepstep.core.types import Course, Generation, RecoveryPlan
-from keepstep.sim.fleet import SETTLE_S, Month, MonthCluster
+from keepstep.sim.fleet import SETTLE_S, FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
 from keepstep.sim.trace import Failure
 
 HOUR_S = 3600.0
 WITHIN_S = 60.0  # maximum time from a failure to the opening of its incident
 BUG = "bug"
-SAYS = {
+RESOLUTION_LABELS = {
     "rebuilt": "replaced by a spare",
     "moved": "migrated live",
     "same_map": "reconnected",
@@ -57,7 +57,7 @@ class Resolved:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Replayed:
+class ReplayResult:
     """The result of each failure in trace order, and the tally that `keepstep guarantee report` would
     compute.
 
@@ -94,15 +94,15 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
 
 
 def replay(
-    month: Month, failures: Sequence[Failure], say: Callable[[str], None] = lambda text: None
-) -> Replayed:
+    month: FleetConfig, failures: Sequence[Failure], log_line: Callable[[str], None] = lambda text: None
+) -> ReplayResult:
     """Replay the failures. `month` gives the job's size and timings."""
     found: list[Resolved] = []
     histories: list[JobHistory] = []
     left, now_s = list(failures), 0.0
     repairs: list[tuple[float, int]] = []
     while left:
-        job = _Job(replace(month, seed=month.seed + len(found)), left, now_s, repairs, say)
+        job = _Job(replace(month, seed=month.seed + len(found)), left, now_s, repairs, log_line)
         job.play()
         found += job.found
         histories.append(read_history(job.ledger, job.ledger[-1][1]))
@@ -117,12 +117,12 @@ def replay(
         for place, history in enumerate(histories)
         for item in history.failures
     ]
-    return Replayed(
+    return ReplayResult(
         failures=sorted(found, key=lambda item: order[id(item.failure)]), guarantee=Tally.of(counted)
     )
 
 
-def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, int]]) -> float:
+def _starts_again_s(month: FleetConfig, from_s: float, repairs: Sequence[tuple[float, int]]) -> float:
     """Return the earliest time from `from_s` on at which there are enough machines for all ranks."""
     slots = month.ranks + month.spares - sum(count for due_s, count in repairs if due_s > from_s)
     for due_s, count in repairs:
@@ -133,18 +133,18 @@ def _starts_again_s(month: Month, from_s: float, repairs: Sequence[tuple[float, 
     return from_s
 
 
-class _Job(MonthCluster):
+class _Job(FleetSimulation):
     """One job of the replay, from its start until the last failure or until the core ends it."""
 
     def __init__(
         self,
-        month: Month,
+        month: FleetConfig,
         failures: Sequence[Failure],
         began_s: float,
         repairs: Sequence[tuple[float, int]],
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
     ) -> None:
-        super().__init__(month, say, same_failure_limit=3)
+        super().__init__(month, log_line, same_failure_limit=3)
         self.found: list[Resolved] = []
         self.ledger: list[Line] = []
         self.repairs = [(due_s, slots) for due_s, slots in repairs if due_s > began_s]
@@ -264,7 +264,7 @@ class _Job(MonthCluster):
                     if worker in self._places(generation)
                 ]
                 if back:
-                    self._dispatch(joined(node, back))
+                    self._dispatch(merge_events(node, back))
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         """Report a rollback as the members would. The core then restarts the script from its own checkpoint."""
@@ -301,7 +301,7 @@ class _Job(MonthCluster):
     def _record(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
         """Record results. `body` is the closed incident, or None if there was none or the job ended first."""
         found = classify(
-            Recorded(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)
+            FailureRecord(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)
         )
         self.found += [
             Resolved(failure=item, how=how, kept=found.resolved, stalled_s=found.stalled_s, reason=reason)

@@ -55,7 +55,7 @@ class Cue:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Story:
+class Scenario:
     """The parameters of one run. `shards[r]` is rank r's replica set; `moves` is the number of migrations and
     drains.
     """
@@ -76,7 +76,7 @@ class Story:
         return len(self.shards)
 
 
-def generate_scenario(seed: int) -> Story:
+def generate_scenario(seed: int) -> Scenario:
     """Return the scenario for a seed, deterministically."""
     rng = Random(seed)
     name, shards = WORLDS[rng.randrange(len(WORLDS))]
@@ -102,7 +102,7 @@ def generate_scenario(seed: int) -> Story:
     # happen in.
     migration_rng = Random(seed ^ 0x30E)
     moves = migration_rng.randint(1, 3) if migration_rng.random() < MIGRATION_PROBABILITY else 0
-    return Story(
+    return Scenario(
         seed=seed,
         name=name,
         shards=shards,

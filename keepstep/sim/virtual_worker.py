@@ -18,18 +18,17 @@ from keepstep.core.events import (
 )
 from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import (
+    AbortGroups,
     ApplyUpdate,
+    BarrierPassed,
     BlockEnded,
     CastVote,
     CollectiveFailed,
-    Complain,
     Connect,
     Connected,
     CopyCompleted,
     CopyStarted,
-    CutGroups,
-    EnterGate,
-    GatePassed,
+    EnterBarrier,
     GradientsCompleted,
     Interrupted,
     Leave,
@@ -38,6 +37,7 @@ from keepstep.core.worker.events import (
     Publish,
     ReceiveState,
     RedoStep,
+    ReportFailure,
     SafePointReached,
     ServeState,
     StepStarted,
@@ -105,12 +105,12 @@ class VirtualWorker:
         """Step the state machine and execute its actions."""
         for action in self.machine.step(event):
             match action:
-                case EnterGate():
+                case EnterBarrier():
                     assert self.communicator is not None
                     self.communicator.contribute(self, "gate", self.machine.step_count, action.pending)
-                case Complain():
+                case ReportFailure():
                     self._report_failure(action)
-                case CutGroups():
+                case AbortGroups():
                     self._abort_groups()
                 case Connect():
                     self._connect(action.generation)
@@ -167,7 +167,7 @@ class VirtualWorker:
         """Exit in any phase, because all ranks have finished."""
         self.cluster.exit(self, 0)
 
-    def _report_failure(self, action: Complain) -> None:
+    def _report_failure(self, action: ReportFailure) -> None:
         self.cluster.log(
             f"w{self.number} reports a failure in generation {action.generation}: {action.reason}"
         )
@@ -248,7 +248,7 @@ class VirtualWorker:
         self._invalidate_callbacks()
         number = communicator.generation.number
         self.handle(VotesCounted(generation=number, votes=tuple(communicator.votes.values())))
-        plan = self.machine.verdict
+        plan = self.machine.recovery_plan
         if not self.alive or plan is None:
             return
         course = plan.courses[self.number]
@@ -314,14 +314,14 @@ class VirtualWorker:
         self.cluster.log(f"w{self.number} passes the commit barrier of step {step}")
         if step >= self.cluster.scenario.steps:
             self.finished = True
-            self.handle(GatePassed(pending=pending))
+            self.handle(BarrierPassed(pending=pending))
             assert self.machine.generation is not None
             generation = self.machine.generation.number
             self.cluster.report(self, WorkerFinished(worker=self.number, step=step, generation=generation))
             self._schedule(0.05, lambda: self.cluster.exit(self, 0))
             return
         self.migration_source.after_barrier(pending)
-        self.handle(GatePassed(pending=pending))
+        self.handle(BarrierPassed(pending=pending))
 
     def _apply(self) -> None:
         if self.machine.step_count >= self.cluster.scenario.steps:

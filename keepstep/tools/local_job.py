@@ -26,7 +26,7 @@ import psutil
 
 from keepstep.client.step_reports import Line, ReportReader
 from keepstep.errors import KeepstepError
-from keepstep.ledger.incidents import incidents_of
+from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
 
 
@@ -56,7 +56,7 @@ class JobFailed(KeepstepError):  # noqa: N818  # an outcome rather than a bug
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Harm:
+class SentSignal:
     """A signal sent to a rank's worker. `at_s` is the Unix time just before it was sent."""
 
     rank: int
@@ -147,7 +147,7 @@ class LaunchedJob:
 
     def incidents(self) -> list[dict[str, Any]]:
         """Return the incidents in the ledger, oldest first."""
-        return incidents_of(self.run_dir)
+        return read_incidents(self.run_dir)
 
     def _get(self, path: str) -> dict[str, Any] | None:
         address = RunDirectory(self.run_dir).address()
@@ -202,9 +202,9 @@ class LaunchedJob:
 
     # ---- fault injection ------------------------------------------------------------------------
 
-    def strike(
+    def send_signal(
         self, rank: int, number: signal.Signals = signal.SIGKILL, pids: Mapping[int, int] | None = None
-    ) -> Harm:
+    ) -> SentSignal:
         """Send a signal to the worker that last reported for `rank`.
 
         If timing matters, pass a recent result of `workers` as `pids` to skip the process scan.
@@ -217,7 +217,7 @@ class LaunchedJob:
             raise JobFailed(f"no live worker runs rank {rank}:\n{self.last_output()}")
         at_s = time.time()
         os.kill(pid, number)
-        return Harm(rank=rank, worker=newest.worker, pid=pid, signal=number, at_s=at_s)
+        return SentSignal(rank=rank, worker=newest.worker, pid=pid, signal=number, at_s=at_s)
 
     def end(self) -> None:
         """Stop the job with SIGTERM, and kill all of its processes after END_GRACE_S."""

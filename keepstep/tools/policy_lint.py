@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from keepstep.core.events import SEVERITIES
 from keepstep.core.policy.rules import ANY, Policy, Rule
-from keepstep.launcher.health_sources import CLASSES
+from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 MIN_READ_INTERVAL_S = 5.0  # no source reads a value more often
 CONTROLLER_SIGNALS = {"straggler": ("slow_rank",)}
@@ -39,7 +39,7 @@ def _covers(first: Rule, rule: Rule) -> bool:
 
 
 def _unknown_signal(rule: Rule) -> str | None:
-    sent = {name: tuple(source.kinds) for name, source in CLASSES.items()} | CONTROLLER_SIGNALS
+    sent = {name: tuple(source.kinds) for name, source in SOURCE_CLASSES.items()} | CONTROLLER_SIGNALS
     if rule.source != ANY and rule.source not in sent:
         return f"there is no source {rule.source!r} ({', '.join(sent)}), unless you post its signals yourself"
     known_kinds = {kind for name, kinds in sent.items() if rule.source in (ANY, name) for kind in kinds}
@@ -52,7 +52,7 @@ def _too_often(rule: Rule) -> str | None:
     """Return a reason if the rule needs more readings than its window can contain."""
     if rule.above is None and not rule.over_limit:
         return None
-    source = CLASSES.get(rule.source)
+    source = SOURCE_CLASSES.get(rule.source)
     every_s = MIN_READ_INTERVAL_S if source is None else max(MIN_READ_INTERVAL_S, source.interval_s)
     if rule.source == "report" or rule.times <= rule.window_s / every_s + 1:
         return None

@@ -6,7 +6,14 @@ import json
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.events import FLAGS, NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
+from keepstep.core.events import (
+    SEVERITIES,
+    SIGNAL_BOOL_FIELDS,
+    SIGNAL_FLOAT_FIELDS,
+    SIGNAL_INT_FIELDS,
+    SIGNAL_TEXT_FIELDS,
+    SignalSeen,
+)
 from keepstep.errors import UsageError, in_short
 
 
@@ -37,13 +44,13 @@ def _signal(value: Any) -> tuple[float, SignalSeen, int | None]:
     body = dict(value)
     at_s, rank = body.pop("at_s"), body.pop("rank", None)
     for name, one in (*body.items(), ("at_s", at_s), ("rank", rank)):
-        if name in TEXTS:
+        if name in SIGNAL_TEXT_FIELDS:
             fine = isinstance(one, str)
-        elif name in WHOLE or name == "rank":
+        elif name in SIGNAL_INT_FIELDS or name == "rank":
             fine = one is None or (type(one) is int and one >= 0)
-        elif name in (*NUMBERS, "at_s"):
+        elif name in (*SIGNAL_FLOAT_FIELDS, "at_s"):
             fine = type(one) in (int, float) or (one is None and name in ("value", "limit"))
-        elif name in FLAGS:
+        elif name in SIGNAL_BOOL_FIELDS:
             fine = isinstance(one, bool)
         else:
             raise ValueError(f"unknown field {name!r}")

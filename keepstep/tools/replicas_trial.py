@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.config.script_check import check_script
-from keepstep.core.replicas.rules import ABOUT, answer
-from keepstep.core.replicas.table import Holder, ReplicaBook
+from keepstep.core.replicas.rules import ABOUT, table_with_summary
+from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
@@ -34,9 +34,11 @@ def trial(
         body = _described(script, arguments, ranks, folder, limit_s)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    book = ReplicaBook.load(body)
+    book = ReplicaTable.load(body)
     per_node = ranks // nodes
-    return answer(book, {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}, 0)
+    return table_with_summary(
+        book, {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}, 0
+    )
 
 
 def _described(

@@ -23,7 +23,7 @@ from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer import passthrough
 from keepstep.trainer.cuda import nccl
 from keepstep.trainer.data.factory import cursor_for
-from keepstep.trainer.data.loader_workers import keep_belongings
+from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.process_group import BACKEND_NAME, register
 from keepstep.trainer.distributed.registry import Place
@@ -31,9 +31,9 @@ from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.loop.loop import Loop
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.unmanaged import UnmanagedUpdates, track_joins
-from keepstep.trainer.migration.source import Lender
-from keepstep.trainer.parallel.pipelines import begin_every_step_clean
-from keepstep.trainer.parallel.wrappers import note_new_ones, with_built
+from keepstep.trainer.migration.source import MigrationSource
+from keepstep.trainer.parallel.pipelines import patch_pipeline_schedules
+from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
 from keepstep.trainer.rank_state.recorder import check_per_rank
 from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
 from keepstep.trainer.recovery.recovery import connect_group, open_fabric, rendezvous
@@ -51,7 +51,7 @@ from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
 from keepstep.trainer.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unregistered.watch import watch_unregistered
-from keepstep.trainer.validation.update_inputs import notice_schedulers
+from keepstep.trainer.validation.update_inputs import track_schedulers
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.shared_memory import Phase
 
@@ -84,7 +84,7 @@ class _Worker:
     session: Session
     progress: Progress
     faults: Faults
-    migration_source: Lender
+    migration_source: MigrationSource
     promotion: Promotion
     reports: Reports
     unmanaged: UnmanagedUpdates
@@ -155,7 +155,11 @@ def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:
     session = Session(Identity.from_environment())
-    progress, faults, migration_source = Progress(), Faults.from_environment(session), Lender(session)
+    progress, faults, migration_source = (
+        Progress(),
+        Faults.from_environment(session),
+        MigrationSource(session),
+    )
     spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
     exit_hooks = ExitHooks(session, progress)
     session.on_device_error = exit_hooks.device_failed
@@ -165,8 +169,8 @@ def _init_protected(
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
     session.start()
     enter_init(session)
-    keep_belongings(os.path.dirname(session.identity.socket_path), session.identity.page_path)
-    notice_schedulers()
+    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.page_path)
+    track_schedulers()
     torch._dynamo.trace_rules.add(
         "keepstep"
     )  # compiled code calls Keepstep's groups and hooks, which Dynamo must not trace
@@ -176,17 +180,17 @@ def _init_protected(
     if session.device_type == "cuda":
         setup_s = math.ceil(timeout_s(session, "communicator"))
         for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
-            session.say(notice)
-    session.page.enter(Phase.PARKED)
+            session.log(notice)
+    session.segment.enter(Phase.PARKED)
     spare_check.run_initial_check()
     if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
         devices.select_cuda_device(backend)
     session.link.send(WorkerIdle(worker=session.worker, readiness="warm", pid=os.getpid()))
     generation = session.await_rank(symmetric=symmetric)
-    session.page.enter(Phase.SETUP)
+    session.segment.enter(Phase.SETUP)
     groups = session.groups
     register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"])
-    note_new_ones()
+    track_ddp_wrappers()
     track_joins()
     groups.connect_new = functools.partial(_connect_new_group, session)
     if generation is not None and generation.fresh:
@@ -196,12 +200,12 @@ def _init_protected(
         _start_fresh(session, generation)
     else:
         rank = _warmup_rank(session) if generation is None else _rank_in(session, generation)
-        session.rehearsing = True
-        groups.settle(solo=True)
+        session.warming_up = True
+        groups.set_state(solo=True)
         groups.replay_log = fetch_replay_log(session, rank)
     set_rank_environment(rank, provisional=generation is None)
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
-    if not session.rehearsing:
+    if not session.warming_up:
         session.dispatch(Connected(generation=session.generation_number))
     reports = Reports(session.identity.run_dir, session.worker)
     unmanaged = UnmanagedUpdates(session, reports)
@@ -256,18 +260,18 @@ def _start_fresh(session: Session, generation: Generation) -> None:
         session.await_restart()
     groups = session.groups
     groups.replay_log = ReplayLog()
-    groups.settle(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
+    groups.set_state(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
     if groups.poisoned:
         session.await_restart()
 
 
 def _end_setup(session: Session) -> None:
     """End the setup phase. From here on, collectives outside a step or an aside are rejected."""
-    ddp.hand_over(with_built(session.protected.modules.values()))
-    session.groups.settle(place=Place.OUTSIDE)
+    ddp.install_bucket_groups(with_wrappers(session.protected.modules.values()))
+    session.groups.set_state(place=Place.OUTSIDE)
     protected = session.protected
     if warning := devices.other_gpu_warning({**protected.parameters(), **protected.buffers()}):
-        session.say(f"warning: {warning}")
+        session.log(f"warning: {warning}")
         protected.mark_inexact(warning)
 
 
@@ -384,7 +388,7 @@ class Run:
             return devices.local_cuda_device()
         if not self._warned_of_gpus:
             self._warned_of_gpus = True
-            self._session.say(GPUS_UNUSED)
+            self._session.log(GPUS_UNUSED)
         return torch.device("cpu")
 
     # ---- state ----------------------------------------------------------------------------------
@@ -510,7 +514,7 @@ class Run:
             return unprotected(reason)
         cursor = None if loader is None else cursor_for(session, loader, epochs)
         session.protected.check(symmetric=worker.promotion.symmetric)
-        if not session.rehearsing:
+        if not session.warming_up:
             session.learn_shard()
         self._loop = Loop(
             session,
@@ -524,8 +528,8 @@ class Run:
             on_promoted=self._promoted,
         )
         send_replay_log(session)
-        begin_every_step_clean()
-        if not session.rehearsing:
+        patch_pipeline_schedules()
+        if not session.warming_up:
             _end_setup(session)
         session.groups.close_loop = self._close_loop
         return watch_unregistered(self._iterate(worker, self._loop, unprotected), session, loader)
@@ -550,7 +554,7 @@ class Run:
             except GeneratorExit:
                 if session.groups.place is Place.OUTSIDE:
                     self._collectives_at_end = session.groups.collectives
-                    session.groups.settle(place=Place.AFTER_BREAK)
+                    session.groups.set_state(place=Place.AFTER_BREAK)
                 raise
 
     def _unprotected_steps(
@@ -565,9 +569,9 @@ class Run:
         """After a `break`, wait until every rank has left the loop."""
         assert self._loop is not None
         session, progress = self._loop.session, self._loop.progress
-        if not progress.closed_gates and has_invalid_results(session, progress):
-            session.leave("the script left its loop based on an aborted step", status=EXIT_PEER_LOST)
-        while not progress.closed_gates:
+        if not progress.final_barriers and has_invalid_results(session, progress):
+            session.terminate("the script left its loop based on an aborted step", status=EXIT_PEER_LOST)
+        while not progress.final_barriers:
             self._loop.pass_final_barrier()
         session.set_past_barriers(True)
 
@@ -606,11 +610,11 @@ class Run:
                 raise UsageError(LATE_REPORT)
             worker.reports.add(values)
         except UsageError as error:
-            if worker.session.page.step <= LAST_REJECTED_STEP:
+            if worker.session.segment.step <= LAST_REJECTED_STEP:
                 raise
             if not self._warned_of_report:
                 self._warned_of_report = True
-                worker.session.say(f"{caller_location()}: ignored: {error}")
+                worker.session.log(f"{caller_location()}: ignored: {error}")
 
     def finish(self, work: Callable[[], None]) -> None:
         """Run `work` on rank 0 after the loop, with protection. Call this on every rank.
@@ -645,11 +649,11 @@ class Run:
         done = False
         self._finishes += 1
         while (
-            self._loop.progress.closed_gates <= self._finishes
+            self._loop.progress.final_barriers <= self._finishes
         ):  # one barrier ends the loop, plus one per call
             if self.rank == 0 and not done:
-                session.page.enter(Phase.ASIDE)
-                session.groups.settle(place=Place.FINISH)
+                session.segment.enter(Phase.ASIDE)
+                session.groups.set_state(place=Place.FINISH)
                 try:
                     work()
                 except StepInterrupted:

@@ -27,10 +27,10 @@ from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.runtime import devices
 from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.exit_status import install_status_writer
-from keepstep.trainer.runtime.peer_client import Directory
+from keepstep.trainer.runtime.peer_client import PeerDirectory
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.wire.messages import Fenced
-from keepstep.wire.shared_memory import Page, Phase
+from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
 REASON = "a required PyTorch feature is missing"  # set by the caller that selects the fallback
@@ -134,10 +134,10 @@ class _Worker:
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
         tls = TlsFiles.from_environment()
-        self._directory = Directory(self._identity, None if tls is None else tls.client())
+        self._directory = PeerDirectory(self._identity, None if tls is None else tls.client())
         self._assigned = threading.Event()
         self._generation: Generation | None = None
-        self._segment = Page.open(self._identity.page_path)
+        self._segment = WorkerSegment.open(self._identity.page_path)
         self._link = AgentClient(self._identity, self._on_message, self._orphaned)
 
     def start(self, backend: str | None) -> None:

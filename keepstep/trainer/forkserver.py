@@ -19,13 +19,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from keepstep.trainer.runtime.forked_exit import keep_inherited, work_and_end
+from keepstep.trainer.runtime.forked_exit import keep_inherited, run_and_exit
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, recording_rank_reads
-from keepstep.trainer.runtime.script_runner import run, show_as
+from keepstep.trainer.runtime.script_runner import run, set_proc_cmdline
 from keepstep.trainer.runtime.spare_start import wait_for_rank
 
 MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
-OWN = ("keepstep.trainer.api",)  # every protected script imports these
+KEEPSTEP_MODULES = ("keepstep.trainer.api",)  # every protected script imports these
 
 
 def serve(agent: socket.socket) -> dict[str, Any]:
@@ -75,7 +75,7 @@ def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error
         for name in os.environ.keys() - environment.keys():
             del os.environ[name]
         os.environ.update(environment)
-        show_as(request["command"], environment)
+        set_proc_cmdline(request["command"], environment)
     except OSError as error:
         os.write(error_fd, str(error).encode())
         os._exit(1)
@@ -98,7 +98,7 @@ def main(agent: socket.socket, modules: str) -> None:
     # Keeps torch.cuda.is_available() from initializing CUDA. Workers get their own environment.
     os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
     with recording_rank_reads() as early_readers:
-        for name in (*modules.split(","), *OWN):
+        for name in (*modules.split(","), *KEEPSTEP_MODULES):
             try:
                 importlib.import_module(name)
             except Exception as error:
@@ -120,7 +120,7 @@ def main(agent: socket.socket, modules: str) -> None:
         )
     if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
         guard_rank_variables(wait_for_rank)
-    work_and_end(lambda: run(request["command"]), inherited)
+    run_and_exit(lambda: run(request["command"]), inherited)
 
 
 if __name__ == "__main__":

@@ -87,10 +87,10 @@ def _use_loader() -> None:
 def _use_group() -> None:
     """Check that torch can construct Keepstep's process group and query its rank from C++."""
     from keepstep.trainer.distributed.process_group import BACKEND_NAME, ElasticGroup, register
-    from keepstep.trainer.distributed.registry import Groups, Place
+    from keepstep.trainer.distributed.registry import GroupRegistry, Place
 
-    registry: Groups[ElasticGroup] = Groups(1)
-    registry.settle(place=Place.SETUP, solo=True)
+    registry: GroupRegistry[ElasticGroup] = GroupRegistry(1)
+    registry.set_state(place=Place.SETUP, solo=True)
     register(registry, devices=["cpu"])
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=0, world_size=1)
     total = torch.ones(1)
@@ -111,20 +111,20 @@ def _use_gloo() -> None:
     group.allreduce([total]).wait()
     backend: Any = group._get_backend(torch.device("cpu"))
     backend.allreduce([total], dist.AllreduceOptions()).wait()
-    fabric.cut()
+    fabric.abort()
 
 
 def _use_ddp() -> None:
     from keepstep.trainer.distributed import ddp
     from keepstep.trainer.parallel import resets, wrappers
 
-    wrappers.note_new_ones()
+    wrappers.track_ddp_wrappers()
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2))
     _check_attributes("Module", model)
     _check_attributes("DistributedDataParallel", model)
-    if model not in wrappers.with_built():
+    if model not in wrappers.with_wrappers():
         raise RuntimeError("a new DDP wrapper was not detected")
-    ddp.hand_over([model])
+    ddp.install_bucket_groups([model])
     model(torch.ones(1, 2)).sum().backward()
     resets.reset([model])
     _check_attributes("Join", model.join())
@@ -151,7 +151,7 @@ def _use_fsdp() -> None:
     model: Any = torch.nn.Linear(2, 2)
     fully_shard(model, mesh=init_device_mesh("cpu", (1,), mesh_dim_names=("shard",)))
     model(torch.ones(1, 2)).sum().backward()
-    if model not in wrappers.with_built():
+    if model not in wrappers.with_wrappers():
         raise RuntimeError("a sharded module was not found")
     resets.reset([model])
     state = model._get_fsdp_state()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.transfer.client import Received, fetch_manifest, receive, tell_source
+from keepstep.transfer.client import Received, fetch_manifest, notify_source, receive
 from keepstep.transfer.errors import TransferCancelledError, TransferError
 from keepstep.transfer.manifest import Manifest, TensorSpec
 from keepstep.transfer.server import StateServer
@@ -15,6 +15,6 @@ __all__ = [
     "TransferCancelledError",
     "TransferError",
     "fetch_manifest",
+    "notify_source",
     "receive",
-    "tell_source",
 ]

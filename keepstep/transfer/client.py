@@ -26,10 +26,10 @@ from keepstep.transfer.protocol import (
     REFUSED_PIECE,
     REQUEST,
     STILL_OFFERED,
-    answer,
     greeting,
     read_into,
     readable,
+    recv_json,
     send_json,
     set_stall_timeout,
     shut_down,
@@ -103,7 +103,7 @@ def fetch_manifest(
         ) from None
 
 
-def tell_source(
+def notify_source(
     address: str, token: str, key: str, held: int | None, *, tls: ssl.SSLContext | None = None
 ) -> None:
     """Tell a source which step of its `key` offer this target holds. `held` is None if none arrived in time.
@@ -114,7 +114,7 @@ def tell_source(
         with _connect(address, token, CONNECT_TIMEOUT_S, tls) as sock:
             send_json(sock, {"op": "note", "key": key, "wait_s": 0.0, "held": held})
             sock.settimeout(CONNECT_TIMEOUT_S)
-            reply = answer(sock)
+            reply = recv_json(sock)
             if reply is None or reply.get("ready") is not True:
                 raise WireError("closed the connection" if reply is None else _rejection_reason(reply))
     except (OSError, WireError, ValueError) as error:
@@ -254,7 +254,7 @@ class _Stream(threading.Thread):
         left = max(self._stop_at - time.monotonic(), 0.001)
         send_json(sock, {**self._request, "wait_s": _WAIT_SHARE * left})
         sock.settimeout(left)
-        reply = answer(sock)
+        reply = recv_json(sock)
         if reply is None:
             raise ConnectionResetError("closed the connection")
         if not reply.get("ready"):

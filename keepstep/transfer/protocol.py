@@ -51,7 +51,7 @@ def send_json(sock: socket.socket, message: dict[str, Any]) -> None:
     send_frame(sock, json.dumps(message).encode())
 
 
-def answer(sock: socket.socket) -> dict[str, Any] | None:
+def recv_json(sock: socket.socket) -> dict[str, Any] | None:
     """Read a JSON object, or return None at the end of the stream. Raises WireError or OSError."""
     payload = recv_frame(sock)
     if payload is None:

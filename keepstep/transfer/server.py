@@ -28,10 +28,10 @@ from keepstep.transfer.protocol import (
     REFUSED_PIECE,
     REQUEST,
     STILL_OFFERED,
-    answer,
     is_greeting,
     read_into,
     readable,
+    recv_json,
     send_json,
     set_stall_timeout,
     shut_down,
@@ -193,7 +193,7 @@ class StateServer:
                 send_json(sock, {"refused": "wrong token"})
                 _drain(sock)
                 return
-            message = answer(sock)
+            message = recv_json(sock)
             if message is not None:
                 self._reply(sock, message)
         except (OSError, WireError):

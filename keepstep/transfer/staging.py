@@ -26,7 +26,7 @@ def _is_dense_cuda(tensor: torch.Tensor) -> bool:
     return tensor.is_cuda and tensor.is_contiguous() and not tensor.is_conj() and not tensor.is_neg()
 
 
-class Landing:
+class ReceiveBuffers:
     """A target's buffers: each tensor's own memory, or a staging copy until `commit`."""
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
@@ -45,7 +45,7 @@ class Landing:
         """Extra memory held until `commit`, in bytes."""
         return sum(stage.nbytes for _, stage in self._staged)
 
-    def land(self) -> None:
+    def commit(self) -> None:
         """Copy the staged data into the tensors and free the staging copies."""
         while self._staged:
             tensor, stage = self._staged.pop()

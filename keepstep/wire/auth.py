@@ -61,7 +61,7 @@ def reply(token: str, banner: bytes, greeting: bytes, message: bytes) -> bytes:
     return _proof(token, _LISTENER, banner, greeting, message) + message
 
 
-def message_of(token: str, banner: bytes, greeting: bytes, answer: bytes) -> bytes:
+def verify_reply(token: str, banner: bytes, greeting: bytes, answer: bytes) -> bytes:
     """Return the message in the listener's reply. Raises WireError if the listener lacks the token."""
     proof, message = answer[:PROOF_BYTES], answer[PROOF_BYTES:]
     if not hmac.compare_digest(proof, _proof(token, _LISTENER, banner, greeting, message)):

@@ -37,7 +37,7 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
     )
 
 
-def changed(old: Announce | None, change: AnnounceChange) -> Announce:
+def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
     """Apply a delta and return the full announcement. Raises WireError if it does not apply to `old`."""
     if old is None or old.generation.number != change.base:
         known = "none" if old is None else str(old.generation.number)

@@ -51,7 +51,7 @@ OPERATIONS = (
     "recv_anysource",
 )
 CODES = {name: code for code, name in enumerate(OPERATIONS)}
-FIRST_PAIRED = CODES["send"]
+FIRST_P2P_CODE = CODES["send"]
 
 _MAGIC = 0x3167_6E69_7270_656B  # "keprng1"; the last character is the layout version
 _WORD_MAGIC, _WORD_WORKER, _WORD_GROUPS = 0, 1, 2
@@ -105,7 +105,7 @@ class GroupLog:
         return max(counts, default=0)
 
 
-def ring_path(segment_path: str) -> str:
+def flight_recorder_path(segment_path: str) -> str:
     """Return the path of the flight recorder that belongs to a worker's segment."""
     return os.path.splitext(segment_path)[0] + ".ring"
 
@@ -121,7 +121,7 @@ def group_label(ranks: Sequence[int], ordinal: int) -> str:
 # ---- writing ----
 
 
-class GroupRing:
+class GroupRecorder:
     """The ring buffer of one group. Recording takes well under a microsecond and validates nothing."""
 
     __slots__ = ("_buffer", "_entries_at", "_generation", "_position", "_section_at", "_sequence", "_words")
@@ -149,7 +149,7 @@ class GroupRing:
     def enter(self, code: int, byte_count: int, peer: int = 0) -> int:
         """Record the start of a collective and return its position, for `ended` and `failed`."""
         self._position = position = self._position + 1
-        if code < FIRST_PAIRED:
+        if code < FIRST_P2P_CODE:
             self._sequence += 1
         else:
             code |= (peer + 1) << 8
@@ -179,7 +179,7 @@ class GroupRing:
             self._words[at + _ENDED_AT] = time.monotonic_ns() | _FAILED
 
 
-class Ring:
+class FlightRecorder:
     """The flight recorder file. The worker calls `create` and the agent calls `open`."""
 
     def __init__(self, descriptor: int, size: int) -> None:
@@ -189,7 +189,7 @@ class Ring:
         self._words = self._bytes.cast("Q")
 
     @classmethod
-    def create(cls, path: str, worker: int) -> Ring:
+    def create(cls, path: str, worker: int) -> FlightRecorder:
         """Create or truncate the file, readable only by its owner. Raises OSError."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
         try:
@@ -205,7 +205,7 @@ class Ring:
         return recorder
 
     @classmethod
-    def open(cls, path: str) -> Ring:
+    def open(cls, path: str) -> FlightRecorder:
         """Map an existing file. Raises OSError, or WireError if its format or version is wrong."""
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -218,7 +218,7 @@ class Ring:
             os.close(descriptor)
             raise
 
-    def add_group(self) -> GroupRing | None:
+    def add_group(self) -> GroupRecorder | None:
         """Allocate a ring buffer for a group. Return None if there is no room, leaving the group unrecorded."""
         number = self._words[_WORD_GROUPS]
         if number >= MAX_GROUPS:
@@ -229,7 +229,7 @@ class Ring:
         except OSError:
             return None
         self._words[_WORD_GROUPS] = number + 1
-        return GroupRing(self._bytes, self._words, at)
+        return GroupRecorder(self._bytes, self._words, at)
 
     def copy(self) -> bytes:
         """Return a raw snapshot, which `read` can parse later."""
@@ -303,5 +303,5 @@ def _call(entry: tuple[int, ...]) -> Call:
         entered_ns=entered_ns,
         ended_ns=ended_ns & ~_FAILED,
         failed=bool(ended_ns & _FAILED),
-        peer=peer if code >= FIRST_PAIRED else None,
+        peer=peer if code >= FIRST_P2P_CODE else None,
     )

@@ -16,7 +16,7 @@ WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetc
 
 # After a reconnect, the latest event of each of these types is resent, both from worker to agent and from
 # agent to controller. Receivers must tolerate duplicates.
-TOLD_AGAIN = (
+RESENT_EVENTS = (
     events.FailureReported,
     events.FingerprintTaken,
     events.MigrationSourceReady,

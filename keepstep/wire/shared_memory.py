@@ -20,7 +20,7 @@ from types import TracebackType
 from keepstep.core.timeouts import Workload
 from keepstep.errors import WireError
 
-DEFAULT_RECORD_BYTES, MOST_RECORD_BYTES = 4 << 20, 8 << 20  # must fit into one message as base64
+DEFAULT_RECORD_BYTES, MAX_RECORD_BYTES = 4 << 20, 8 << 20  # must fit into one message as base64
 
 # Recovery may need any of start(T), gate(T), start(T+1) and gate(T+1). Writes go to a fifth slot, so that a
 # crash during a write loses none of the four.
@@ -40,7 +40,7 @@ _NO_EXIT = 0xFFFF_FFFF_FFFF_FFFF
 # The low half of the exit word, which the C library's `putw` can write during process exit.
 EXIT_STATUS_AT = 8 * _WORD_EXIT + (0 if sys.byteorder == "little" else 4)
 # Two words for the node-local commit barrier (keepstep.trainer.distributed.barriers).
-GATE_WORDS = (16, 17)
+BARRIER_WORDS = (16, 17)
 _WORD_LOOP_EXIT = 23
 # Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
@@ -97,7 +97,7 @@ class Totals:
     record_bytes: int
 
 
-class Page:
+class WorkerSegment:
     """The mapped segment. It supports one writing thread in one process and any number of readers."""
 
     def __init__(self, path: str, descriptor: int, size: int) -> None:
@@ -118,7 +118,7 @@ class Page:
         self._sequence = 0
 
     @classmethod
-    def create(cls, path: str, worker: int, record_bytes: int = DEFAULT_RECORD_BYTES) -> Page:
+    def create(cls, path: str, worker: int, record_bytes: int = DEFAULT_RECORD_BYTES) -> WorkerSegment:
         """Create the file, readable only by its owner. Memory is allocated as it is used.
 
         Raises FileExistsError, or ValueError if `record_bytes` is not positive.
@@ -142,7 +142,7 @@ class Page:
             raise
 
     @classmethod
-    def open(cls, path: str) -> Page:
+    def open(cls, path: str) -> WorkerSegment:
         """Map an existing segment. Raises OSError, or WireError if its format or version is wrong."""
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         try:
@@ -173,7 +173,7 @@ class Page:
         os.close(self._descriptor)
         self._descriptor = -1
 
-    def __enter__(self) -> Page:
+    def __enter__(self) -> WorkerSegment:
         return self
 
     def __exit__(
@@ -251,7 +251,7 @@ class Page:
         words[_WORD_STEPS_NS] += spent_ns
         words[_WORD_STEPS_TIMED] += 1
 
-    def count_gate(self, spent_ns: int) -> None:
+    def count_barrier(self, spent_ns: int) -> None:
         """Count a successful commit barrier. `spent_ns` covers writing the state record and waiting."""
         words = self._words
         words[_WORD_GATES_NS] += spent_ns

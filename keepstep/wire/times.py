@@ -22,7 +22,7 @@ def to_relative_time(message: Any, now_s: float) -> Any:
     )
 
 
-def placed(message: Any, now_s: float) -> Any:
+def to_local_time(message: Any, now_s: float) -> Any:
     """Return the message with its timestamp on the receiver's clock. Future times are clamped to `now_s`."""
     age = getattr(message, _TIMESTAMP_FIELD, None)
     return (

@@ -113,7 +113,7 @@ def _context(files: TlsFiles, protocol: int, by_name: bool) -> ssl.SSLContext:
     return context
 
 
-def await_objection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
+def wait_for_rejection(sock: ssl.SSLSocket, wait_s: float = 0.3) -> None:
     """Wait briefly for the server to reject our certificate, in protocols where the client writes first.
 
     In TLS 1.3 the client's handshake completes before its certificate is verified, and writing immediately

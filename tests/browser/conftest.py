@@ -7,12 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.browser.chromium import Chromium, find_chromium
-from tests.support.needs import lacking
+from tests.support.needs import skip_or_fail
 
 
 @pytest.fixture(scope="session")
 def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Chromium]:
     if find_chromium() is None:
-        lacking("chromium", "Chromium is not installed (Debian: apt-get install chromium)")
+        skip_or_fail("chromium", "Chromium is not installed (Debian: apt-get install chromium)")
     with Chromium(tmp_path_factory.mktemp("chromium")) as browser:
         yield browser

@@ -21,14 +21,14 @@ from itertools import islice
 from pathlib import Path
 
 from benchmarks.support.permit import permit_steps
-from keepstep.client.job import NoAnswer, request
+from keepstep.client.job import RequestFailed, request
 from keepstep.client.step_reports import Reports, compare, recomputation
 from keepstep.core.policy.rules import Policy
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from keepstep.tools.prove.faults import strikes
+from keepstep.tools.prove.faults import find_injections
 from tests.chaos.plan import BURST_STEPS, Injection, JobPlan, Notice, draw, plans
 
 SCRIPT = Path(__file__).parent / "job.py"
@@ -204,7 +204,7 @@ class FaultInjectedJob:
             if time.monotonic() - asked_s < ASK_EVERY_S:
                 return False
             asked_s = time.monotonic()
-            with contextlib.suppress(UsageError, NoAnswer):  # undo any drain by the policy
+            with contextlib.suppress(UsageError, RequestFailed):  # undo any drain by the policy
                 request(RunDirectory(job.run_dir), "/api/undrains", {"node": "node0"})
             status, spares = job.status(), job.spares()
             if (status.get("incident") or {}).get("state") == "open":
@@ -227,7 +227,7 @@ class FaultInjectedJob:
                 request(run, "/api/signals", {"node": place["node"], "slot": place["slot"], **xid})
             else:
                 request(run, "/api/moves", {"rank": notice.rank, "reason": "a test", "by": "the soak"})
-        except (UsageError, NoAnswer) as error:
+        except (UsageError, RequestFailed) as error:
             outcome = f" ({error})"
         self._count.notices += 1
         self._log(f"  {notice}{outcome}")
@@ -256,7 +256,7 @@ class FaultInjectedJob:
             lambda: time.monotonic() >= moment_s, timeout_s=LIMIT_S, what="the injection time", poll_s=0.001
         )
         try:
-            injected = job.strike(injection.rank, signal.Signals[f"SIG{injection.signal}"])
+            injected = job.send_signal(injection.rank, signal.Signals[f"SIG{injection.signal}"])
         except (JobFailed, ProcessLookupError):
             if injection.notice is None:
                 raise
@@ -282,7 +282,7 @@ class FaultInjectedJob:
     def _verify(self, job: LaunchedJob, baseline: Reports) -> None:
         incidents = job.incidents()
         faults = [fault for injection in self._plan.injections for fault in injection.faults]
-        for strike in strikes(faults, job.run_dir, incidents):
+        for strike in find_injections(faults, job.run_dir, incidents):
             if strike.struck and strike.worker is not None:
                 self._note(f"{strike.fault.kind} {strike.fault}", strike.worker)
             else:

@@ -11,7 +11,7 @@ import pytest
 from tests.chaos.plan import BURST_STEPS, LAST_STEPS, PLACES, XIDS, draw
 from tests.chaos.soak import INJECTIONS_PER_JOB, soak, summary
 
-pytestmark = pytest.mark.usefixtures("nursery")
+pytestmark = pytest.mark.usefixtures("prefork")
 
 SHORT_SEED = 5
 REPLICA_STRIDE = 2  # ranks r and r + 2 of the HSDP job hold the same shard

@@ -91,7 +91,7 @@ def test_controller_resumes_a_released_run_directory() -> None:
 
 
 @pytest.mark.integration
-@pytest.mark.usefixtures("nursery")
+@pytest.mark.usefixtures("prefork")
 def test_released_script_and_settings_run_with_the_same_outputs() -> None:
     released = read_reports(Path("run").rename("released"))
     assert_nothing_removed("live", interface.live())

@@ -29,9 +29,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 
 
 @pytest.fixture(scope="session")
-def baselines(of_session: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
+def baselines(session_dir: Path, request: pytest.FixtureRequest) -> Iterator[Path]:
     """Set up the environment of all child processes, and yield the directory of the shared baseline runs."""
-    folder, messages = of_session / "baselines", of_session / "nccl"
+    folder, messages = session_dir / "baselines", session_dir / "nccl"
     folder.mkdir(exist_ok=True)
     messages.mkdir(exist_ok=True)
     variables = {"PYTHONPATH": build.prepend("PYTHONPATH", build.ROOT), "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
@@ -41,7 +41,7 @@ def baselines(of_session: Path, request: pytest.FixtureRequest) -> Iterator[Path
             patch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
         for name, value in variables.items():
             patch.setenv(name, value)
-        request.getfixturevalue("nursery")  # imports torch once; must inherit these variables
+        request.getfixturevalue("prefork")  # imports torch once; must inherit these variables
         yield folder
 
 

@@ -19,16 +19,16 @@ import torch.distributed as dist
 from keepstep.core.scheduling import precopy
 from keepstep.core.timeouts import Workload
 from keepstep.trainer.migration import source
-from keepstep.trainer.migration.source import Keys, Lender
+from keepstep.trainer.migration.source import MigrationKeys, MigrationSource
 from keepstep.trainer.recovery.device_transfer import chunk_checksum
-from keepstep.trainer.recovery.manifests import sums_of
+from keepstep.trainer.recovery.manifests import state_checksums
 from keepstep.trainer.state import serialization
 from keepstep.trainer.state.fingerprint import digests
 from keepstep.trainer.state.registry import Protected
 from keepstep.transfer import TransferCancelledError, device_copy, fetch_manifest, receive
 from keepstep.transfer.device_copy import DeviceCopy
 from keepstep.transfer.nccl_link import NcclLink
-from keepstep.transfer.staging import Landing
+from keepstep.transfer.staging import ReceiveBuffers
 from tests.cuda.lane import TRAIN, Lane
 from tests.cuda.stub import control
 
@@ -87,7 +87,7 @@ def test_migration_skips_a_precopy_that_cannot_fit(lane: Lane) -> None:
 
 
 def train_with_time_for_a_precopy() -> None:
-    source.PATIENCE_S = 10.0
+    source.COPY_WAIT_S = 10.0
     _train()
 
 
@@ -155,31 +155,31 @@ def serve_and_fingerprint() -> None:
         protected=protected,
         identity=SimpleNamespace(token="token"),
         link=SimpleNamespace(welcome=welcome, send=sent.append),
-        page=SimpleNamespace(workload=Workload(step_s=30.0)),
+        segment=SimpleNamespace(workload=Workload(step_s=30.0)),
         machine=SimpleNamespace(planned=object(), step_count=3, lineage=SimpleNamespace(digest="")),
     )
-    lender, tensors = Lender(session), protected.tensors()
+    lender, tensors = MigrationSource(session), protected.tensors()
     lender.begin(1)
     with control.count() as counters:
-        lender.lend(None, 0)
+        lender.offer_state(None, 0)
     assert counters.host_copies == 0
 
     control.configure(copy_ms=5)
-    address, key = sent[0].address, Keys(1).state
+    address, key = sent[0].address, MigrationKeys(1).state
     manifest = fetch_manifest(address, "token", key, 30.0)
     assert not serialization.from_bytes(manifest.values)["skip"]
     copies = {name: one.new_zeros(*one.shape, 2)[..., 0] for name, one in tensors.items()}
-    landing = Landing(copies.values())
+    landing = ReceiveBuffers(copies.values())
     receive([address], "token", key, manifest, landing.views, 30.0, threading.Event())
-    landing.land()
+    landing.commit()
     assert all(torch.equal(copies[name], tensor) for name, tensor in tensors.items())
 
     with control.count() as counters:
-        proof, fingerprints = sums_of(session), digests(tensors)
+        proof, fingerprints = state_checksums(session), digests(tensors)
     assert counters.host_copies == 2 and counters.host_copy_bytes == 2 * 8 * len(tensors)
     assert digests(copies) == fingerprints
     model.weight.data.view(torch.int32)[500, 500] ^= 1
-    assert sums_of(session) != proof and digests(tensors) != fingerprints
+    assert state_checksums(session) != proof and digests(tensors) != fingerprints
 
 
 def test_serving_and_fingerprinting_copy_no_state_to_the_host(stub: Lane) -> None:

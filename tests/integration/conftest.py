@@ -14,14 +14,14 @@ from tests.integration.launched import FakeWorkerJob
 
 
 @pytest.fixture(autouse=True, scope="session")
-def _nursery(nursery: None) -> None:
+def _prefork(prefork: None) -> None:
     """Import torch once for all jobs."""
 
 
 @pytest.fixture(scope="session")
-def references(of_session: Path) -> Path:
+def references(session_dir: Path) -> Path:
     """Return the directory of the baseline runs, which all test processes of the session share."""
-    folder = of_session / "references"
+    folder = session_dir / "references"
     folder.mkdir(exist_ok=True)
     return folder
 

@@ -29,7 +29,7 @@ from keepstep.core.events import (
 from keepstep.errors import WireError
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, Welcome
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 
@@ -39,7 +39,7 @@ class FakeWorker:
 
     def __init__(self, options: argparse.Namespace) -> None:
         self.options = options
-        self.segment = Page.open(os.environ["KEEPSTEP_PAGE"])
+        self.segment = WorkerSegment.open(os.environ["KEEPSTEP_PAGE"])
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.connect(os.environ["KEEPSTEP_SOCKET"])
         token = os.environ["KEEPSTEP_TOKEN"]
@@ -100,7 +100,7 @@ class FakeWorker:
         steps = []
         for name in os.listdir(folder):
             try:
-                steps.append(Page.open(os.path.join(folder, name)).published)
+                steps.append(WorkerSegment.open(os.path.join(folder, name)).published)
             except (OSError, WireError):
                 pass  # not a segment, or already removed
         return max(steps, default=0)

@@ -19,7 +19,7 @@ from typing import Any
 from keepstep.client.step_reports import Reports, compare
 from keepstep.core.faults import parse_fault
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from keepstep.tools.prove.faults import Strike, strikes
+from keepstep.tools.prove.faults import Injection, find_injections
 from tests.integration.jobs import SCRIPT, environment, reference
 
 FIRST_FAULT_STEP = 4  # step 2 is published and the spares have warmed up
@@ -103,7 +103,7 @@ class ScenarioResult:
         incidents: The incidents of its faults or, if it has no faults, all that opened during the scenario.
     """
 
-    struck: list[Strike]
+    struck: list[Injection]
     difference: str
     missed: list[str] = field(default_factory=list)  # faults that hit at the wrong point
     incidents: list[dict[str, Any]] = field(default_factory=list)
@@ -238,7 +238,7 @@ def _evaluate(
     result.incidents = job.incidents()
     comparison = compare(baseline, job.reader.reports)
     result.difference = comparison.difference
-    all_faults = strikes([parse_fault(fault) for fault in faults], job.run_dir, result.incidents)
+    all_faults = find_injections([parse_fault(fault) for fault in faults], job.run_dir, result.incidents)
     targets = {strike.worker for strike in all_faults}
     begin = 0
     for one in scheduled:
@@ -259,7 +259,7 @@ def _evaluate(
     result.false_positives = [worker for worker in victims if worker not in targets]
 
 
-def wrong_location(strike: Strike, run_dir: Path) -> str:
+def wrong_location(strike: Injection, run_dir: Path) -> str:
     """Return an error message if the victim died at the wrong point, otherwise an empty string."""
     left = (run_dir / "evidence").glob(f"worker-{strike.worker}-*/summary.json")
     seen = {(page["step"], page["phase"]) for page in (json.loads(path.read_text()) for path in left)}

@@ -11,8 +11,8 @@ from keepstep.config.addresses import Endpoint
 from tests.integration.jobs import SCRIPT, Job
 from tests.support import network as wires
 from tests.support.cluster import Cluster, Node
-from tests.support.needs import lacking
-from tests.support.network import Network, NoNetworksError
+from tests.support.needs import skip_or_fail
+from tests.support.network import Network, NetworkUnavailableError
 
 # Addresses other than loopback require a token. This one is not a secret.
 NETWORK = {"KEEPSTEP_JOB_TOKEN": "a-token-of-the-network-tests-only"}
@@ -101,8 +101,8 @@ def network() -> Iterator[Network]:
     with contextlib.ExitStack() as stack:
         try:
             found = stack.enter_context(wires.network())
-        except NoNetworksError as error:
-            lacking("iproute2", str(error))
+        except NetworkUnavailableError as error:
+            skip_or_fail("iproute2", str(error))
         yield found
 
 

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.job import NoAnswer, request, status_of
+from keepstep.client.job import RequestFailed, request, status_of
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
@@ -69,7 +69,7 @@ class PausedJob:
             try:
                 if condition(self.status()):
                     return
-            except (OSError, NoAnswer, UsageError, KeyError, TypeError, ValueError):
+            except (OSError, RequestFailed, UsageError, KeyError, TypeError, ValueError):
                 pass  # the job is still starting
             assert self.process.poll() is None, f"{what}: the job has ended\n{self.output.read_text()}"
             assert time.monotonic() < deadline_s, (

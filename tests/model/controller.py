@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 
-from keepstep.core.state.generations import planned_generation, succeeding_generation, vacant_ranks
+from keepstep.core.state.generations import planned_generation, replacement_generation, vacant_ranks
 from keepstep.core.types import Generation
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.workers import Workers
@@ -51,7 +51,7 @@ class Controller(Workers):
                 choices = [tuple(pool[:need])] if self.rules.fence else combinations(pool, need)
                 for spares in choices:
                     if len(spares) == need:
-                        new = succeeding_generation(g, gone, spares, "", retired)
+                        new = replacement_generation(g, gone, spares, "", retired)
                         yield go(
                             f"controller appends g{new.number}: {g.ranks} -> {new.ranks}",
                             lambda s, new=new, gone=gone: self.append(s, new, gone),
@@ -60,7 +60,7 @@ class Controller(Workers):
         numbers = {x: state.processes[x].machine.generation.number for x in waiting}  # type: ignore[union-attr]
         failed = any(numbers[x] == g.number and x in g.members for x in waiting)
         if self.rules.complaint and not bad and failed:
-            new = succeeding_generation(g, (), (), "", retired)
+            new = replacement_generation(g, (), (), "", retired)
             yield go(
                 f"controller appends g{new.number}: same map", lambda s, new=new: self.append(s, new, ())
             )

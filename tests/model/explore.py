@@ -56,12 +56,12 @@ def replay(model: Model, trace: Sequence[str]) -> tuple[list[State], str]:
 @contextmanager
 def _use_planner_of(model: Model) -> Iterator[None]:
     """Make the workers use the model's cached recovery planner, since the same votes recur in many states."""
-    original = worker_module.verdict
-    worker_module.verdict = model.decide
+    original = worker_module.compute_plan
+    worker_module.compute_plan = model.decide
     try:
         yield
     finally:
-        worker_module.verdict = original
+        worker_module.compute_plan = original
 
 
 def _search(model: Model, limit: int, start: State) -> SearchResult:

@@ -8,7 +8,7 @@ from keepstep.core.types import RecoveryPlan, Vote
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
-from keepstep.core.worker.recovery_plan import verdict as production_planner
+from keepstep.core.worker.recovery_plan import compute_plan as production_planner
 from tests.model.world import Content, Entry, Process, Rules, State, World, lineage_of
 
 

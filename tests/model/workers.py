@@ -5,6 +5,7 @@ from __future__ import annotations
 from keepstep.core.types import Checkpoint, Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
+    BarrierPassed,
     BlockEnded,
     CastVote,
     CheckpointLoaded,
@@ -13,8 +14,7 @@ from keepstep.core.worker.events import (
     Connected,
     CopyCompleted,
     CopyStarted,
-    EnterGate,
-    GatePassed,
+    EnterBarrier,
     GradientsCompleted,
     Interrupted,
     Leave,
@@ -40,7 +40,7 @@ class Workers(Invariants):
         process = state.process(x)
         for action in process.machine.step(event):
             match action:
-                case EnterGate():
+                case EnterBarrier():
                     self.contribute(state, x, 2, action.pending)
                 case Connect():
                     self.connect(state, x, action.generation)
@@ -127,7 +127,7 @@ class Workers(Invariants):
         process = state.processes[x]
         assert process.machine.generation is not None
         entry = state.ledger[process.machine.generation.number]
-        self.take(state, x, GatePassed(pending=entry.gates[process.machine.step_count]))
+        self.take(state, x, BarrierPassed(pending=entry.gates[process.machine.step_count]))
         if not self.world.fine:
             self.finish_update(state, x)
 
@@ -219,8 +219,8 @@ class Workers(Invariants):
     def load(self, state: State, x: int) -> None:
         """Load the checkpoint named in the recovery plan, or restart from step 0 if there is none."""
         process = state.process(x)
-        assert process.machine.verdict is not None
-        named = process.machine.verdict.checkpoint
+        assert process.machine.recovery_plan is not None
+        named = process.machine.recovery_plan.checkpoint
         shard = process.machine.shard
         process.content = ()
         for contents in self.complete_contents(state):

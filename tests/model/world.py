@@ -88,7 +88,7 @@ class Process:
             -1 if m._plan is None else m._plan.number,
             m._due,
             m._awaited_plan,
-            m._gate_value,
+            m._barrier_value,
             m.has_state,
             m.step_count,
             m.lineage.digest,

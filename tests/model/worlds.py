@@ -10,7 +10,7 @@ from keepstep.core.types import Course, RecoveryPlan, Vote
 from keepstep.core.worker.events import BlockEnded, CollectiveFailed, CopyCompleted, CopyStarted, Publish
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.core.worker.recovery_plan import course_towards, newest_lineage, verdict
+from keepstep.core.worker.recovery_plan import compute_plan, course_towards, newest_lineage
 from tests.model.world import Rules, World
 
 QUICK = {
@@ -117,16 +117,20 @@ class WithoutLastByte(WorkerMachine):
 
     def step(self, event: Any) -> Any:
         actions = super().step(event)
-        if isinstance(event, CopyStarted) and self.verdict is not None and self.verdict.lineage is not None:
+        if (
+            isinstance(event, CopyStarted)
+            and self.recovery_plan is not None
+            and self.recovery_plan.lineage is not None
+        ):
             self.has_state, self.held_shard = True, self.shard
-            self.step_count, self.lineage = self.verdict.lineage.step, self.verdict.lineage
+            self.step_count, self.lineage = self.recovery_plan.lineage.step, self.recovery_plan.lineage
         return actions
 
 
 def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
     """Always target the newest step, and roll back if a shard cannot reach it."""
     steps = [vote.step for vote in votes if vote.step is not None and vote.held_shard == vote.shard]
-    decided = verdict(votes)
+    decided = compute_plan(votes)
     if steps and decided.target is not None and decided.target < max(steps):
         back = {vote.worker: Course.ROLLBACK for vote in votes}
         return RecoveryPlan(
@@ -137,7 +141,7 @@ def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
 
 def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
     """Accept any state of the target step, regardless of its lineage."""
-    decided = verdict(votes)
+    decided = compute_plan(votes)
     if decided.target is None:
         return decided
     step = decided.target

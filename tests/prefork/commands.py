@@ -82,7 +82,9 @@ class PreforkPopen(subprocess.Popen):
     def _server_for(self, command: Sequence[Any], environment: Mapping[str, str]) -> str:
         if command[0] == sys.executable and WITH_TORCH.items() <= environment.items():
             return self.with_torch
-        ours = list(command[:3]) == [sys.executable, "-m", "keepstep"] and environment.get("TEST_NURSERY")
+        ours = list(command[:3]) == [sys.executable, "-m", "keepstep"] and environment.get(
+            "TEST_PREFORK_SOCKET"
+        )
         return self.path if ours else ""
 
     def _internal_poll(self, *rest: Any, **more: Any) -> int | None:

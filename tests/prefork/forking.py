@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from typing import Any, NoReturn
 
 from keepstep.trainer import forkserver
-from keepstep.trainer.runtime.forked_exit import keep_inherited, work_and_end
+from keepstep.trainer.runtime.forked_exit import keep_inherited, run_and_exit
 
 MAX_REQUEST_BYTES = 1 << 20
 
@@ -38,7 +38,7 @@ def fork_commands(path: str) -> NoReturn:
     gc.freeze()
     inherited = keep_inherited()
     python, *args = _serve(path)
-    work_and_end(lambda: forkserver.run([python, "-u", *args]), inherited)
+    run_and_exit(lambda: forkserver.run([python, "-u", *args]), inherited)
 
 
 def _serve(path: str) -> list[str]:
@@ -83,4 +83,4 @@ def _apply_request(request: dict[str, Any], descriptors: list[int]) -> None:
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
     os.environ.clear()
     os.environ.update(request["environment"])
-    forkserver.show_as(request["command"], request["environment"])
+    forkserver.set_proc_cmdline(request["command"], request["environment"])

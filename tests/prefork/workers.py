@@ -26,7 +26,12 @@ def main(path: str, modules: str) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(path)
         listener.listen(64)  # early clients queue during the imports
-        for name in (*modules.split(","), *forkserver.OWN, "torch.utils.data", "torch.distributed.fsdp"):
+        for name in (
+            *modules.split(","),
+            *forkserver.KEEPSTEP_MODULES,
+            "torch.utils.data",
+            "torch.distributed.fsdp",
+        ):
             importlib.import_module(name)
         gc.collect()
         gc.freeze()

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.sim.cluster import Cluster
-from keepstep.sim.scenario import Cue, Story
+from keepstep.sim.scenario import Cue, Scenario
 
 FOLDER = Path(__file__).resolve().parent
 DDP3 = ("a", "a", "a")
@@ -27,9 +27,9 @@ def story(
     steps: int = 5,
     nodes: int = 1,
     crowded: bool = False,
-) -> Story:
+) -> Scenario:
     free = 0 if nodes == 1 or crowded else len(shards) + 1
-    return Story(
+    return Scenario(
         seed=seed,
         name="told",
         shards=tuple(shards),
@@ -45,7 +45,7 @@ def kill(worker: int | None, when: str) -> Cue:
     return Cue(line=when, kind="kill", worker=worker)
 
 
-STORIES: dict[str, tuple[str, Story]] = {
+STORIES: dict[str, tuple[str, Scenario]] = {
     "rank_dies_in_its_step": (
         "A rank is killed before the commit barrier. All ranks retry the step, and the spare receives "
         "the state.",
@@ -53,12 +53,12 @@ STORIES: dict[str, tuple[str, Story]] = {
     ),
     "rank_dies_in_its_update": (
         "The only rank past the commit barrier dies during its update, so the step is retried.",
-        story(225, DDP3, kill(1, "w1 passes the gate of step 3")),
+        story(225, DDP3, kill(1, "w1 passes the commit barrier of step 3")),
     ),
     "gate_is_passed_by_some": (
         "A rank dies after only some ranks passed the commit barrier. The others roll forward with "
         "their own gradients.",
-        story(99, DDP3, kill(2, "w1 passes the gate of step 3")),
+        story(99, DDP3, kill(2, "w1 passes the commit barrier of step 3")),
     ),
     "rank_zero_dies": (
         "Rank 0 dies and is replaced like any other rank.",
@@ -78,7 +78,7 @@ STORIES: dict[str, tuple[str, Story]] = {
     ),
     "spare_dies_while_parked": (
         "An idle spare dies and is replaced without a new generation.",
-        story(40, DDP3, kill(None, "is parked, hot"), steps=14),
+        story(40, DDP3, kill(None, "is idle, hot"), steps=14),
     ),
     "spare_dies_while_copying": (
         "The replacement dies during the state transfer, and its partial state is discarded.",

@@ -14,7 +14,7 @@ import pytest
 from keepstep.core.events import SignalSeen
 from keepstep.core.job import startup
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.policy.engine import PolicyBook
+from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy
 from keepstep.core.recovery import rules as recovery
 from keepstep.core.state.migrations import POLICY
@@ -123,7 +123,7 @@ def test_jobs_finish_on_unhealthy_machines_within_the_migration_limit(
 
 
 def test_ranks_exceed_the_migration_limit_if_it_is_not_enforced(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(PolicyBook, "_refusal", lambda *_: "")
+    monkeypatch.setattr(PolicyEngine, "_rejection", lambda *_: "")
     assert any("was moved" in why for _, why in failing_seeds(Policy(rules=EAGER)))
 
 
@@ -131,5 +131,5 @@ def test_some_jobs_fail_without_the_fallback_to_quarantined_slots(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for where in (recovery, startup):
-        monkeypatch.setattr(where, "use_barred_slots", lambda state, missing, pool_name: None)
+        monkeypatch.setattr(where, "reuse_quarantined_slots", lambda state, missing, pool_name: None)
     assert any("code 75" in why for _, why in failing_seeds(Policy(rules=RULES)))

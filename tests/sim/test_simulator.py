@@ -14,12 +14,12 @@ import pytest
 from keepstep.core.actions import Announce, Persist
 from keepstep.core.events import AgentJoined, FailureReported
 from keepstep.core.job.machine import JobMachine
-from keepstep.core.state.backfill import FillBook
-from keepstep.core.state.migrations import Stage
+from keepstep.core.state.backfill import BackfillQueue
+from keepstep.core.state.migrations import MigrationStage
 from keepstep.core.worker.events import CollectiveFailed, CopyStarted, Interrupted, Publish
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster import Cluster
-from keepstep.sim.fleet import Month, MonthCluster
+from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.run import run_seed
 from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, generate_scenario
 
@@ -61,7 +61,7 @@ def test_planned_migrations_complete_without_recomputing_steps() -> None:
             assert all(body["steps_recomputed"] == 0 for body in closed), f"seed {seed}: {closed}"
             assert cluster.controller is not None
             left = cluster.controller.state.moves.by_rank.values()
-            assert all(move.stage is Stage.ASKED for move in left), f"seed {seed}: {left}"
+            assert all(move.stage is MigrationStage.ASKED for move in left), f"seed {seed}: {left}"
             moved += len(closed)
     assert moved > 40
 
@@ -127,9 +127,9 @@ class AbortsDuringTheUpdate(WorkerMachine):
 class CountsPartialCopyAsState(WorkerMachine):
     def step(self, event):
         actions = super().step(event)
-        if isinstance(event, CopyStarted) and self.phase is WorkerPhase.RECEIVE and self.verdict:
-            self.has_state, self.step_count = True, self.verdict.target
-            self.lineage, self.held_shard = self.verdict.lineage, self.shard
+        if isinstance(event, CopyStarted) and self.phase is WorkerPhase.RECEIVE and self.recovery_plan:
+            self.has_state, self.step_count = True, self.recovery_plan.target
+            self.lineage, self.held_shard = self.recovery_plan.lineage, self.shard
         return actions
 
 
@@ -149,7 +149,7 @@ class IgnoresFailureReports(JobMachine):
         return [] if isinstance(event, FailureReported) else super().step(event, now_s)
 
 
-class HidesBackfillJobs(FillBook):
+class HidesBackfillJobs(BackfillQueue):
     """Makes slots with backfill jobs look free."""
 
     __slots__ = ()
@@ -197,7 +197,7 @@ def test_mutant_is_detected(mutant: type, finding: str) -> None:
 
 
 def test_large_job_survives_twenty_times_the_published_failure_rate() -> None:
-    result = MonthCluster(Month(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
+    result = FleetSimulation(FleetConfig(ranks=512, spares=32, rate=20.0, days=10.0, replicas=8)).run()
     assert result.failure_count > 20
     assert result.incidents and result.stalled_s > 0
     assert result.generations > result.incidents  # the first generation has no incident

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from keepstep.wire.tls import TlsFiles
-from tests.support.needs import lacking
+from tests.support.needs import skip_or_fail
 
 _CONFIG = """
 [ca]
@@ -36,7 +36,7 @@ class Authority:
 
     def __init__(self, folder: Path, name: str = "test authority") -> None:
         if shutil.which("openssl") is None:
-            lacking("openssl", "certificates need the openssl command")
+            skip_or_fail("openssl", "certificates need the openssl command")
         folder.mkdir(parents=True)
         self.folder, self.certificate = folder, folder / "ca.pem"
         (folder / "index.txt").touch()

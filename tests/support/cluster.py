@@ -18,7 +18,7 @@ from typing import Any
 
 import psutil
 
-from keepstep.client.job import ask
+from keepstep.client.job import get_json
 from keepstep.client.step_reports import ReportReader, Reports, merge
 from keepstep.ledger.rundir import Address, RunDirectory
 from keepstep.ledger.store import LedgerReader
@@ -27,7 +27,7 @@ from keepstep.tools.local_job import JobFailed, starting
 POLL_S = 0.02
 END_GRACE_S = 20.0
 LAST_LINES = 25
-Ask = Callable[[Address, str], Any]  # queries the controller, like `keepstep.client.job.ask`
+Ask = Callable[[Address, str], Any]  # queries the controller, like `keepstep.client.job.get_json`
 
 
 class Process:
@@ -51,7 +51,7 @@ class Process:
             unfinished.callback(self.end)
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         return self.console.read_text(errors="replace")
 
     @property
@@ -137,7 +137,7 @@ class Node:
         """Send SIGSTOP to all processes of the node, and return the Unix time."""
         return self._signal_all(signal.SIGSTOP)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         self._signal_all(signal.SIGCONT)
 
     def _signal_all(self, number: signal.Signals, processes: Sequence[psutil.Process] | None = None) -> float:
@@ -151,7 +151,7 @@ class Node:
     def end(self) -> None:
         """Terminate all processes of the node."""
         if self.agent is not None:
-            self.go_on()
+            self.resume()
             if self.agent.exit_code is None:
                 self.agent.process.send_signal(signal.SIGINT)  # SIGTERM would drain the node first
             self.agent.end()
@@ -163,7 +163,7 @@ class Node:
 class Cluster:
     """A multi-node job. Leaving the `with` block terminates all its processes.
 
-    To run the controller in a network namespace, pass `controller_prefix` for its command and `ask` to query
+    To run the controller in a network namespace, pass `controller_prefix` for its command and `get_json` to query
     it.
     """
 
@@ -179,7 +179,7 @@ class Cluster:
         environment: Mapping[str, str] | None = None,
         bind: str = "127.0.0.1:0",
         controller_prefix: Sequence[str] = (),
-        ask: Ask = ask,
+        get_json: Ask = get_json,
     ) -> None:
         self.folder = folder
         self.ranks = nodes * ranks_per_node
@@ -188,7 +188,7 @@ class Cluster:
         self.run = RunDirectory(folder / "controller" / "run")
         self.nodes: dict[str, Node] = {}
         self._prefix = tuple(controller_prefix)
-        self._ask = ask
+        self._ask = get_json
         # fmt: off
         self._command = [
             sys.executable, "-m", "keepstep", "controller", "--bind", bind, "--run", str(self.run.path),
@@ -306,7 +306,7 @@ class Cluster:
         """Return the last output lines of the controller and agents."""
         sources = [("controller", self.controller)] if hasattr(self, "controller") else []
         sources += [(name, node.agent) for name, node in self.nodes.items() if node.agent is not None]
-        parts = [f"--- {name}\n" + "\n".join(one.said.splitlines()[-LAST_LINES:]) for name, one in sources]
+        parts = [f"--- {name}\n" + "\n".join(one.output.splitlines()[-LAST_LINES:]) for name, one in sources]
         return "\n".join(parts)
 
     # ---- waiting ----------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.needs import lacking
+from tests.support.needs import skip_or_fail
 
 
 @contextlib.contextmanager
@@ -18,7 +18,7 @@ def tiny_disk(place: Path, size: str) -> Iterator[Path]:
     mount = shutil.which("mount")
     options = ["-t", "tmpfs", "-o", f"size={size}", "keepstep-test", str(place)]
     if mount is None or subprocess.run([mount, *options], capture_output=True, check=False).returncode != 0:
-        lacking("mount", "cannot mount a tmpfs here")
+        skip_or_fail("mount", "cannot mount a tmpfs here")
     try:
         yield place
     finally:

@@ -15,7 +15,7 @@ def _is_required(package: str) -> bool:
     return package in os.environ.get("KEEPSTEP_TEST_NEEDS", "").split()
 
 
-def lacking(package: str, reason: str) -> NoReturn:
+def skip_or_fail(package: str, reason: str) -> NoReturn:
     """Skip or fail the running test because `package` is missing or may not be used."""
     if _is_required(package):
         pytest.fail(f"{reason}; but KEEPSTEP_TEST_NEEDS names {package}")

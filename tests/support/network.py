@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.client.job import ask
+from keepstep.client.job import get_json
 from keepstep.errors import KeepstepError
 from keepstep.ledger.rundir import Address
 from keepstep.tools.local_job import JobFailed
@@ -27,7 +27,7 @@ CONTROLLER, PORT = "ctl", 29400
 _numbers = itertools.count()  # numbers this process's networks
 
 
-class NoNetworksError(KeepstepError):
+class NetworkUnavailableError(KeepstepError):
     """Network namespaces cannot be created on this machine."""
 
 
@@ -66,7 +66,7 @@ class Network:
         return {
             "bind": f"{address}:{PORT}",
             "controller_prefix": self.inside(CONTROLLER),
-            "ask": self.ask(CONTROLLER),
+            "get_json": self.ask(CONTROLLER),
         }
 
     def inside(self, name: str) -> tuple[str, ...]:
@@ -78,7 +78,7 @@ class Network:
 
         def from_there(address: Address, path: str) -> Any:
             with ThreadPoolExecutor(1, initializer=_enter, initargs=(self._space(name),)) as there:
-                return there.submit(ask, address, path).result()
+                return there.submit(get_json, address, path).result()
 
         return from_there
 
@@ -125,18 +125,20 @@ class Network:
 def network() -> Iterator[Network]:
     """Create an empty network. Raises NetworkUnavailableError if that is not allowed."""
     if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("bridge") is None:
-        raise NoNetworksError("network namespaces need root and the commands `ip` and `bridge` (iproute2)")
+        raise NetworkUnavailableError(
+            "network namespaces need root and the commands `ip` and `bridge` (iproute2)"
+        )
     found = Network(f"ks{os.getpid()}-{next(_numbers)}")
     hub = found._space("hub")
     made = subprocess.run(["ip", "netns", "add", hub], capture_output=True, text=True)
     if made.returncode != 0:
-        raise NoNetworksError(f"cannot create a network namespace: {made.stderr.strip()}")
+        raise NetworkUnavailableError(f"cannot create a network namespace: {made.stderr.strip()}")
     try:
         bridge = subprocess.run(
             ["ip", "-n", hub, "link", "add", "br0", "type", "bridge"], capture_output=True, text=True
         )
         if bridge.returncode != 0:
-            raise NoNetworksError(f"cannot create a bridge: {bridge.stderr.strip()}")
+            raise NetworkUnavailableError(f"cannot create a bridge: {bridge.stderr.strip()}")
         _ip("-n", hub, "link", "set", "br0", "up")
         yield found
     finally:

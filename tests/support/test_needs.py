@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from tests.support.disks import tiny_disk
-from tests.support.needs import lacking, needs
+from tests.support.needs import needs, skip_or_fail
 
 
 def test_missing_package_fails_only_if_required(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_TEST_NEEDS", "iproute2 nftables")
     with pytest.raises(pytest.fail.Exception, match="no `nft` here; but KEEPSTEP_TEST_NEEDS names nftables"):
-        lacking("nftables", "no `nft` here")
+        skip_or_fail("nftables", "no `nft` here")
     with pytest.raises(pytest.skip.Exception, match="no Chromium"):
-        lacking("chromium", "no Chromium")
+        skip_or_fail("chromium", "no Chromium")
     assert needs("iproute2", None, "no ip").args == (False,)
     assert needs("chromium", None, "no Chromium").args == (True,)
     assert needs("chromium", "/usr/bin/chromium", "no Chromium").args == (False,)

@@ -12,7 +12,7 @@ KILLS = ("rank=1,step=5,at=backward", "rank=0,step=10,at=forward")
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.usefixtures("nursery")
+@pytest.mark.usefixtures("prefork")
 @pytest.mark.parametrize(
     ("flags", "ranks"),
     [

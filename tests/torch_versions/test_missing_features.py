@@ -8,7 +8,7 @@ import pytest
 
 from tests.integration.jobs import SCRIPT, Job, assert_identical, run_job
 
-pytestmark = pytest.mark.usefixtures("nursery")
+pytestmark = pytest.mark.usefixtures("prefork")
 
 REMOVE_APIS = """
 from torch.distributed.fsdp import FSDPModule
@@ -21,7 +21,7 @@ def run_without_apis(folder: Path, arguments: list[str], *faults: str) -> Job:
     """The fork server removes the APIs before it imports Keepstep, so it cannot be the shared one."""
     (folder / "remove_apis.py").write_text(REMOVE_APIS)
     path = f"{folder}:{SCRIPT.parents[3]}"
-    env = {"PYTHONPATH": path, "KEEPSTEP_PRELOAD": "remove_apis", "TEST_NURSERY": ""}
+    env = {"PYTHONPATH": path, "KEEPSTEP_PRELOAD": "remove_apis", "TEST_PREFORK_SOCKET": ""}
     return run_job(folder / "run", arguments, ranks=2, spares=1, faults=faults, env=env)
 
 

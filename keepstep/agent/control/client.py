@@ -67,11 +67,11 @@ class ControllerConnection:
         *,
         named: bool = True,
         tls: TlsFiles | None = None,
-        say: Callable[[str, str], None] | None = None,
+        log_line: Callable[[str, str], None] | None = None,
         has_job: Callable[[], bool] = lambda: False,
     ) -> None:
         self._tls = tls
-        self._notify = say or (lambda text, level: None)
+        self._notify = log_line or (lambda text, level: None)
         self._last_error = ""
         self._connected_before = False
         self._socket: ClientConnection | None = None
@@ -261,7 +261,7 @@ class ControllerConnection:
         while True:
             while unacknowledged(socket.transport.get_extra_info("socket").fileno()):
                 await asyncio.sleep(ACK_POLL_INTERVAL_S)
-            await socket.pong()  # an unsolicited pong is the cheapest frame and needs no reply
+            await socket.send(b"")  # a heartbeat is an empty message
             self._last_sent_s = time.monotonic()
             while (left_s := self._last_sent_s + self._heartbeat_s - time.monotonic()) > 0:
                 await asyncio.sleep(left_s)

@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.rpc import Questions
+from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.agent.peers.service import Peers
-from keepstep.core.failover.election import Deputy, Promise, majority
+from keepstep.agent.peers.service import PeerService
+from keepstep.core.failover.election import Follower, FollowerState, majority
 from keepstep.core.failover.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -36,8 +36,8 @@ from keepstep.wire.codec import decode, encode, from_json
 POLL_INTERVAL_S = 0.5
 CALL_TIMEOUT_S = 2.0
 ELECTION_JITTER_S = 1.0
-ENTRIES, STATE, ESTATE = "entries.jsonl", "state.json", "estate.json"
-MOVED = "controller-moved.json"
+ENTRIES_FILE, STATE, FAILOVER_STATE_FILE = "entries.jsonl", "state.json", "estate.json"
+MOVED_FILE = "controller-moved.json"
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class RaftFollower:
         self._config = config
         self._folder = config.run_dir / f"deputy-{config.node}"
         self._outage_s, self._moved = outage_s, moved
-        self._voter = Deputy(config.node)
+        self._voter = Follower(config.node)
         self._lines: list[str] = []  # one per ledger entry
         # The number of leading lines that make up the file, or None if the file must be rewritten.
         self._written: int | None = None
@@ -64,7 +64,7 @@ class RaftFollower:
         self._settings: dict[str, Any] = {}
         self.latest_move: ControllerMoved | None = None
 
-    def serve(self, rpc_handlers: Questions, peers: Peers) -> None:
+    def serve(self, rpc_handlers: RpcHandlers, peers: PeerService) -> None:
         """Register the handlers for requests from the controller and from other nodes."""
         rpc_handlers.add("keep_ledger", self.keep)
         peers.on_failover_message = self.answer
@@ -75,11 +75,11 @@ class RaftFollower:
         """Load the state saved by this node's previous agent. The node is not a voter until it is added
         again.
         """
-        self.latest_move = where_moved(self._config.run_dir)
+        self.latest_move = read_controller_move(self._config.run_dir)
         try:
             state = json.loads((self._folder / STATE).read_text())
-            promise = Promise(**{**state["promise"], "seats": ()})
-            lines = (self._folder / ENTRIES).read_text().splitlines(keepends=True)
+            promise = FollowerState(**{**state["promise"], "seats": ()})
+            lines = (self._folder / ENTRIES_FILE).read_text().splitlines(keepends=True)
             if lines and not lines[-1].endswith("\n"):
                 lines.pop()  # the previous agent was killed during a write
             hashes = [json.loads(line)[-1] for line in lines]
@@ -88,7 +88,7 @@ class RaftFollower:
         except (OSError, ValueError, KeyError, TypeError, IndexError) as error:
             log.error("cannot read the ledger replica in %s: %s", self._folder, error)
             return
-        self._voter, self._lines, self._written = Deputy(self._config.node, promise, hashes), lines, None
+        self._voter, self._lines, self._written = Follower(self._config.node, promise, hashes), lines, None
         self._settings = dict(state["about"])
 
     async def keep(self, about: Mapping[str, Any]) -> bytes:
@@ -123,7 +123,7 @@ class RaftFollower:
             self._write_entries()
         except OSError as error:
             if term_changed:
-                self._voter.give_up_seat()  # the persisted state differs from what was accepted
+                self._voter.discard_copy()  # the persisted state differs from what was accepted
                 self._lines, self._written = [], None
                 raise
             log.debug("the ledger replica is held in memory only: %s", error)
@@ -147,9 +147,9 @@ class RaftFollower:
         """Bring the file up to date, usually by appending a few lines."""
         written, self._written = self._written, None  # forces a rewrite if this write fails partway
         if written is None:
-            _replace(self._folder / ENTRIES, "".join(self._lines))
+            _replace(self._folder / ENTRIES_FILE, "".join(self._lines))
         elif more := self._lines[written:]:
-            with (self._folder / ENTRIES).open("a") as file:
+            with (self._folder / ENTRIES_FILE).open("a") as file:
                 file.writelines(more)
         self._written = len(self._lines)
 
@@ -158,7 +158,7 @@ class RaftFollower:
         _replace(self._folder / STATE, json.dumps(state))
         self._stale = False
 
-    def _persist_vote(self, before: Promise) -> bool:
+    def _persist_vote(self, before: FollowerState) -> bool:
         """Persist the voting state. If that fails, restore `before` and return False."""
         try:
             self._write_state()
@@ -170,10 +170,10 @@ class RaftFollower:
 
     def resign(self, *, over: bool) -> None:
         """Stop voting. If `over`, the job has ended and the replica is deleted too."""
-        self._voter.give_up_seat()
+        self._voter.discard_copy()
         self._lines, self._written = [], None
         if over:
-            (self._config.run_dir / MOVED).unlink(missing_ok=True)
+            (self._config.run_dir / MOVED_FILE).unlink(missing_ok=True)
             shutil.rmtree(self._folder, ignore_errors=True)
         elif self._folder.exists():
             self._write_state()
@@ -186,7 +186,7 @@ class RaftFollower:
             case RequestVote():
                 alone = self._outage_s() >= float(self._settings.get("after_s", 0)) / 2 > 0
                 before = replace(self._voter.promise)
-                given = self._voter.votes_for(message, alone=alone, now_s=time.monotonic())
+                given = self._voter.grant_vote(message, alone=alone, now_s=time.monotonic())
                 return RequestVoteReply(given=given and (message.trial or self._persist_vote(before)))
             case LeaderQuery():
                 known = self.latest_move is not None and self.latest_move.job == message.job
@@ -197,7 +197,7 @@ class RaftFollower:
                     if not self._config.embedded:  # an embedded agent exits with the replaced controller
                         self._moved(message.url)
                     with contextlib.suppress(OSError):  # for the next agent on this node
-                        _replace(self._config.run_dir / MOVED, encode(message).decode())
+                        _replace(self._config.run_dir / MOVED_FILE, encode(message).decode())
                 return message
         raise WireError(f"{type(message).__name__} is not a valid request between agents")
 
@@ -208,10 +208,10 @@ class RaftFollower:
         self._load_saved()
         while True:
             await asyncio.sleep(POLL_INTERVAL_S)
-            if not self._voter.seated or self._outage_s() < float(self._settings["after_s"]):
+            if not self._voter.is_voter or self._outage_s() < float(self._settings["after_s"]):
                 continue
             await asyncio.sleep(random.uniform(0, ELECTION_JITTER_S))  # all followers time out together
-            if self._voter.is_bound(time.monotonic()) or not self._outage_s():
+            if self._voter.voted_recently(time.monotonic()) or not self._outage_s():
                 continue
             try:
                 if await self._run_ballot(trial=True) and await self._run_ballot(trial=False):
@@ -253,7 +253,7 @@ class RaftFollower:
         assert host is not None
         state_dir = config.run_dir / f"controller-{promise.term}-{config.node}"
         state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
-        _replace(state_dir / ENTRIES, "".join(self._lines))
+        _replace(state_dir / ENTRIES_FILE, "".join(self._lines))
         failover_state = {
             "seat": config.node,
             "term": promise.term,
@@ -261,15 +261,15 @@ class RaftFollower:
             "kit": self._settings["kit"],
         }
         failover_state |= {"advertise": config.advertise, "gone_since_s": time.monotonic() - self._outage_s()}
-        _replace(state_dir / ESTATE, json.dumps(failover_state))
+        _replace(state_dir / FAILOVER_STATE_FILE, json.dumps(failover_state))
         self.resign(over=False)
         await host(state_dir)
 
 
-def where_moved(run_dir: Path) -> ControllerMoved | None:
+def read_controller_move(run_dir: Path) -> ControllerMoved | None:
     """Return the controller's address after a failover as saved in this run directory, or None."""
     try:
-        found = decode((run_dir / MOVED).read_bytes())
+        found = decode((run_dir / MOVED_FILE).read_bytes())
     except (OSError, WireError):
         return None
     return found if isinstance(found, ControllerMoved) else None

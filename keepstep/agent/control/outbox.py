@@ -32,8 +32,8 @@ from keepstep.core.events import (
     UsageRejected,
     WorkerExited,
 )
-from keepstep.core.job.batching import alike, joined
-from keepstep.wire.messages import TOLD_AGAIN, Answer
+from keepstep.core.job.batching import batch_key, merge_events
+from keepstep.wire.messages import RESENT_EVENTS, Answer
 
 LIMIT = 10_000
 BATCH_WINDOW_S = 0.005  # batching window: the ranks of a node recover from a failure together
@@ -92,22 +92,22 @@ class Outbox:
         Waits up to `others_s` seconds for more matching events, but not while a different event is queued.
         """
         ticket, event = await self.first()
-        kind = alike(event)
+        kind = batch_key(event)
         if kind is None:
             return [ticket], event
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(others_s):
-                while all(alike(other) == kind for other in self._events.values()):
+                while all(batch_key(other) == kind for other in self._events.values()):
                     self._filled.clear()
                     await self._filled.wait()
         tickets: list[int] = []
         events: list[Event] = []
         for ticket, event in self._events.items():
-            if isinstance(event, Answer | HealthSeen) or alike(event) != kind:
+            if isinstance(event, Answer | HealthSeen) or batch_key(event) != kind:
                 break
             tickets.append(ticket)
             events.append(event)
-        return tickets, joined(node, events)
+        return tickets, merge_events(node, events)
 
     def done(self, *tickets: int) -> None:
         """Remove events that have been sent."""
@@ -157,7 +157,7 @@ class ResendBuffer:
 
     def record(self, event: Event) -> None:
         """Keep a worker's event if it is of a type that must not be lost."""
-        if isinstance(event, TOLD_AGAIN):
+        if isinstance(event, RESENT_EVENTS):
             key = (event.worker, type(event))
             self._events[key] = event
             self._events.move_to_end(key)

@@ -23,7 +23,7 @@ MAX_ANSWER_BYTES = MAX_FRAME_BYTES // 2  # a reply is sent as base64 in a single
 log = logging.getLogger(__name__)
 
 
-class Questions:
+class RpcHandlers:
     """The agent's RPC handlers. Register them before the agent connects."""
 
     def __init__(self) -> None:

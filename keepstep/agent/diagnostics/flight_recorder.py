@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire.flight_recorder import Call, GroupLog, Ring, read, ring_path
+from keepstep.wire.flight_recorder import Call, FlightRecorder, GroupLog, flight_recorder_path, read
 
 # Per group, how many of the latest calls and of the older unfinished calls are sent to the controller.
 REPORTED_CALLS = 16
@@ -24,7 +24,7 @@ class FlightRecorders:
 
     def __init__(self, segment_path: Callable[[int], str | None]) -> None:
         self._segment_path = segment_path
-        self._opened: dict[int, Ring] = {}
+        self._opened: dict[int, FlightRecorder] = {}
 
     def copy(self, worker: int) -> bytes:
         """Return a snapshot of a worker's flight recorder, or empty bytes if it has none."""
@@ -36,12 +36,12 @@ class FlightRecorders:
         for number in [number for number in self._opened if number not in workers]:
             self._opened.pop(number).close()
 
-    def _open(self, worker: int) -> Ring | None:
+    def _open(self, worker: int) -> FlightRecorder | None:
         path = self._segment_path(worker)
         if path is None:
             return None
         try:
-            recorder = Ring.open(ring_path(path))
+            recorder = FlightRecorder.open(flight_recorder_path(path))
         except (OSError, WireError):
             return None
         self._opened[worker] = recorder

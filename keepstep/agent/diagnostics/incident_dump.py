@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.rpc import Questions
+from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.diagnostics import bundle, host_dump, stacks
 from keepstep.agent.diagnostics.flight_recorder import (
     FlightRecorders,
@@ -39,7 +39,7 @@ from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import query_from, read_batch
 from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.workers.counters import phase_name
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
@@ -97,8 +97,8 @@ class IncidentDiagnostics:
         self,
         config: AgentConfig,
         workers: WorkerPool,
-        announcements: Announcements,
-        rpc_handlers: Questions,
+        announcements: Membership,
+        rpc_handlers: RpcHandlers,
     ) -> None:
         node, run_dir = config.node, config.run_dir.absolute()
         self.redactor = Redactor(config.token)

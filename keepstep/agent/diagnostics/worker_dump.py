@@ -23,7 +23,7 @@ from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.events import WorkerExited
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 DEADLINE_S = 2.0
 LOG_TAIL_BYTES = 64 << 10
@@ -177,7 +177,7 @@ def describe_status(status: int | None) -> str:
         return f"signal {-status}"
 
 
-def _segment_facts(segment: Page) -> dict[str, Any]:
+def _segment_facts(segment: WorkerSegment) -> dict[str, Any]:
     records = segment.records()
     facts: dict[str, Any] = {
         "step": segment.step,

@@ -17,7 +17,7 @@ from pathlib import Path
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.tasks import tick
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce
 from keepstep.errors import REFUSED, UsageError
@@ -285,7 +285,7 @@ class ConsoleRouter:
     workers.
     """
 
-    def __init__(self, config: AgentConfig, announcements: Announcements) -> None:
+    def __init__(self, config: AgentConfig, announcements: Membership) -> None:
         self._config = config
         self._announcements = announcements
         self._console: Console | None = None

@@ -18,7 +18,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.agent.control.rpc import Questions
+from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.errors import UsageError
 from keepstep.wire.tls import TlsFiles
 
@@ -34,7 +34,7 @@ _LAST = b"."  # ends the zero bytes, since TLS has no half-close
 _COUNT = struct.Struct("<Q")
 
 
-class Measuring:
+class BandwidthService:
     """Serves one node's measurement RPCs. `advertise` is the address to listen on."""
 
     def __init__(self, advertise: str, tls: TlsFiles | None = None) -> None:
@@ -43,7 +43,7 @@ class Measuring:
         self._open = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def answer(self, rpc_handlers: Questions) -> None:
+    def answer(self, rpc_handlers: RpcHandlers) -> None:
         """Register the RPC handlers."""
         rpc_handlers.add("link.listen", self._listen)
         rpc_handlers.add("link.send", self._send)

@@ -41,7 +41,7 @@ async def call(
             hello = PeerHello(version=PROTOCOL_VERSION, node=node, to=address, role="agent")
             greeting = auth.greet(token, banner, encode(hello))
             await write_frame(writer, greeting)
-            welcome = decode(auth.message_of(token, banner, greeting, await _frame(reader)))
+            welcome = decode(auth.verify_reply(token, banner, greeting, await _frame(reader)))
             if isinstance(welcome, Fenced):
                 raise WireError(welcome.reason)
             if not isinstance(welcome, PeerWelcome):

@@ -11,20 +11,20 @@ import random
 from collections.abc import Callable
 
 from keepstep.agent.peers.client import probe
-from keepstep.agent.workers.membership import Announcements
-from keepstep.core.detection.heartbeats import ASKING_S
+from keepstep.agent.workers.membership import Membership
+from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.events import ReachabilityChanged
 
 PAUSE_S = 0.5
 
 
 async def probe_backup_node(
-    node: str, announcements: Announcements, send: Callable[[ReachabilityChanged], None]
+    node: str, announcements: Membership, send: Callable[[ReachabilityChanged], None]
 ) -> None:
     """Report each failed probe and the first successful one after a failure. Runs until cancelled."""
     missed = False
     while True:
-        await asyncio.sleep(PAUSE_S - missed * ASKING_S)
+        await asyncio.sleep(PAUSE_S - missed * PROBE_TIMEOUT_S)
         if (newest := announcements.newest) is None:
             continue
         address = newest.peers.get(newest.keepers.get(node, ""))
@@ -32,7 +32,7 @@ async def probe_backup_node(
             others = [peer for name, peer in newest.peers.items() if name != node]
             address = random.choice(others) if others else None
         if address is not None:
-            answered = await probe(address, ASKING_S) != "silent"
+            answered = await probe(address, PROBE_TIMEOUT_S) != "silent"
             if missed or not answered:
                 send(ReachabilityChanged(node=node, answered=answered))
             missed = not answered

@@ -9,10 +9,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from keepstep.agent.peers.backup_store import BackupStore
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.wire.chunks import Chunk, read_chunk
 from keepstep.wire.messages import PeerFetch, PeerFetched
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -47,7 +47,10 @@ class LocalRecords:
     """Looks up state records. `segment_of` returns the segment of a local worker, live or dead."""
 
     def __init__(
-        self, announcements: Announcements, segment_of: Callable[[int], Page | None], backups: BackupStore
+        self,
+        announcements: Membership,
+        segment_of: Callable[[int], WorkerSegment | None],
+        backups: BackupStore,
     ) -> None:
         self._announcements = announcements
         self._segment_of = segment_of

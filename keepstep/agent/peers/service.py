@@ -24,14 +24,14 @@ from keepstep.agent.peers.server import Handler, PeerListener, Send
 from keepstep.agent.peers.sessions import AgentHandler, BackupHandler, StoreHandler
 from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers import limits
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce, Probe
 from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.messages import Fetch, Fetched, PeerFetch, PeerFetched, PeerHello, PeerReplayLog
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 MAX_PROBES = 32
 MAX_PROBE_S = 30.0
@@ -41,15 +41,15 @@ MAX_GENERATIONS_AHEAD = 1000  # how many generations a remote worker may be ahea
 log = logging.getLogger(__name__)
 
 
-class Peers:
+class PeerService:
     """Handles all of one agent's communication with other nodes."""
 
     def __init__(
         self,
         config: AgentConfig,
-        announcements: Announcements,
+        announcements: Membership,
         store: GenerationStore,
-        segment_of: Callable[[int], Page | None],
+        segment_of: Callable[[int], WorkerSegment | None],
         published: Callable[[], int],
     ) -> None:
         self._node = config.node

@@ -17,7 +17,7 @@ from typing import Protocol
 from keepstep.core.events import HealthSeen, SignalSeen
 
 # An unchanged reading is repeated once per this many progress reports.
-REPEATED_ONCE_IN = 60
+REPEAT_EVERY_REPORTS = 60
 FILTER_ABOVE_S = 2.0  # filter only above this progress interval (400 nodes)
 CHANGE_FRACTION = 0.05  # a change counts if it exceeds this fraction of the limit, or else of the last value
 MAX_READINGS = 1024
@@ -50,7 +50,7 @@ class HealthFilter:
 
     def set_progress_interval(self, progress_s: float) -> None:
         """Set the repeat interval from the progress interval. Small clusters send every reading."""
-        self.interval_s = REPEATED_ONCE_IN * progress_s if progress_s > FILTER_ABOVE_S else 0.0
+        self.interval_s = REPEAT_EVERY_REPORTS * progress_s if progress_s > FILTER_ABOVE_S else 0.0
 
     def submit(self, seen: HealthSeen) -> None:
         now_s = time.monotonic()

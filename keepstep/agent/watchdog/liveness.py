@@ -13,7 +13,7 @@ from keepstep.agent.workers import procfs
 POLL_DELAYS_S = (0.0, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016)
 
 
-async def deadly_signal(pid: int) -> int | None:
+async def detect_fatal_signal(pid: int) -> int | None:
     """Return the signal that is killing a process, as soon as its main thread is exiting.
 
     Returns None if the process is still running, is exiting normally or is already gone.

@@ -16,9 +16,9 @@ from keepstep.agent.tasks import tick
 from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name, step_of, validation_error
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
-from keepstep.core.detection.hangs import Sample, Suspicion, VitalsConfig, VitalsMachine
+from keepstep.core.detection.hangs import HangConfig, HangDetector, Sample, Suspicion
 from keepstep.core.events import HealthSeen, NodeProgressed
 
 POLL_INTERVAL_S = 0.2
@@ -47,7 +47,7 @@ class ReportPacer:
 
 
 # Step timings are sent once per this many progress reports.
-TIMED_ONCE_IN = 6
+TIMINGS_EVERY_REPORTS = 6
 
 # How often to sample the workers' child processes, which requires scanning every process on the machine.
 CHILD_POLL_INTERVAL_S = 1.0
@@ -68,12 +68,12 @@ class Sampler:
     def __init__(
         self,
         workers: WorkerPool,
-        announcements: Announcements,
+        announcements: Membership,
         *,
         node: str,
         send: Callable[[NodeProgressed | HealthSeen], None],
         suspect: Callable[[Worker, Suspicion], None],
-        config: VitalsConfig | None = None,
+        config: HangConfig | None = None,
     ) -> None:
         self._pacer = ReportPacer()
         self._node = node
@@ -81,7 +81,7 @@ class Sampler:
         self._announcements = announcements
         self._send = send
         self._suspect = suspect
-        self._machine = VitalsMachine(config)
+        self._machine = HangDetector(config)
         self._reported: dict[int, int] = {}
         self._reported_published = -1
         self._children_due_s = 0.0
@@ -96,7 +96,7 @@ class Sampler:
         """Set the report interval and resend all progress, since the controller may have restarted."""
         self._reported, self._reported_published = {}, -1
         self._pacer.progress_s = progress_s
-        self._timings.interval_s = min(MAX_INTERVAL_S, max(INTERVAL_S, TIMED_ONCE_IN * progress_s))
+        self._timings.interval_s = min(MAX_INTERVAL_S, max(INTERVAL_S, TIMINGS_EVERY_REPORTS * progress_s))
 
     async def run(self) -> None:
         while True:
@@ -109,7 +109,9 @@ class Sampler:
             watched = [worker for worker in self._workers.living() if not worker.killed_on_purpose]
             waited = self._waited_for(watched) | {w.number for w in watched if w.blocks_other_nodes}
             children_s: Mapping[int, float] = {}
-            if now_s >= self._children_due_s and (suspicious := self._machine.in_doubt(now_s) & waited):
+            if now_s >= self._children_due_s and (
+                suspicious := self._machine.inactive_workers(now_s) & waited
+            ):
                 self._children_due_s = now_s + CHILD_POLL_INTERVAL_S
                 children_s = children_cpu_s({w.pid for w in watched if w.number in suspicious})
             samples = [
@@ -185,6 +187,6 @@ def sample_worker(worker: Worker, others_wait: bool, children_s: Mapping[int, fl
         phase=phase_name(segment),
         phase_age_s=(time.monotonic_ns() - segment.phase_since_ns) / 1e9,
         others_wait=others_wait,
-        kin_cpu_s=children_s.get(pid),
-        lie=validation_error(segment),
+        children_cpu_s=children_s.get(pid),
+        violation=validation_error(segment),
     )

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.peers.service import Peers
+from keepstep.agent.peers.service import PeerService
 from keepstep.agent.workers import cleanup, state_file
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import WorkerPool
 from keepstep.agent.workers.state_file import SavedState, StateFile
 from keepstep.wire.messages import JobSpec
@@ -26,7 +26,7 @@ class Adoption:
     """Restores the previous agent's state and saves this agent's state for the next one."""
 
     def __init__(
-        self, config: AgentConfig, workers: WorkerPool, announcements: Announcements, peers: Peers
+        self, config: AgentConfig, workers: WorkerPool, announcements: Membership, peers: PeerService
     ) -> None:
         self._config = config
         self._run_dir = config.run_dir.absolute()

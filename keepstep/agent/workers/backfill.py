@@ -179,7 +179,7 @@ class BackfillRunner:
                     stdout=output,
                     stderr=output,
                     on_exit=lambda: self._spawn_sweep(run),
-                    group_ends_with_it=False,
+                    kill_group_on_exit=False,
                 )
             finally:
                 os.close(output)

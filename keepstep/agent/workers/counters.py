@@ -6,11 +6,11 @@ Impossible values are not forwarded, because the controller would reject the rep
 from __future__ import annotations
 
 from keepstep.core.events import FailureReported
-from keepstep.core.job.validation import MOST_STEPS, doubt
-from keepstep.wire.shared_memory import Page
+from keepstep.core.job.validation import MAX_STEPS, validate_report
+from keepstep.wire.shared_memory import WorkerSegment
 
 
-def phase_name(segment: Page) -> str:
+def phase_name(segment: WorkerSegment) -> str:
     """Return the name of the worker's phase, or "unknown" for an invalid value."""
     try:
         return segment.phase.name
@@ -18,21 +18,21 @@ def phase_name(segment: Page) -> str:
         return "unknown"
 
 
-def step_of(segment: Page) -> int | None:
+def step_of(segment: WorkerSegment) -> int | None:
     """Return the number of committed steps, or None if it is implausible."""
     step = segment.step
-    return step if step <= MOST_STEPS else None
+    return step if step <= MAX_STEPS else None
 
 
-def published_of(segment: Page) -> int:
+def published_of(segment: WorkerSegment) -> int:
     """Return the latest step that all ranks are known to hold, or 0 if it is implausible."""
     published = segment.published
-    return published if published <= MOST_STEPS else 0
+    return published if published <= MAX_STEPS else 0
 
 
-def validation_error(segment: Page) -> str:
+def validation_error(segment: WorkerSegment) -> str:
     """Return why the counters are invalid, or "" if they are valid."""
     report = FailureReported(
         worker=segment.worker, generation=0, reason="", step=segment.step, published=segment.published
     )
-    return doubt(report, world_size=0, newest=None) or ""
+    return validate_report(report, world_size=0, newest=None) or ""

@@ -9,11 +9,11 @@ from typing import Any
 
 from keepstep.core.actions import Announce, Release, SetProtected, StandBy
 from keepstep.wire.codec import as_json, from_json
-from keepstep.wire.deltas import changed
+from keepstep.wire.deltas import apply_change
 from keepstep.wire.messages import AnnounceChange, Fenced
 
 
-class Announcements:
+class Membership:
     """The job membership that the controller has announced to this node."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Announcements:
 
     def expand(self, message: Announce | AnnounceChange) -> Announce:
         """Expand a delta into a full announcement. Raises WireError if it does not apply to the known one."""
-        return changed(self.newest, message) if isinstance(message, AnnounceChange) else message
+        return apply_change(self.newest, message) if isinstance(message, AnnounceChange) else message
 
     def accept(self, announce: Announce) -> bool:
         """Apply an announcement, including a repeated one. Return False if a newer one is known."""

@@ -26,7 +26,7 @@ from keepstep.agent.workers.environment import (
     worker_environment,
 )
 from keepstep.agent.workers.forkserver import Preloader
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.process import Process
 from keepstep.agent.workers.server import Link
 from keepstep.agent.workers.state_file import SavedWorker
@@ -34,9 +34,9 @@ from keepstep.core.actions import Prepare
 from keepstep.core.events import WorkerExited
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.chunks import chunk_directory
-from keepstep.wire.flight_recorder import ring_path
+from keepstep.wire.flight_recorder import flight_recorder_path
 from keepstep.wire.messages import JobSpec
-from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, Page
+from keepstep.wire.shared_memory import DEFAULT_RECORD_BYTES, WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
 # A replacement that is this many steps ahead has its own records for every step that may be needed.
@@ -52,7 +52,7 @@ class Worker:
 
     number: int
     slot: int
-    segment: Page
+    segment: WorkerSegment
     stacks: Path
     process: Process
     link: Link | None = None
@@ -106,7 +106,7 @@ class WorkerPool:
         node: str,
         token: str,
         run_dir: Path,
-        announcements: Announcements,
+        announcements: Membership,
         on_exit: Callable[[Worker, WorkerExited], None],
         tls: TlsFiles | None = None,
         cpus: Mapping[int, frozenset[int]] | None = None,
@@ -139,7 +139,7 @@ class WorkerPool:
     def living(self) -> list[Worker]:
         return [worker for worker in self._workers.values() if worker.alive]
 
-    def segment_of(self, number: int) -> Page | None:
+    def segment_of(self, number: int) -> WorkerSegment | None:
         """Return the segment of a live or dead worker, or None if it has been removed."""
         worker = self._workers.get(number)
         return None if worker is None else worker.segment
@@ -170,7 +170,7 @@ class WorkerPool:
         if number in self._workers:
             raise UsageError(f"worker {number} was already started: worker IDs are never reused")
         segment_path, stacks = _files(segment_dir, number)
-        segment = Page.create(str(segment_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
+        segment = WorkerSegment.create(str(segment_path), number, spec.record_bytes or DEFAULT_RECORD_BYTES)
         placement = WorkerPlacement(
             worker=number,
             node=self._node,
@@ -199,7 +199,7 @@ class WorkerPool:
             number = known.number
             segment_path, stacks = _files(segment_dir, number)
             try:
-                segment = Page.open(str(segment_path))
+                segment = WorkerSegment.open(str(segment_path))
             except (OSError, WireError) as error:
                 log.error(
                     "cannot adopt worker %s because its shared-memory segment is lost: %s", number, error
@@ -281,7 +281,11 @@ class WorkerPool:
                 del self._workers[worker.number]
                 self._announcements.forget(worker.number)
                 worker.segment.close()
-                for path in (Path(worker.segment.path), worker.stacks, Path(ring_path(worker.segment.path))):
+                for path in (
+                    Path(worker.segment.path),
+                    worker.stacks,
+                    Path(flight_recorder_path(worker.segment.path)),
+                ):
                     with contextlib.suppress(FileNotFoundError):
                         path.unlink()
 

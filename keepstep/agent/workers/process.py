@@ -35,7 +35,7 @@ class Process:
         started: int,
         on_exit: Callable[[], None],
         child: subprocess.Popen[bytes] | None = None,
-        group_ends_with_it: bool = True,
+        kill_group_on_exit: bool = True,
         forked_by: ForkServer | None = None,
     ) -> None:
         self.pid = pid
@@ -45,7 +45,7 @@ class Process:
         self._group_deadline_s = 0.0
         self._child = child
         self._forked_by = forked_by
-        self._kill_group_on_exit = group_ends_with_it
+        self._kill_group_on_exit = kill_group_on_exit
         self._on_exit = on_exit
         self._ended = asyncio.Event()
         self._pidfd = -1
@@ -60,7 +60,7 @@ class Process:
         stdout: int,
         stderr: int,
         on_exit: Callable[[], None],
-        group_ends_with_it: bool = True,
+        kill_group_on_exit: bool = True,
         cpus: Collection[int] = (),
     ) -> Process:
         """Start a process. `on_exit()` runs in the event loop when it exits. Raises OSError.
@@ -80,7 +80,7 @@ class Process:
             )
         found = procfs.stat(child.pid)
         started = 0 if found is None else found.started
-        process = cls(child.pid, started, on_exit, child, group_ends_with_it)
+        process = cls(child.pid, started, on_exit, child, kill_group_on_exit)
         process._watch(os.pidfd_open(child.pid))
         return process
 

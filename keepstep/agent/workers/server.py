@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from keepstep.agent.peers.store import GenerationStore, StoreSession
-from keepstep.agent.watchdog.liveness import deadly_signal
+from keepstep.agent.watchdog.liveness import detect_fatal_signal
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame
@@ -169,7 +169,7 @@ class WorkerSocket:
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         await reader.read(1)
-        if (number := await deadly_signal(pid)) is not None:
+        if (number := await detect_fatal_signal(pid)) is not None:
             self._service.dying(hello.worker, pid, number)
 
 

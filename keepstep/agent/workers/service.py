@@ -7,8 +7,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from keepstep.agent.peers.service import Peers
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.peers.service import PeerService
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import WorkerPool
 from keepstep.agent.workers.server import Link
 from keepstep.core.events import (
@@ -34,7 +34,7 @@ from keepstep.core.events import (
     WorkerIdle,
     WorkerSuspected,
 )
-from keepstep.core.job.validation import doubt
+from keepstep.core.job.validation import validate_report
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
 from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, ReplayLogStored, Welcome
@@ -69,8 +69,8 @@ class WorkerService:
         self,
         advertise: str,
         workers: WorkerPool,
-        announcements: Announcements,
-        peers: Peers,
+        announcements: Membership,
+        peers: PeerService,
         *,
         send: Callable[[Event], None],
         on_hello: Callable[[int], None],
@@ -159,7 +159,7 @@ class WorkerService:
         newest = (
             (-1 if membership.generation is None else membership.generation) if membership.certain else None
         )
-        reason = doubt(message, world_size=world_size, newest=newest)
+        reason = validate_report(message, world_size=world_size, newest=newest)
         if reason is not None:
             raise WireError(f"{type(message).__name__} of worker {worker}: {reason}")
         if isinstance(message, _RANK_STATE_MESSAGES) and not membership.may_report_for(worker, message.rank):

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.workers import cleanup
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import PROTOCOL_VERSION, JobSpec
@@ -191,7 +191,7 @@ def _parse(file: Path, descriptor: int) -> SavedState | None:
     spec = stored_job_spec(raw["spec"])
     if not isinstance(spec, JobSpec):
         raise ValueError("the state file has no job spec")
-    Announcements().load(raw["announcements"])  # raises if malformed
+    Membership().load(raw["announcements"])  # raises if malformed
     return SavedState(
         segment_dir=file.parent,
         socket=Path(raw["socket"]),

@@ -54,10 +54,10 @@ def list_(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
 ) -> None:
     """List queued, running and finished backfill jobs."""
-    from keepstep.client.job import ask, controller_of
+    from keepstep.client.job import controller_of, get_json
 
     found = find_job(None, run, join, token_file)
-    jobs: list[dict[str, Any]] = ask(controller_of(found), "/api/status")["fill"]
+    jobs: list[dict[str, Any]] = get_json(controller_of(found), "/api/status")["fill"]
     if as_json:
         typer.echo(json.dumps(jobs, indent=1))
         return

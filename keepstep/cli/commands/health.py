@@ -28,10 +28,10 @@ def health(
         return
     import json
 
-    from keepstep.client.job import ask, controller_of
+    from keepstep.client.job import controller_of, get_json
     from keepstep.errors import UsageError
 
-    answer = ask(controller_of(find_job(None, run, join, token_file)), "/api/health")
+    answer = get_json(controller_of(find_job(None, run, join, token_file)), "/api/health")
     if node is not None:
         if node not in answer["nodes"]:
             raise UsageError(
@@ -71,7 +71,7 @@ def report(
     """
     from keepstep.client.health_reports import drop_report
     from keepstep.client.job import request
-    from keepstep.core.policy.health_report import posted, reported
+    from keepstep.core.policy.health_report import parse_report, signal_to_request
     from keepstep.errors import UsageError
 
     if node is None and directory is None:
@@ -90,10 +90,10 @@ def report(
     }
     body = {name: field for name, field in fields.items() if field not in (None, "")}
     try:
-        signal = reported(body, node=node or "this-node")
+        signal = parse_report(body, node=node or "this-node")
     except ValueError as error:
         raise UsageError(str(error)) from None
     if directory is None:
-        request(find_subcommand_job(ctx, run, join, token_file), "/api/signals", posted(signal))
+        request(find_subcommand_job(ctx, run, join, token_file), "/api/signals", signal_to_request(signal))
     else:
         drop_report(directory, body)

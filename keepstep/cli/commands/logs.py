@@ -29,7 +29,7 @@ def logs(
     from keepstep.agent.logs.reader import Query
     from keepstep.client.log_query import check_query, open_streams, parse_since, warn_failed_streams
 
-    found = find_job(run_dir, run, join, token_file, nodes_do=True)
+    found = find_job(run_dir, run, join, token_file, include_agent_only=True)
     since_ns = 0 if since is None else parse_since(since, time.time())
     query = Query(rank=rank, node=node, since_ns=since_ns, whole=follow)
     check_query(found, query)

@@ -31,14 +31,14 @@ def simulate(
     from keepstep.cli.simulate_view import json_body, show
     from keepstep.config.units import duration_s
     from keepstep.errors import UsageError
-    from keepstep.sim.fleet import Month
+    from keepstep.sim.fleet import FleetConfig
     from keepstep.sim.replay import replay
     from keepstep.sim.trace import load
 
     failures = load(Path(trace))
     if replicas > gpus:
         raise UsageError(f"--replicas {replicas} exceeds the number of ranks ({gpus})")
-    month = Month(
+    month = FleetConfig(
         ranks=gpus,
         spares=2 * node_gpus if spares is None else spares,
         slots=node_gpus,

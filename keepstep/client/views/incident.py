@@ -10,7 +10,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from keepstep.core.process_status import say_status
+from keepstep.core.process_status import describe_status
 from keepstep.core.replicas.formatting import counted, size
 
 AXIS_WIDTH = 48
@@ -206,7 +206,7 @@ def _rank_states(incident: Mapping[str, Any]) -> list[str]:
     generation = (incident.get("gathered") or {}).get("generation")
     # An agent may have been queried before it saw its worker exit.
     ends = {
-        victim["worker"]: say_status(victim["status"])
+        victim["worker"]: describe_status(victim["status"])
         for victim in incident.get("victims", ())
         if victim.get("status") is not None
     }

@@ -23,7 +23,7 @@ from keepstep.controller.agents.connection import (
     close_with_reason,
 )
 from keepstep.core.actions import Announce, AnnounceTo
-from keepstep.core.job.validation import doubt
+from keepstep.core.job.validation import validate_report
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.messages import AgentHello
@@ -69,7 +69,7 @@ def check_name(hello: AgentHello, link: AgentLink | None) -> None:
     """Raise `AdmissionError` if another live agent uses this node name. Dead connections are ignored."""
     if link is None or not link.connected or link.pid in (None, hello.pid):
         return
-    if time.monotonic() - link.heard_s < ALIVE_S:
+    if time.monotonic() - link.last_seen_s < ALIVE_S:
         short = f"another agent is connected as {hello.node}: choose a different name with --node"
         raise AdmissionError(CLOSED_TAKEN, short, f"rejected a second agent with the node name {hello.node}")
 
@@ -102,9 +102,9 @@ class Admission:
     """Validates one job's agents and their reports. `places` maps each worker to its node and slot."""
 
     def __init__(
-        self, world_size: int, places: Mapping[int, tuple[str, int]], say: Callable[[str, str], None]
+        self, world_size: int, places: Mapping[int, tuple[str, int]], log_line: Callable[[str, str], None]
     ) -> None:
-        self._say = say
+        self._log_line = log_line
         self._newest: int | None = None
         self._world_size = world_size
         self._places = places
@@ -119,7 +119,7 @@ class Admission:
         try:
             await self._validate(hello, link, socket)
         except AdmissionError as error:
-            self._say(str(error), "warning")
+            self._log_line(str(error), "warning")
             await close_with_reason(socket, error.code, error.short)
             return False
         return True
@@ -142,7 +142,7 @@ class Admission:
         try:
             self._check(node, event)
         except WireError as error:
-            self._say(f"rejected a report: {error}", "error")
+            self._log_line(f"rejected a report: {error}", "error")
             raise
 
     def _check(self, node: str, event: Any) -> None:
@@ -155,7 +155,7 @@ class Admission:
         reporter = getattr(event, "by", None) or getattr(event, "node", node)
         if reporter != node:
             raise WireError(f"{node} reported on behalf of {reporter}")
-        reason = doubt(event, world_size=self._world_size, newest=self._newest)
+        reason = validate_report(event, world_size=self._world_size, newest=self._newest)
         if reason is not None:
             sender = node if worker is None else f"worker {worker}"
             raise WireError(f"{type(event).__name__} from {sender}: {reason}")

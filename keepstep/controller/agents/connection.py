@@ -30,7 +30,7 @@ from keepstep.errors import WireError
 from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import PROTOCOL_VERSION, AgentHello, AgentWelcome, Answer
-from keepstep.wire.times import placed
+from keepstep.wire.times import to_local_time
 
 log = logging.getLogger("keepstep.controller")
 
@@ -117,7 +117,7 @@ class AgentLink:
         return bool(self._tasks)
 
     @property
-    def heard_s(self) -> float:
+    def last_seen_s(self) -> float:
         """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
         return time.monotonic() if self._delivering else self._heard_s
 
@@ -303,7 +303,7 @@ async def _receive_loop(socket: WebSocket, link: AgentLink, deliver: Deliver) ->
         if data == HEARTBEAT:
             link.on_heartbeat()
             continue
-        message = placed(decode(data), time.monotonic())
+        message = to_local_time(decode(data), time.monotonic())
         if link.on_message(message):
             continue
         if not isinstance(message, AGENT_EVENTS):

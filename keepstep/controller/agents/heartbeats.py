@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping
 
 from keepstep.controller.agents.connection import AgentLink
-from keepstep.core.detection.heartbeats import ASKING_S, SilenceWatch, heartbeat_s, progress_s
+from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S, HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import Event
 from keepstep.wire.messages import AgentWelcome, JobSpec
 
@@ -32,7 +32,7 @@ class Heartbeats:
         self._spec = spec
         self._put = put
         self._min_progress_s = 0.0  # lower bound of the agents' progress intervals
-        self._watch = SilenceWatch(timeout_s, doubt_s=min(ASKING_S, timeout_s / 2))
+        self._watch = HeartbeatMonitor(timeout_s, doubt_s=min(PROBE_TIMEOUT_S, timeout_s / 2))
 
     def welcome(self, link: AgentLink) -> AgentWelcome:
         """Build the welcome for a joining agent, and slow down the other agents if the job has outgrown their

@@ -10,7 +10,14 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import BaseRoute, Route
 
 from keepstep.controller.api.bodies import read_json_object
-from keepstep.core.events import FLAGS, NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
+from keepstep.core.events import (
+    SEVERITIES,
+    SIGNAL_BOOL_FIELDS,
+    SIGNAL_FLOAT_FIELDS,
+    SIGNAL_INT_FIELDS,
+    SIGNAL_TEXT_FIELDS,
+    SignalSeen,
+)
 from keepstep.errors import WireError
 
 if TYPE_CHECKING:
@@ -41,13 +48,13 @@ async def _body(request: Request) -> dict[str, Any]:
     """Read and validate the signal's fields. Raises HTTPException 400 or 413."""
     body = await read_json_object(request)
     for name, value in body.items():
-        if name in TEXTS:
+        if name in SIGNAL_TEXT_FIELDS:
             valid = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
-        elif name in WHOLE:
+        elif name in SIGNAL_INT_FIELDS:
             valid = type(value) is int and 0 <= value < 1 << 31
-        elif name in NUMBERS:
+        elif name in SIGNAL_FLOAT_FIELDS:
             valid = type(value) in (int, float) and abs(value) < 1e18
-        elif name in FLAGS:
+        elif name in SIGNAL_BOOL_FIELDS:
             valid = isinstance(value, bool)
         else:
             raise HTTPException(400, f"unknown field {name[:40]!r}")

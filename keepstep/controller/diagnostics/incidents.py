@@ -48,7 +48,7 @@ class _Incident:
 
 
 class IncidentCollector:
-    """Runs one collection per incident. `note` writes a ledger note; `say` logs a line for the user."""
+    """Runs one collection per incident. `note` writes a ledger note; `log_line` logs a line for the user."""
 
     def __init__(
         self,
@@ -56,12 +56,12 @@ class IncidentCollector:
         ask_all: AskAll,
         nodes: Callable[[], Sequence[str]],
         note: Callable[[dict[str, Any]], None],
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
     ) -> None:
         self._ask_all = ask_all
         self._nodes = nodes
         self._note = note
-        self._say = say
+        self._log_line = log_line
         self._generation: int | None = None
         self._newest = 0  # latest incident for which collection started
         self._victims: list[Mapping[str, Any]] = []  # of that incident
@@ -164,7 +164,7 @@ class IncidentCollector:
         del self._closed[case.incident]
         self._note(_body(case, nodes, summaries, finding))
         if _adds_information(finding, summaries):
-            self._say(f"incident {case.incident}: {finding.text}", "info")
+            self._log_line(f"incident {case.incident}: {finding.text}", "info")
 
     async def _ask(
         self, case: _Incident, nodes: Sequence[str], timeout_s: float | None

@@ -87,11 +87,11 @@ class LogCollector:
 
     def _requests(self, node: str, incidents: Sequence[int]) -> Iterator[_Request]:
         archives = [
-            _Request("evidence-files", {"incident": number}, self._run.evidence_of(number, node))
+            _Request("evidence-files", {"incident": number}, self._run.diagnostics_path(number, node))
             for number in incidents
         ]
         yield from archives[:1]
-        yield _Request("last-lines", {}, self._run.last_lines_of(node))
+        yield _Request("last-lines", {}, self._run.log_tail_path(node))
         yield from archives[1:]
 
     async def _collect_from(self, node: str, requests: Iterator[_Request]) -> None:

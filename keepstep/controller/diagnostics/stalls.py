@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
-from keepstep.core.detection.desync import find_outsider
+from keepstep.core.detection.desync import find_missing_rank
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.step_mismatch import diagnose_deadlock
@@ -41,14 +41,14 @@ class StallDetector:
         *,
         ask_all: AskAll,
         nodes: Callable[[], Sequence[str]],
-        say: Callable[[str, str], None],
+        log_line: Callable[[str, str], None],
         abort: Callable[[str], None] | None = None,
         hang_timeout_s: float | None = None,
     ) -> None:
         self._ask_all = ask_all
         self._nodes = nodes
-        self._say = say
-        self._abort = abort or (lambda reason: say(reason, "error"))
+        self._log_line = log_line
+        self._abort = abort or (lambda reason: log_line(reason, "error"))
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
         self._progress_s = 0.0
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
@@ -119,7 +119,7 @@ class StallDetector:
                 text = await self._find_missing_ranks()
                 if text and stalled_s > LOG_AFTER_S and not logged:
                     logged = True
-                    self._say(f"no rank has made progress for {stalled_s:.0f} s: {text}", "warning")
+                    self._log_line(f"no rank has made progress for {stalled_s:.0f} s: {text}", "warning")
                 due_s = time.monotonic() + pause_s
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
 
@@ -128,7 +128,7 @@ class StallDetector:
         none.
         """
         summaries = await self._ask("stands")
-        finding = await asyncio.to_thread(lambda: find_outsider(rank_views(list(summaries.values()))))
+        finding = await asyncio.to_thread(lambda: find_missing_rank(rank_views(list(summaries.values()))))
         if finding.kind == "nobody":
             return ""
         for node, summary in summaries.items():

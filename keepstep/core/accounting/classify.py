@@ -21,8 +21,8 @@ from keepstep.core.state.migrations import POLICY
 HIGH, MEDIUM, LOW = "high", "medium", "low"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 SAME_FAILURES = 3  # this many identical failures at one step, on several slots, indicate a script bug
-TORN_DOWN_S = 30.0  # Slurm's KillWait
-MOST_RECOMPUTED = 1  # the interrupted step, which no rank had committed
+TEARDOWN_S = 30.0  # Slurm's KillWait
+MAX_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
 _APPLICATION_XIDS = (13, 31, 43, 45)
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
@@ -67,11 +67,17 @@ OUTCOMES = {
     "unprotected": Outcome.LOST,
     "unresolved": Outcome.LOST,
 }
-KEPT = (Outcome.MIGRATED, Outcome.REPLICA, Outcome.BUDDY, Outcome.RECONNECTED, Outcome.AFTER_TRAINING)
+LOSSLESS_OUTCOMES = (
+    Outcome.MIGRATED,
+    Outcome.REPLICA,
+    Outcome.BUDDY,
+    Outcome.RECONNECTED,
+    Outcome.AFTER_TRAINING,
+)
 
 
 @dataclass(slots=True, kw_only=True)
-class Recorded:
+class FailureRecord:
     """Everything that a ledger records about one failure.
 
     Attributes:
@@ -133,7 +139,7 @@ class Classification:
     at_most: bool
 
 
-def classify(record: Recorded) -> Classification:
+def classify(record: FailureRecord) -> Classification:
     """Return a failure's cause, outcome and cost, and whether it counts."""
     recorded = _cause(record)
     cause, confidence, because = _corrected(record) or recorded
@@ -152,7 +158,11 @@ def classify(record: Recorded) -> Classification:
         outcome=outcome,
         counted=_is_failure(record, {recorded[0], cause}, outcome, denied=denied),
         supported=not (cause is Cause.SOFTWARE and confidence == HIGH) and outcome is not Outcome.OBSERVED,
-        resolved=outcome in KEPT and not lost and again <= MOST_RECOMPUTED and exact and not denied,
+        resolved=outcome in LOSSLESS_OUTCOMES
+        and not lost
+        and again <= MAX_RECOMPUTED
+        and exact
+        and not denied,
         steps_lost=lost,
         steps_recomputed=again,
         stalled_s=stalled_s,
@@ -161,7 +171,7 @@ def classify(record: Recorded) -> Classification:
     )
 
 
-def _is_failure(record: Recorded, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
+def _is_failure(record: FailureRecord, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
     """Return whether it counts as a failure. Requested stops and successful requested migrations do not.
 
     `causes` holds both the recorded and the corrected cause, so a correction cannot remove a failure.
@@ -180,13 +190,13 @@ def _is_failure(record: Recorded, causes: Set[Cause], outcome: Outcome, *, denie
     return not (planned and outcome is Outcome.MIGRATED and wanted and not denied)
 
 
-def _torn_down(record: Recorded) -> bool:
+def _torn_down(record: FailureRecord) -> bool:
     """Return whether the incident was only a side effect of stopping the job, and did not begin long before."""
     matching = all(-(victim.get("status") or 0) in STOP_SIGNALS for victim in record.victims)
-    return matching and float(record.incident.get("total_s") or 0.0) <= TORN_DOWN_S
+    return matching and float(record.incident.get("total_s") or 0.0) <= TEARDOWN_S
 
 
-def _outcome(record: Recorded) -> Outcome:
+def _outcome(record: FailureRecord) -> Outcome:
     if not record.incident:
         return Outcome.LOST
     if not record.closed:
@@ -208,7 +218,7 @@ _CAUSE_BY_SOURCE = {
 }
 
 
-def _corrected(record: Recorded) -> Finding | None:
+def _corrected(record: FailureRecord) -> Finding | None:
     """Return the latest corrected cause. Its confidence is MEDIUM, so it cannot exclude a failure."""
     matching = [one for one in record.corrections if one.get("cause") in list(Cause)]
     if not matching:
@@ -220,7 +230,7 @@ def _corrected(record: Recorded) -> Finding | None:
     )
 
 
-def _cause(record: Recorded) -> Finding:
+def _cause(record: FailureRecord) -> Finding:
     """Apply the first matching rule, from the strongest evidence to the weakest."""
     if not record.incident:
         return _cause_of_end(record.end)
@@ -267,7 +277,7 @@ def _cause_of_end(end: Mapping[str, Any]) -> Finding:
     return (Cause.OPERATOR, HIGH, reason) if by == "stop" else (Cause.UNKNOWN, LOW, reason)
 
 
-def _repeated_failure(record: Recorded) -> Finding | None:
+def _repeated_failure(record: FailureRecord) -> Finding | None:
     """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
     outside.
     """
@@ -284,7 +294,7 @@ def _repeated_failure(record: Recorded) -> Finding | None:
     return None
 
 
-def _cause_of_migration(record: Recorded, reason: str) -> Finding:
+def _cause_of_migration(record: FailureRecord, reason: str) -> Finding:
     moves = (record.incident.get("evidence") or {}).get("moves") or [{}]
     by = str(moves[0].get("by", ""))
     if by == "its agent":
@@ -292,7 +302,7 @@ def _cause_of_migration(record: Recorded, reason: str) -> Finding:
     return (Cause.HARDWARE, MEDIUM, reason) if by == POLICY else (Cause.OPERATOR, HIGH, reason)
 
 
-def _cause_of_suspicion(record: Recorded, reason: str) -> Finding:
+def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:
     worker = str(record.victims[0]["worker"]) if record.victims else ""
     state = ((record.incident.get("evidence") or {}).get(worker) or {}).get("state")
     if state == "T":

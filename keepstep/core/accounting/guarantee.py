@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, time
 from itertools import count
 from typing import Any
 
-from keepstep.core.accounting.classify import Classification, Outcome, Recorded, classify
+from keepstep.core.accounting.classify import Classification, FailureRecord, Outcome, classify
 from keepstep.core.accounting.job_history import JobHistory
 
 
@@ -40,7 +40,7 @@ class Failure:
 
     ledger: int
     job: str
-    recorded: Recorded
+    recorded: FailureRecord
     classified: Classification
 
 
@@ -112,8 +112,8 @@ def report(
     member_s = sum(history.nodes.member_s for history in histories)
     down_s = sum(history.nodes.down_s for history in histories)
     return {
-        "from": moment(max(from_s, first_s)),
-        "to": moment(min(to_s, now_s)),
+        "from": format_utc(max(from_s, first_s)),
+        "to": format_utc(min(to_s, now_s)),
         "terms": {"target": terms.target, "credit": terms.credit, "start": start.isoformat()},
         "total": Tally.of(failures).body(),
         "years": _years(known, terms, start, from_s, min(to_s, now_s)),
@@ -195,7 +195,7 @@ def _midnight_s(day: date) -> float:
     return datetime.combine(day, time(), UTC).timestamp()
 
 
-def moment(time_s: float) -> str:
+def format_utc(time_s: float) -> str:
     """Format a Unix time as ISO 8601 in UTC."""
     return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
@@ -207,7 +207,7 @@ def _line(failure: Failure) -> dict[str, Any]:
         "ledger": failure.ledger,
         "job": failure.job,
         "number": record.number,
-        "time": moment(record.time_s),
+        "time": format_utc(record.time_s),
         "entries": record.entries,
         "reason": str(record.incident.get("reason") or record.end.get("reason") or ""),
         "cause": found.cause.value,

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.accounting.classify import Recorded
+from keepstep.core.accounting.classify import FailureRecord
 
 SILENT_S = 24 * 3600.0
 Line = tuple[int, float, str, Mapping[str, Any]]  # sequence, Unix time in seconds, kind, body
@@ -48,7 +48,7 @@ class JobHistory:
     last_s: float = 0.0
     ended: bool = False
     steps: int = 0
-    failures: list[Recorded] = field(default_factory=list)
+    failures: list[FailureRecord] = field(default_factory=list)
     nodes: NodeTime = field(default_factory=NodeTime)
 
 
@@ -63,7 +63,7 @@ def read_history(lines: Iterable[Line], as_of_s: float) -> JobHistory:
 class _Reader:
     def __init__(self) -> None:
         self.history = JobHistory()
-        self._by_number: dict[int, Recorded] = {}
+        self._by_number: dict[int, FailureRecord] = {}
         self._signals: list[Mapping[str, Any]] = []
         self._places: dict[int, tuple[str, int]] = {}
         self._world_s = 0.0  # when the script last started
@@ -91,7 +91,7 @@ class _Reader:
         number = int(body["number"])
         record = self._by_number.get(number)
         if record is None:
-            record = self._by_number[number] = Recorded(
+            record = self._by_number[number] = FailureRecord(
                 number=number,
                 time_s=time_s,
                 entries=[],
@@ -164,7 +164,7 @@ class _Reader:
 
     def _without_incident(self, sequence: int, time_s: float, end: Mapping[str, Any]) -> None:
         self.history.failures.append(
-            Recorded(
+            FailureRecord(
                 number=None,
                 time_s=time_s,
                 entries=[sequence],

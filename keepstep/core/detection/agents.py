@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from keepstep.core.events import AgentJoined
 from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
-from keepstep.core.process_status import say_status
+from keepstep.core.process_status import describe_status
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import process_lost
 from keepstep.core.scheduling.backfill import reconcile_backfill
@@ -36,7 +36,7 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     missing = [w for w in state.members.of_node(event.node) if w.number not in event.workers]
     for worker in missing:
         status = event.exited.get(worker.number)
-        text = f"{say_status(status)} while its agent was disconnected"
+        text = f"{describe_status(status)} while its agent was disconnected"
         process_lost(state, worker, status, text, now_s, "death")
     preempted_node_joined(state, event.node, now_s)
     end_leave_drain(state, event.node)  # if it is still shutting down, it announces that again

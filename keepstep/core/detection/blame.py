@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from keepstep.core.detection.desync import Finding, RankView, find_outsider, name_ranks
+from keepstep.core.detection.desync import Finding, RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import STOPPED
 
 # A rank that died after waiting this long may have been killed by a collective timeout.
@@ -27,7 +27,7 @@ def assign_blame(views: Sequence[RankView], victims: Mapping[int, str]) -> Findi
         views: The ranks whose nodes answered.
         victims: The cause for each rank that the incident lost.
     """
-    finding = find_outsider(views)
+    finding = find_missing_rank(views)
     failed = {view.rank: "stopped running" for view in views if view.state == STOPPED}
     failed |= {
         rank: _FAILURES.get(cause, f"failed ({cause})")

@@ -101,7 +101,7 @@ class _Wait:
     missing: tuple[int, ...]
 
 
-def find_outsider(views: Iterable[RankView]) -> Finding:
+def find_missing_rank(views: Iterable[RankView]) -> Finding:
     """Find the ranks that block the others. `views` has one entry per reachable rank, from one generation."""
     ranks = {view.rank: view for view in views}
     if len(ranks) < 2:

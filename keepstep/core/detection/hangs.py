@@ -26,7 +26,7 @@ IDLE_PHASES = frozenset({"WAITING", "PARKED", "DONE"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VitalsConfig:
+class HangConfig:
     """Thresholds of hang detection. Raises ValueError for an invalid value.
 
     Attributes:
@@ -75,7 +75,7 @@ class Sample:
         cpu_s: Cumulative over all threads, as is `io_bytes`.
         phase: The phase name from its shared-memory segment.
         others_wait: Other ranks are waiting for it.
-        children_cpu_s: CPU time of its descendants, or None if not sampled (see `VitalsMachine.in_doubt`).
+        children_cpu_s: CPU time of its descendants, or None if not sampled (see `HangDetector.inactive_workers`).
         violation: A description of an impossible value that the worker reported, if any.
     """
 
@@ -88,8 +88,8 @@ class Sample:
     phase: str = "STEP"
     phase_age_s: float = 0.0
     others_wait: bool = False
-    kin_cpu_s: float | None = None
-    lie: str = ""
+    children_cpu_s: float | None = None
+    violation: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -118,11 +118,11 @@ class _WorkerTracker:
     children: tuple[float, float] | None = None
 
 
-class VitalsMachine:
+class HangDetector:
     """The hang detector of one node. `step` takes simultaneous samples of all workers."""
 
-    def __init__(self, config: VitalsConfig | None = None) -> None:
-        self.config = config or VitalsConfig()
+    def __init__(self, config: HangConfig | None = None) -> None:
+        self.config = config or HangConfig()
         self._watches: dict[int, _WorkerTracker] = {}
         self._step_times_s: deque[float] = deque(maxlen=self.config.kept_steps)
         self._last_s: float | None = None
@@ -151,7 +151,7 @@ class VitalsMachine:
                 found.append(suspicion)
         return found
 
-    def in_doubt(self, now_s: float) -> frozenset[int]:
+    def inactive_workers(self, now_s: float) -> frozenset[int]:
         """Return the workers that have been inactive long enough for their children to be sampled too."""
         return frozenset(
             number for number, watch in self._watches.items() if now_s - watch.mark_s >= self.config.doubt_s
@@ -229,13 +229,13 @@ class VitalsMachine:
 
     def _children_are_busy(self, watch: _WorkerTracker, sample: Sample, now_s: float) -> bool:
         """Return whether the worker's child processes are computing."""
-        if sample.kin_cpu_s is None:
+        if sample.children_cpu_s is None:
             return False
         if watch.children is None:
-            watch.children = (now_s, sample.kin_cpu_s)
+            watch.children = (now_s, sample.children_cpu_s)
         since_s, used_s = watch.children
         spent_s = now_s - since_s
-        return spent_s >= 1.0 and sample.kin_cpu_s - used_s >= self.config.min_child_share * spent_s
+        return spent_s >= 1.0 and sample.children_cpu_s - used_s >= self.config.min_child_share * spent_s
 
 
 def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
@@ -251,11 +251,11 @@ def has_resumed(suspicion: Suspicion, sample: Sample) -> bool:
 
 
 def _protocol_violation(sample: Sample, now_s: float) -> Suspicion | None:
-    if not sample.lie:
+    if not sample.violation:
         return None
     return Suspicion(
         worker=sample.worker,
-        reason=f"protocol violation in its shared-memory segment: {sample.lie}",
+        reason=f"protocol violation in its shared-memory segment: {sample.violation}",
         since_s=now_s,
         evidence=_evidence(sample, 0.0),
     )

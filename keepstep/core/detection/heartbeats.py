@@ -23,14 +23,14 @@ DEFAULT_TIMEOUT_S = 1.0
 REPEAT_S = 1.0
 # Probe timeout. Probing starts this long before the heartbeat timeout, so the results are ready when it
 # expires.
-ASKING_S = 0.3
+PROBE_TIMEOUT_S = 0.3
 
 
 class HeartbeatSource(Protocol):
     """When a connected agent last sent a message, and its configured heartbeat interval."""
 
     @property
-    def heard_s(self) -> float: ...
+    def last_seen_s(self) -> float: ...
 
     @property
     def heartbeat_s(self) -> float: ...
@@ -52,7 +52,7 @@ def progress_s(agents: int) -> float:
     return max(MIN_PROGRESS_S, agents / MAX_PROGRESS_PER_S)
 
 
-class SilenceWatch:
+class HeartbeatMonitor:
     """Reports agents whose heartbeats are late, missing (repeated every second) or resumed.
 
     Args:
@@ -99,21 +99,21 @@ class SilenceWatch:
         found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
         # There may be thousands of agents, nearly all healthy, so filter them in one pass.
         deadlines = {
-            node: agent.heard_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()
+            node: agent.last_seen_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()
         }
         quiet = [node for node, until_s in deadlines.items() if until_s <= now_s]
         for node in dict.fromkeys([*quiet, *self._silent]):
             known, agent = self._silent.get(node), heard[node]
-            if known is not None and agent.heard_s > known.last_s:
+            if known is not None and agent.last_seen_s > known.last_s:
                 del self._silent[node]
                 found.append(HeartbeatResumed(node=node))
                 continue
-            silent_s = now_s - max(agent.heard_s, self._watched_since_s)
+            silent_s = now_s - max(agent.last_seen_s, self._watched_since_s)
             if silent_s > self._limit_s(agent) and (known is None or now_s - known.reported_s >= REPEAT_S):
-                self._silent[node] = _Outage(last_s=agent.heard_s, reported_s=now_s)
+                self._silent[node] = _Outage(last_s=agent.last_seen_s, reported_s=now_s)
                 found.append(HeartbeatMissed(node=node, silent_s=silent_s))
             elif self._is_newly_late(node, agent, silent_s):
-                self._late[node] = agent.heard_s
+                self._late[node] = agent.last_seen_s
                 found.append(HeartbeatLate(node=node))
         # An agent that connects later cannot time out before a full timeout from now.
         self._due_s = (
@@ -123,7 +123,7 @@ class SilenceWatch:
 
     def _is_newly_late(self, node: str, agent: HeartbeatSource, silent_s: float) -> bool:
         """Return whether to report `HeartbeatLate`, which happens at most once per outage."""
-        known = node in self._silent or self._late.get(node) == agent.heard_s
+        known = node in self._silent or self._late.get(node) == agent.last_seen_s
         return self._doubt_s > 0 and not known and silent_s > self._limit_s(agent) - self._doubt_s
 
     def _limit_s(self, agent: HeartbeatSource) -> float:

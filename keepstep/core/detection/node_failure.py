@@ -321,7 +321,7 @@ def _replaceable(state: JobState, node: NodeState) -> bool:
     if not members or not _ranks_elsewhere(state, node):
         return False
     spares = sum(spare.node != node.name for spare in state.reserves())
-    room = spares + sum(name != node.name for name, _ in state.free_slots()) + state.config.borrows
+    room = spares + sum(name != node.name for name, _ in state.free_slots()) + state.config.can_preempt
     return members <= room
 
 

@@ -20,7 +20,7 @@ VOTE_HOLD_S = 10.0
 
 
 @dataclass(slots=True, kw_only=True)
-class Promise:
+class FollowerState:
     """A follower's persistent state, which must survive a crash of its agent. The fields are stored by name.
 
     Attributes:
@@ -37,17 +37,17 @@ class Promise:
     seats: tuple[str, ...] = ()
 
 
-class Deputy:
+class Follower:
     """One follower. The caller must persist the changes of each call before sending the reply."""
 
-    def __init__(self, name: str, promise: Promise | None = None, hashes: Sequence[str] = ()) -> None:
+    def __init__(self, name: str, promise: FollowerState | None = None, hashes: Sequence[str] = ()) -> None:
         self.name = name
-        self.promise = promise or Promise()
+        self.promise = promise or FollowerState()
         self.hashes = list(hashes)
         self._bound_until_s = float("-inf")
 
     @property
-    def seated(self) -> bool:
+    def is_voter(self) -> bool:
         """Whether it is a voter."""
         return self.name in self.promise.seats
 
@@ -56,7 +56,7 @@ class Deputy:
         contents.
         """
         if request.ledger != self.promise.ledger:
-            self.promise, self.hashes = Promise(ledger=request.ledger), []
+            self.promise, self.hashes = FollowerState(ledger=request.ledger), []
         promise = self.promise
         if request.term < promise.term:
             return self._rejection()
@@ -88,11 +88,11 @@ class Deputy:
             trial=trial,
         )
 
-    def votes_for(self, ballot: RequestVote, *, alone: bool, now_s: float) -> bool:
+    def grant_vote(self, ballot: RequestVote, *, alone: bool, now_s: float) -> bool:
         """Return whether to grant the vote. `alone` means that this follower has also lost the controller."""
         promise = self.promise
         repeated = ballot.term == promise.term and promise.vote == ballot.seat
-        if not (alone and self.seated and ballot.ledger == promise.ledger):
+        if not (alone and self.is_voter and ballot.ledger == promise.ledger):
             return False
         if ballot.term <= promise.term and not repeated:
             return False
@@ -105,14 +105,14 @@ class Deputy:
             self._bound_until_s = now_s + VOTE_HOLD_S
         return True
 
-    def give_up_seat(self) -> None:
+    def discard_copy(self) -> None:
         """Discard this copy, because the node is leaving or now runs the controller, whose ledger replaces
         it.
         """
         self.promise.seats, self.promise.kept_term = (), 0
         self.hashes = []
 
-    def is_bound(self, now_s: float) -> bool:
+    def voted_recently(self, now_s: float) -> bool:
         """Return whether it has recently voted for another candidate."""
         return now_s < self._bound_until_s
 
@@ -124,7 +124,7 @@ class Deputy:
         return self.hashes[length - 1] if length else ""
 
 
-def best_deputies(with_ranks: Sequence[str], idle: Sequence[str]) -> list[str]:
+def choose_followers(with_ranks: Sequence[str], idle: Sequence[str]) -> list[str]:
     """Choose two followers, or four if possible, from nodes with and without ranks, each listed best first.
 
     At most half have no ranks, so such nodes cannot form a majority. They can therefore never elect a second
@@ -148,7 +148,7 @@ def _common_prefix(one: Sequence[str], other: Sequence[str]) -> int:
 
 
 @dataclass(slots=True, kw_only=True)
-class Council:
+class Quorum:
     """The controller's view of its followers. An entry is committed once a majority of the voters hold it.
 
     Attributes:
@@ -169,7 +169,7 @@ class Council:
     def deputies(self) -> tuple[str, ...]:
         return tuple(seat for seat in self.seats if seat != self.seat)
 
-    def reseat(self, seats: tuple[str, ...], length: int) -> None:
+    def set_voters(self, seats: tuple[str, ...], length: int) -> None:
         """Apply the membership change in the last of `length` entries."""
         self.removed_at = length if len(seats) < len(self.seats) else -1
         self.seats = seats
@@ -190,7 +190,7 @@ class Council:
         elif reply.ok and request.whole:
             self.held[follower] = max(reply.length, self.held.get(follower, -1))
 
-    def next_seats(
+    def next_voters(
         self, wanted: Sequence[str], responsive: Collection[str], gone: Collection[str]
     ) -> tuple[str, ...] | None:
         """Return the voters after one change toward the `wanted` followers, or None to make no change now.

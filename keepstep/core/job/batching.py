@@ -11,7 +11,7 @@ from collections.abc import Hashable, Sequence
 from keepstep.core.events import Event, NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
 
 
-def alike(event: object) -> Hashable | None:
+def batch_key(event: object) -> Hashable | None:
     """Return a key shared by events that can be merged, or None if this event cannot be."""
     match event:
         case Resumed():
@@ -23,7 +23,7 @@ def alike(event: object) -> Hashable | None:
             return None
 
 
-def joined(node: str, events: Sequence[Event]) -> Event:
+def merge_events(node: str, events: Sequence[Event]) -> Event:
     """Merge events with the same key, keeping each worker's newest. A single event is returned unchanged."""
     first = events[0]
     if len(events) == 1:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 from keepstep.core.replicas.comparison import ComparisonState
-from keepstep.core.replicas.table import ReplicaBook
+from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling import placement
 from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.job_state import JobState
@@ -35,7 +35,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.members.workers[number].stage = WorkerStage.RUNNING
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
-        state.replicas = ReplicaBook(state.config.world_size)
+        state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""
         state.comparisons = ComparisonState()

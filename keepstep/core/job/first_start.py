@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.core.process_status import exit_code_of, say_status
+from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker
@@ -94,7 +94,7 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
     """As under torchrun, ranks are restarted only if --max-restarts asks for it."""
     launch, config = state.members.launch, state.config
     reason = (
-        f"{_name(state, worker)} {say_status(worker.status)} before it reached keepstep.init(): "
+        f"{_name(state, worker)} {describe_status(worker.status)} before it reached keepstep.init(): "
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:

@@ -82,7 +82,7 @@ from keepstep.core.job.restore import rebuild
 from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
 from keepstep.core.job.snapshot import snapshot
 from keepstep.core.policy.actions import evaluate_deferred_signals, signal_seen
-from keepstep.core.process_status import say_status
+from keepstep.core.process_status import describe_status
 from keepstep.core.recovery.backups import backup_missed, backup_regained
 from keepstep.core.recovery.protection import fingerprint_taken, self_check_failed, self_check_passed
 from keepstep.core.recovery.rules import advance, next_deadline_s
@@ -261,7 +261,7 @@ class JobMachine:
         """Return the nodes whose agents have not rejoined since this controller was restored."""
         return frozenset(self.state.absent)
 
-    def to_give_back(self) -> list[ReturnMachine]:
+    def machines_to_return(self) -> list[ReturnMachine]:
         """Return the actions that release preempted machines after the job has ended."""
         return machines_to_return(self.state)
 
@@ -316,7 +316,7 @@ class JobMachine:
             return
         worker.step, worker.phase = max(worker.step, event.step), event.phase
         advance_published(state, event.worker, event.published)
-        text, evidence_s = say_status(event.status, event.oom_killed), event.first_evidence_s
+        text, evidence_s = describe_status(event.status, event.oom_killed), event.first_evidence_s
         process_lost(state, worker, event.status, text, now_s, "death", evidence_s, gone=event.gone)
 
     def _worker_suspected(self, event: WorkerSuspected, now_s: float) -> None:

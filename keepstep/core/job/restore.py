@@ -11,14 +11,14 @@ from typing import Any
 
 from keepstep.core.actions import EndJob, Persist
 from keepstep.core.policy.actions import lift_quarantine, restore_decision
-from keepstep.core.replicas.table import ReplicaBook
+from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling.migration import clear_drain
 from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import POLICY, Migration, Stage
+from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED, Link, NodeState
 
 
@@ -76,7 +76,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     state.all_members.update(generation.members)
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
-        state.replicas = ReplicaBook(state.config.world_size)
+        state.replicas = ReplicaTable(state.config.world_size)
         state.divergence = ""
 
 
@@ -143,7 +143,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
         case "quarantine":
             state.members.quarantined.add((str(body["node"]), int(body["slot"])))
         case "state":
-            state.replicas = ReplicaBook.load(body)
+            state.replicas = ReplicaTable.load(body)
         case "setup_over":
             state.setup_over, state.published = True, state.config.setup_steps
 
@@ -151,7 +151,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
 def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:
     """Restore a migration. An unfinished one starts over, ignoring what its target had copied."""
     rank = int(body["rank"])
-    if body["stage"] != Stage.ASKED.value:
+    if body["stage"] != MigrationStage.ASKED.value:
         state.moves.by_rank.pop(rank, None)
         return
     state.moves.by_rank[rank] = Migration(

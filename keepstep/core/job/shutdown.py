@@ -9,7 +9,7 @@ from keepstep.core.detection.step_mismatch import diagnose_truncation
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
-from keepstep.core.process_status import exit_code_of, say_status
+from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.recovery.worker_loss import member_lost
 from keepstep.core.scheduling.spare_checks import warmup_failed
 from keepstep.core.state.job_state import JobState, PendingExit
@@ -145,7 +145,7 @@ def _rank_exit(state: JobState, rank: int) -> _RankExit:
     code = exit_code_of(worker.status)
     if not code:
         return _RankExit()
-    who = f"rank {rank} (worker {worker.number}) {say_status(worker.status)}"
+    who = f"rank {rank} (worker {worker.number}) {describe_status(worker.status)}"
     if worker.finished:
         return _RankExit(exit_code=code, text=f"{who} after its training loop ended")
     if worker.phase == DONE_PHASE:

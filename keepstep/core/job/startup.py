@@ -12,7 +12,7 @@ from keepstep.core.job.first_start import (
     runs_unprotected,
     supervise,
 )
-from keepstep.core.policy.fallback import use_barred_slots
+from keepstep.core.policy.fallback import reuse_quarantined_slots
 from keepstep.core.recovery.restart_budget import renew_budget
 from keepstep.core.recovery.waiting import wait_for
 from keepstep.core.scheduling.backfill import describe_evictions, reclaim_all
@@ -61,7 +61,7 @@ def advance_startup(state: JobState, now_s: float) -> None:
         what = f"{missing_nodes} of {state.config.nodes} nodes to join"
         wait_for(state, what, now_s, times_out=True)
         return
-    use_barred_slots(state, size - state.members.active_count(), f"for world size {size}")
+    reuse_quarantined_slots(state, size - state.members.active_count(), f"for world size {size}")
     assign_ranks(state, now_s)
     wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.active_count()
     if wanted > 0:

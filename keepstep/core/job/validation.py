@@ -13,18 +13,18 @@ from typing import Any
 from keepstep.core.events import StateDescribed
 from keepstep.core.types import StatePart
 
-MOST_STEPS = 1 << 53  # the largest integer that every JSON parser represents exactly
+MAX_STEPS = 1 << 53  # the largest integer that every JSON parser represents exactly
 MAX_BYTES = 1 << 60
 MAX_RANK_BYTES = 1 << 48  # per rank; more than a process can address
 MAX_SECONDS = 1e9
 # Upper bounds by field name.
 _SCALAR_LIMITS: dict[str, float] = {
-    **dict.fromkeys(("step", "published", "recomputed", "target"), MOST_STEPS),
+    **dict.fromkeys(("step", "published", "recomputed", "target"), MAX_STEPS),
     **dict.fromkeys(("bytes", "free_bytes"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds"), MAX_SECONDS),
 }
 _PER_WORKER_LIMITS: dict[str, float] = {
-    "steps": MOST_STEPS,
+    "steps": MAX_STEPS,
     "connected_s": MAX_SECONDS,
     "voted_s": MAX_SECONDS,
 }
@@ -43,7 +43,7 @@ def _limits(kind: type) -> tuple[list[tuple[str, float]], list[tuple[str, float]
     return numbers, per_worker
 
 
-def doubt(report: Any, *, world_size: int, newest: int | None) -> str | None:
+def validate_report(report: Any, *, world_size: int, newest: int | None) -> str | None:
     """Return why a report is impossible, or None. `newest` is the newest announced generation, if known."""
     generation = getattr(report, "generation", None)
     if isinstance(

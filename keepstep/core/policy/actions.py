@@ -10,8 +10,8 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
-from keepstep.core.policy.engine import Decision, Place, Whereabouts, insert_bounded
-from keepstep.core.policy.rules import Act
+from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
+from keepstep.core.policy.rules import PolicyAction
 from keepstep.core.recovery.protection import unprotected
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import member_lost
@@ -75,8 +75,8 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
         decision = replace(decision, refused=_rejection(state, decision))
     engine.settle(decision, now_s)
     refused = decision.refused
-    out = decision.rule.quarantine if not refused and decision.action is not Act.ALERT else "none"
-    if decision.action is Act.QUARANTINE and not refused and out == "none":
+    out = decision.rule.quarantine if not refused and decision.action is not PolicyAction.ALERT else "none"
+    if decision.action is PolicyAction.QUARANTINE and not refused and out == "none":
         out = "slot" if event.slot is not None else "node"
     exonerated = [] if dry else [place for place in engine.exonerated if place[1] is not None]
     engine.exonerated.clear()
@@ -104,18 +104,18 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
 def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:
     ranks = decision.ranks
     subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
-    if decision.action is Act.DRAIN:
+    if decision.action is PolicyAction.DRAIN:
         subject = f" {decision.signal.node}"
     what = f"{decision.action.value}{subject}"
     if decision.refused:
         state.log(f"policy: cannot {what}: {decision.refused}; {decision.reason}", "warning")
     elif dry:
         state.log(f"policy (dry run): would {what}; {decision.reason}", "warning")
-    elif decision.action is not Act.IGNORE:
+    elif decision.action is not PolicyAction.IGNORE:
         state.log(f"policy: {what}; {decision.reason}", "warning")
 
 
-def _affected_ranks(state: JobState, event: SignalSeen) -> Whereabouts:
+def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
     newest, workers = state.newest, state.members.workers
     assert newest is not None
     here = []
@@ -123,7 +123,7 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> Whereabouts:
         worker = workers.get(number)
         if worker is not None and worker.active and worker.node == event.node:
             here.append((rank, worker.slot))
-    return Whereabouts(
+    return AffectedRanks(
         ranks=tuple(rank for rank, slot in here if event.slot in (None, slot)),
         node_ranks=tuple(rank for rank, _ in here),
         moving=tuple(state.moves.by_rank),
@@ -133,12 +133,12 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> Whereabouts:
 def _rejection(state: JobState, decision: Decision) -> str:
     """Return why the decision cannot be executed now, or ""."""
     match decision.action:
-        case Act.MIGRATE:
+        case PolicyAction.MIGRATE:
             refusals = (migration_rejection(state, rank, "") for rank in decision.ranks)
             return next((why for why in refusals if why is not None), "")
-        case Act.DRAIN:
+        case PolicyAction.DRAIN:
             return drain_rejection(state, decision.signal.node) or ""
-        case Act.REBUILD:
+        case PolicyAction.REBUILD:
             return _rebuild_rejection(state, decision)
     return ""
 
@@ -171,13 +171,13 @@ def _lost(state: JobState, decision: Decision) -> list[int]:
 
 def _execute(state: JobState, decision: Decision, now_s: float) -> None:
     node, reason = decision.signal.node, decision.reason
-    lost = _lost(state, decision) if decision.action is Act.REBUILD else []
-    whole = decision.action is Act.DRAIN or (
-        decision.action in (Act.REBUILD, Act.MIGRATE) and decision.rule.quarantine == "node"
+    lost = _lost(state, decision) if decision.action is PolicyAction.REBUILD else []
+    whole = decision.action is PolicyAction.DRAIN or (
+        decision.action in (PolicyAction.REBUILD, PolicyAction.MIGRATE) and decision.rule.quarantine == "node"
     )
     if whole and drain_rejection(state, node) is None:
         drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
-    if decision.action is Act.MIGRATE and not whole:
+    if decision.action is PolicyAction.MIGRATE and not whole:
         for rank in decision.ranks:
             migration_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
     for rank in lost:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
-from keepstep.core.policy.rules import ANY, Act, Policy, Rule
+from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
 
 HOUR_S = 3600.0
 RETRY_S = 60.0  # a rejected action is reconsidered after this time
@@ -19,14 +19,14 @@ MAX_ENTRIES = 10_000  # limit for each of streaks, cooldowns and decisions; the 
 # A reading stays valid until the next one, up to this limit. Ranks with long steps report only every few
 # minutes.
 READING_VALID_S = 300.0
-BUDGETED_ACTIONS = (Act.MIGRATE, Act.DRAIN, Act.REBUILD)
+BUDGETED_ACTIONS = (PolicyAction.MIGRATE, PolicyAction.DRAIN, PolicyAction.REBUILD)
 K = TypeVar("K")
 V = TypeVar("V")
 Place = tuple[str, int | None]  # node and slot; None: the whole node
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Whereabouts:
+class AffectedRanks:
     """The ranks at a signal's location, all ranks on its node, and the ranks that are already migrating."""
 
     ranks: tuple[int, ...] = ()
@@ -45,7 +45,7 @@ class Decision:
     """
 
     rule: Rule
-    action: Act
+    action: PolicyAction
     signal: SignalSeen
     reason: str
     ranks: tuple[int, ...] = ()
@@ -53,9 +53,9 @@ class Decision:
     uncured: int | None = None
 
     @property
-    def did(self) -> Act:
+    def did(self) -> PolicyAction:
         """The action actually taken. A rejected action becomes an alert."""
-        return Act.ALERT if self.refused else self.action
+        return PolicyAction.ALERT if self.refused else self.action
 
     def body(self) -> dict[str, Any]:
         """Return the JSON form for the ledger."""
@@ -85,7 +85,7 @@ class _Streak:
 
 
 @dataclass(slots=True)
-class PolicyBook:
+class PolicyEngine:
     """The policy evaluator of one job, with its streaks, cooldowns and budgets."""
 
     policy: Policy
@@ -105,7 +105,7 @@ class PolicyBook:
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
 
-    def judge(self, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
+    def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""
         self.restore(now_s)
         if signal.whose == OTHERS:
@@ -148,31 +148,31 @@ class PolicyBook:
         insert_bounded(self.streaks, key, streak)
         return streak.count >= rule.times and streak.windows >= rule.windows
 
-    def _decide(self, rule: Rule, signal: SignalSeen, where: Whereabouts, now_s: float) -> Decision | None:
+    def _decide(self, rule: Rule, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         place: Place = (signal.node, signal.slot)
         if now_s < self.cooldown_until_s.get((rule.name, place), now_s):
             return None  # in cooldown
         why = f" ({rule.why})" if rule.why else ""
         reason = f"{rule.name}: {describe(signal)}{why}"
         action = rule.action
-        if signal.whose == UNKNOWN and action not in (Act.ALERT, Act.IGNORE):
+        if signal.whose == UNKNOWN and action not in (PolicyAction.ALERT, PolicyAction.IGNORE):
             refused = "the device cannot be mapped to a slot"
             return Decision(rule=rule, action=action, signal=signal, reason=reason, refused=refused)
-        if action is Act.MIGRATE and signal.slot is None:
-            action = Act.DRAIN  # the whole node is affected, so keep new workers off it too
+        if action is PolicyAction.MIGRATE and signal.slot is None:
+            action = PolicyAction.DRAIN  # the whole node is affected, so keep new workers off it too
         ranks: tuple[int, ...] = ()
         staying = tuple(rank for rank in where.node_ranks if rank not in where.moving)
         match action:
-            case Act.MIGRATE | Act.REBUILD if not where.ranks:  # no rank runs there
-                action = Act.QUARANTINE if rule.quarantine != "none" else Act.ALERT
-            case Act.MIGRATE:
+            case PolicyAction.MIGRATE | PolicyAction.REBUILD if not where.ranks:  # no rank runs there
+                action = PolicyAction.QUARANTINE if rule.quarantine != "none" else PolicyAction.ALERT
+            case PolicyAction.MIGRATE:
                 ranks = tuple(rank for rank in where.ranks if rank not in where.moving)
                 if not ranks:
                     return None  # already migrating
-            case Act.REBUILD:
+            case PolicyAction.REBUILD:
                 others = staying if rule.quarantine == "node" else ()
                 ranks = (*where.ranks, *(rank for rank in others if rank not in where.ranks))
-            case Act.DRAIN:
+            case PolicyAction.DRAIN:
                 ranks = staying
             case _:
                 pass
@@ -183,7 +183,7 @@ class PolicyBook:
                 "not a machine"
             )
         else:
-            refused = self._refusal(rule, action, ranks, now_s)
+            refused = self._rejection(rule, action, ranks, now_s)
         return Decision(
             rule=rule,
             action=action,
@@ -201,12 +201,12 @@ class PolicyBook:
         if not decision.refused:
             self.charge(rule, decision.ranks, place, now_s)
 
-    def _refusal(self, rule: Rule, action: Act, ranks: tuple[int, ...], now_s: float) -> str:
+    def _rejection(self, rule: Rule, action: PolicyAction, ranks: tuple[int, ...], now_s: float) -> str:
         """Return which cooldown or budget forbids the action, or ""."""
         if action not in BUDGETED_ACTIONS:
             return ""
         cooling_down = [r for r in ranks if now_s < self.cooldown_until_s.get((rule.name, r), now_s)]
-        if cooling_down and action is not Act.REBUILD:
+        if cooling_down and action is not PolicyAction.REBUILD:
             return f"rank {cooling_down[0]} was migrated by this rule less than {rule.cooldown_s:.0f} s ago"
         self.spent = deque((at_s, rank) for at_s, rank in self.spent if at_s > now_s - HOUR_S)
         limit = self.policy.moves_per_rank_per_hour

@@ -6,18 +6,20 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
-from keepstep.core.policy.rules import ANY, Act, Policy, Rule
+from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
 
 
-def outlook(policy: Policy, signal: SignalSeen) -> str:
+def describe_response(policy: Policy, signal: SignalSeen) -> str:
     """Describe the response to a signal: "ignore (xid-application); 5 times in 3600 s: alert (...)"."""
     if signal.whose == OTHERS:
         return "not used by this job"
     at_once, lasting = "", []
     for rule in _matching(policy, signal):
-        action = Act.DRAIN if rule.action is Act.MIGRATE and signal.slot is None else rule.action
-        if signal.whose == UNKNOWN and action is not Act.IGNORE:
-            action = Act.ALERT
+        action = (
+            PolicyAction.DRAIN if rule.action is PolicyAction.MIGRATE and signal.slot is None else rule.action
+        )
+        if signal.whose == UNKNOWN and action is not PolicyAction.IGNORE:
+            action = PolicyAction.ALERT
         words = f"{action.value} ({rule.name})"
         if rule.times == 1 and rule.windows == 1:
             at_once = words
@@ -26,7 +28,7 @@ def outlook(policy: Policy, signal: SignalSeen) -> str:
     return "; ".join(filter(None, [at_once, *lasting]))
 
 
-def judged_above(policy: Policy) -> dict[str, float]:
+def value_thresholds(policy: Policy) -> dict[str, float]:
     """Map each kind to the lowest threshold above which a rule matches regardless of severity."""
     found: dict[str, float] = {}
     for rule in policy.rules:
@@ -35,7 +37,7 @@ def judged_above(policy: Policy) -> dict[str, float]:
     return found
 
 
-def decided(body: Mapping[str, Any]) -> str:
+def describe_decision(body: Mapping[str, Any]) -> str:
     """Describe a decision from its ledger entry."""
     ranks = body["ranks"]
     subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""

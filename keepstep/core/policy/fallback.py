@@ -11,7 +11,7 @@ from keepstep.core.scheduling.migration import clear_drain
 from keepstep.core.state.job_state import JobState
 
 
-def use_barred_slots(state: JobState, missing: int, subject: str) -> None:
+def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None:
     """Lift enough quarantines to start `missing` workers, counting slots that are free or about to be."""
     if not state.policy_quarantined:
         return

@@ -6,7 +6,13 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.events import NUMBERS, SEVERITIES, TEXTS, WHOLE, SignalSeen
+from keepstep.core.events import (
+    SEVERITIES,
+    SIGNAL_FLOAT_FIELDS,
+    SIGNAL_INT_FIELDS,
+    SIGNAL_TEXT_FIELDS,
+    SignalSeen,
+)
 
 MAX_NAME = 64
 MAX_DETAIL = 500
@@ -14,7 +20,7 @@ MAX_GPU = 4095
 _FIELDS = ("node", "gpu", "kind", "severity", "detail", "value", "limit", "code", "device")
 
 
-def reported(body: Any, *, node: str) -> SignalSeen:
+def parse_report(body: Any, *, node: str) -> SignalSeen:
     """Parse a JSON report about `node`, mapping GPU n to slot n. Raises ValueError with a one-line message."""
     if not isinstance(body, Mapping):
         raise ValueError("expected a JSON object")
@@ -45,9 +51,12 @@ def reported(body: Any, *, node: str) -> SignalSeen:
     )
 
 
-def posted(signal: SignalSeen) -> dict[str, Any]:
+def signal_to_request(signal: SignalSeen) -> dict[str, Any]:
     """Return the JSON body for posting a signal to the controller."""
-    fields = {name: getattr(signal, name) for name in (*TEXTS, *WHOLE, *NUMBERS)}
+    fields = {
+        name: getattr(signal, name)
+        for name in (*SIGNAL_TEXT_FIELDS, *SIGNAL_INT_FIELDS, *SIGNAL_FLOAT_FIELDS)
+    }
     return {name: value for name, value in fields.items() if value not in (None, "")}
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from keepstep.core.events import SignalSeen
-from keepstep.core.policy.engine import Decision, PolicyBook, Whereabouts
+from keepstep.core.policy.engine import AffectedRanks, Decision, PolicyEngine
 from keepstep.core.policy.rules import Policy
 
 
@@ -17,7 +17,7 @@ def replay(
     policy: Policy, signals: Iterable[tuple[float, SignalSeen, int | None]]
 ) -> Iterator[tuple[float, Decision]]:
     """Yield (time, decision) pairs. `signals` holds (time in seconds, signal, rank or None if not recorded)."""
-    engine = PolicyBook(policy)
+    engine = PolicyEngine(policy)
     places: dict[int, tuple[str, int]] = {}  # rank -> node, slot
     seen: set[tuple[str, int]] = set()
     for at_s, signal, named in signals:
@@ -31,7 +31,7 @@ def replay(
             seen.add(here)
         on_node = tuple(sorted(rank for rank, (node, _) in places.items() if node == signal.node))
         ranks = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = engine.judge(signal, Whereabouts(ranks=ranks, node_ranks=on_node), at_s)
+        decision = engine.judge(signal, AffectedRanks(ranks=ranks, node_ranks=on_node), at_s)
         if decision is None:
             continue
         engine.settle(decision, at_s)

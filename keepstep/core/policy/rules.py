@@ -11,7 +11,7 @@ ANY = "*"
 QUARANTINE_SCOPES = ("none", "slot", "node")
 
 
-class Act(enum.StrEnum):
+class PolicyAction(enum.StrEnum):
     """The action that a rule requests."""
 
     MIGRATE = "migrate"  # live-migrate the slot's rank
@@ -44,7 +44,7 @@ class Rule:
     """
 
     name: str
-    action: Act
+    action: PolicyAction
     source: str = ANY
     kind: str = ANY
     codes: tuple[int, ...] = ()
@@ -120,7 +120,9 @@ class Policy:
             raise ValueError(f"two rules are named {twice[0]!r}")
 
 
-def _xid(name: str, codes: tuple[int, ...], action: Act, quarantine: str, why: str, detail: str = "") -> Rule:
+def _xid(
+    name: str, codes: tuple[int, ...], action: PolicyAction, quarantine: str, why: str, detail: str = ""
+) -> Rule:
     return Rule(
         name=name, kind="xid", codes=codes, action=action, quarantine=quarantine, why=why, detail=detail
     )
@@ -132,7 +134,7 @@ def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool
         name=name,
         source=source,
         kind=kind,
-        action=Act.MIGRATE,
+        action=PolicyAction.MIGRATE,
         windows=2,
         quarantine="slot",
         why=why,
@@ -143,30 +145,47 @@ def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool
 DEFAULT_RULES: tuple[Rule, ...] = (
     # Hard signals act at once.
     _xid(
-        "xid-lost", (79,), Act.REBUILD, "node", "the GPU has fallen off the bus and its memory is unreadable"
+        "xid-lost",
+        (79,),
+        PolicyAction.REBUILD,
+        "node",
+        "the GPU has fallen off the bus and its memory is unreadable",
     ),
     _xid(
         "xid-recovered",
         (154,),
-        Act.IGNORE,
+        PolicyAction.IGNORE,
         "none",
         "the driver no longer requests a recovery action",
         "to 0x0",
     ),
-    _xid("xid-drain", (154,), Act.MIGRATE, "slot", "the driver requests that the GPU be drained", "drain"),
-    _xid("xid-recovery", (154,), Act.REBUILD, "slot", "the driver requests a reset or a reboot"),
+    _xid(
+        "xid-drain",
+        (154,),
+        PolicyAction.MIGRATE,
+        "slot",
+        "the driver requests that the GPU be drained",
+        "drain",
+    ),
+    _xid("xid-recovery", (154,), PolicyAction.REBUILD, "slot", "the driver requests a reset or a reboot"),
     _xid(
         "xid-suspect",
         (48, 64, 94, 95, 109, 119, 120, 140, 143, 158),
-        Act.REBUILD,
+        PolicyAction.REBUILD,
         "slot",
         "GPU memory may be corrupted or lost, so the state is restored from a replica",
     ),
-    _xid("xid-warning", (63, 92), Act.MIGRATE, "slot", "an early warning; GPU memory is still readable"),
+    _xid(
+        "xid-warning",
+        (63, 92),
+        PolicyAction.MIGRATE,
+        "slot",
+        "an early warning; GPU memory is still readable",
+    ),
     _xid(
         "xid-nvlink",
         (74, *range(144, 151)),
-        Act.MIGRATE,
+        PolicyAction.MIGRATE,
         "slot",
         "an NVLink error; the rank migrates while its state is still readable",
     ),
@@ -176,23 +195,23 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         codes=(13, 31, 43, 45),
         times=5,
         window_s=3600.0,
-        action=Act.ALERT,
+        action=PolicyAction.ALERT,
         cooldown_s=3600.0,
         why="five times in an hour: check for an earlier Xid and for a bug in the script",
     ),
-    _xid("xid-application", (13, 31, 43, 45), Act.IGNORE, "none", "usually caused by the script"),
+    _xid("xid-application", (13, 31, 43, 45), PolicyAction.IGNORE, "none", "usually caused by the script"),
     Rule(
         name="row-remap-failed",
         kind="row_remap_failed",
         above=0.0,
-        action=Act.MIGRATE,
+        action=PolicyAction.MIGRATE,
         quarantine="slot",
         why="no spare memory rows are left to remap a bad row",
     ),
     Rule(
         name="device-vanished",
         kind="vanished",
-        action=Act.REBUILD,
+        action=PolicyAction.REBUILD,
         quarantine="node",
         why="the driver no longer lists the device",
     ),
@@ -200,7 +219,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         name="slurm-node",
         source="slurm",
         severity="warn",
-        action=Act.DRAIN,
+        action=PolicyAction.DRAIN,
         quarantine="node",
         why="the scheduler is taking the node out of service",
     ),
@@ -209,7 +228,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         source="kubernetes",
         kind="taint",
         severity="warn",
-        action=Act.DRAIN,
+        action=PolicyAction.DRAIN,
         quarantine="node",
         why="the cluster is taking the node out of service",
     ),
@@ -217,7 +236,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         name="report-critical",
         source="report",
         severity="critical",
-        action=Act.MIGRATE,
+        action=PolicyAction.MIGRATE,
         quarantine="slot",
         why="a site health check reported a critical problem",
     ),
@@ -244,10 +263,12 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         kind="slow_rank",
         severity="warn",
         windows=2,
-        action=Act.ALERT,
+        action=PolicyAction.ALERT,
         cooldown_s=3600.0,
         why="slower than the other ranks, but not by enough to justify a migration",
     ),
     # The fallback for signals that no other rule matches.
-    Rule(name="others", severity="warn", action=Act.ALERT, why="no specific rule matches this signal"),
+    Rule(
+        name="others", severity="warn", action=PolicyAction.ALERT, why="no specific rule matches this signal"
+    ),
 )

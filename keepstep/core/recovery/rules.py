@@ -13,7 +13,7 @@ from keepstep.core.job.broadcast import broadcast_changes, start_generation
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
-from keepstep.core.policy.fallback import use_barred_slots
+from keepstep.core.policy.fallback import reuse_quarantined_slots
 from keepstep.core.recovery.protection import (
     LOOP,
     SCRIPT,
@@ -31,7 +31,7 @@ from keepstep.core.scheduling.migration import advance_migrations, migration_dea
 from keepstep.core.scheduling.placement import choose_replacements, colocated_members, store_node
 from keepstep.core.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.scheduling.spare_checks import advance_checks, check_deadlines
-from keepstep.core.state.generations import changed_ranks, succeeding_generation, vacant_ranks
+from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.types import Generation
 
@@ -155,7 +155,7 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
             and (worker in chosen or worker in state.member_ranks or worker in newest.donors)
         ),
     )
-    generation = succeeding_generation(newest, gone, chosen, store, tuple(state.moves.retired))
+    generation = replacement_generation(newest, gone, chosen, store, tuple(state.moves.retired))
     start_generation(state, generation, _explain(state, newest, generation), now_s)
     for number in colocated:
         state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
@@ -211,7 +211,7 @@ def _acquire_workers(state: JobState, vacant: Sequence[int], missing: int, now_s
         wait_for(state, f"{describe_evictions(leaving)}, for {ranks}", now_s, times_out=True)
         return
     wanted = missing - len(state.members.starting())
-    use_barred_slots(state, wanted, f"for {ranks}")
+    reuse_quarantined_slots(state, wanted, f"for {ranks}")
     restarts, limit = state.restarts, state.config.max_restarts
     renew_budget(state, now_s)
     free = sorted(state.free_slots(), key=state.fill.by_slot.__contains__)  # avoid evictions
@@ -262,7 +262,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
         )
     else:
         store = store_node(state, frozenset(newest.members).__contains__)
-        generation = succeeding_generation(newest, (), (), store, tuple(state.moves.retired))
+        generation = replacement_generation(newest, (), (), store, tuple(state.moves.retired))
         start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
 
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.replicas.formatting import replica_line
-from keepstep.core.replicas.table import Holder, ReplicaBook
+from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.state.job_state import JobState
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
@@ -62,11 +62,11 @@ def _rack(state: JobState, node: str) -> str:
 def replicas(state: JobState) -> dict[str, Any]:
     """Return what `keepstep replicas` shows for a running job."""
     generation = None if state.newest is None else state.newest.number
-    return answer(state.replicas, holders(state), generation)
+    return table_with_summary(state.replicas, holders(state), generation)
 
 
-def answer(
-    replica_table: ReplicaBook, held_by: Mapping[int, Holder], generation: int | None
+def table_with_summary(
+    replica_table: ReplicaTable, held_by: Mapping[int, Holder], generation: int | None
 ) -> dict[str, Any]:
     """Return the table with its summary line, which reports progress while the table is incomplete."""
     table = replica_table.table(held_by)
@@ -82,17 +82,17 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     """Return the table of a finished job's last generation from its ledger's (kind, body) pairs, oldest
     first.
     """
-    replica_table, ranks, places, racks = ReplicaBook(0), [], {}, {}
+    replica_table, ranks, places, racks = ReplicaTable(0), [], {}, {}
     number: int | None = None
     for kind, body in entries:
         if kind == "job":
-            replica_table = ReplicaBook(int(body["world_size"]))
+            replica_table = ReplicaTable(int(body["world_size"]))
         elif kind == "generation":
             number, ranks = int(body["number"]), [int(worker) for worker in body["ranks"]]
             if body["fresh"]:
-                replica_table = ReplicaBook(replica_table.world_size)
+                replica_table = ReplicaTable(replica_table.world_size)
         elif kind == "note" and body.get("about") == ABOUT:
-            replica_table = ReplicaBook.load(body)
+            replica_table = ReplicaTable.load(body)
         elif kind == "note" and body.get("about") == "worker":
             places[int(body["worker"])] = str(body["node"])
         elif kind == "note" and body.get("about") == "node":
@@ -101,4 +101,4 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     for rank, worker in enumerate(ranks):
         node = places.get(worker, "")
         held_by[rank] = Holder(worker, node, racks.get(node, ""))
-    return answer(replica_table, held_by, number)
+    return table_with_summary(replica_table, held_by, number)

@@ -42,7 +42,7 @@ class Holding:
     ranks: set[int] = field(default_factory=set)
 
 
-class ReplicaBook:
+class ReplicaTable:
     """Each rank's description of its state. It is complete when all ranks have reported."""
 
     def __init__(self, world_size: int) -> None:
@@ -139,7 +139,7 @@ class ReplicaBook:
         return {"step": self.step, "world_size": self.world_size, "holdings": holdings}
 
     @classmethod
-    def load(cls, body: Mapping[str, Any]) -> ReplicaBook:
+    def load(cls, body: Mapping[str, Any]) -> ReplicaTable:
         """Invert `body`. Raises KeyError, TypeError or ValueError for malformed input."""
         replica_table = cls(int(body["world_size"]))
         replica_table.step = int(body["step"])

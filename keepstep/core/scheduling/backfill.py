@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping
 
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded, BackfillRemoved
-from keepstep.core.process_status import say_status
+from keepstep.core.process_status import describe_status
 from keepstep.core.state.backfill import MAX_QUEUED, BackfillJob, BackfillStage
 from keepstep.core.state.job_state import JobState
 
@@ -77,7 +77,7 @@ def backfill_ended(state: JobState, event: BackfillEnded) -> None:
     else:
         job.stage = BackfillStage.DONE if event.status == 0 else BackfillStage.FAILED
     _persist(state, job)
-    how = event.detail or say_status(event.status)
+    how = event.detail or describe_status(event.status)
     left = f" within {event.waited_s:.2f} s" if was_evicted else ""
     after = ", requeued" if job.stage is BackfillStage.QUEUED else ""
     level = "warning" if job.stage is BackfillStage.FAILED else "info"

@@ -29,7 +29,7 @@ from keepstep.core.scheduling.preemption import request_machine
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import POLICY, Migration, Stage
+from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
@@ -157,7 +157,7 @@ def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) ->
     state.log(f"node {event.node} is available again")
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
-        if move.unit == event.node and move.stage is not Stage.SWITCHING:
+        if move.unit == event.node and move.stage is not MigrationStage.SWITCHING:
             _cancel(state, rank, f"node {event.node} is available again")
 
 
@@ -194,8 +194,11 @@ def _cancel(state: JobState, rank: int, why: str) -> None:
 def source_ready(state: JobState, event: MigrationSourceReady) -> None:
     """Tell the target to prepare, now that the source is serving its state."""
     for move in state.moves.by_rank.values():
-        if (move.source, move.target) == (event.worker, event.target) and move.stage is Stage.LENDING:
-            move.stage, move.address = Stage.PREPARING, event.address
+        if (move.source, move.target) == (
+            event.worker,
+            event.target,
+        ) and move.stage is MigrationStage.LENDING:
+            move.stage, move.address = MigrationStage.PREPARING, event.address
             state.actions.append(
                 Prepare(worker=event.target, rank=move.rank, source=move.source, address=event.address)
             )
@@ -205,16 +208,20 @@ def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> 
     """Record that the target has built the rank and copied its state, or found a step too short for the copy."""
     rank = state.moves.targets().get(event.worker)
     move = None if rank is None else state.moves.by_rank[rank]
-    if move is None or move.stage not in (Stage.PREPARING, Stage.READY, Stage.SWITCHING):
+    if move is None or move.stage not in (
+        MigrationStage.PREPARING,
+        MigrationStage.READY,
+        MigrationStage.SWITCHING,
+    ):
         return
     move.copied_bytes, move.copy_s, move.fits = event.bytes, event.seconds, event.fits
-    if move.stage is not Stage.PREPARING:  # the final copy had a different result than the first
+    if move.stage is not MigrationStage.PREPARING:  # the final copy had a different result than the first
         seen = {} if state.incident is None else state.incident.evidence
         for one in seen.get("moves", ()):
             if one["rank"] == rank:
                 one.update(copied_bytes=event.bytes, copy_s=event.seconds, fits=event.fits)
         return
-    move.stage, move.ready_s = Stage.READY, now_s
+    move.stage, move.ready_s = MigrationStage.READY, now_s
     how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
     state.log(
         f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
@@ -248,7 +255,7 @@ def advance_migrations(state: JobState, now_s: float) -> None:
                 _begin_migration(state, rank, reason, f"the drain of {node}", node, now_s)
     for rank, move in list(migrations.by_rank.items()):
         _advance_migration(state, rank, move, now_s)
-    ready = [move for move in migrations.by_rank.values() if move.stage is Stage.READY]
+    ready = [move for move in migrations.by_rank.values() if move.stage is MigrationStage.READY]
     units = {move.unit for move in ready} - _incomplete_units(state)
     ready = [move for move in ready if move.unit in units]
     if ready:
@@ -271,8 +278,8 @@ def restart_migrations(state: JobState, node: str) -> None:
     workers = state.members.workers
     for move in state.moves.by_rank.values():
         ends = [workers[number].node for number in (move.source, move.target) if number is not None]
-        if node in ends and move.stage in (Stage.LENDING, Stage.PREPARING):
-            move.stage = Stage.ASKED
+        if node in ends and move.stage in (MigrationStage.LENDING, MigrationStage.PREPARING):
+            move.stage = MigrationStage.ASKED
 
 
 def retire_donors(state: JobState) -> None:
@@ -306,10 +313,10 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         _cancel(state, rank, f"worker {move.source} no longer runs it")
         return
     if move.serving_generation != state.newest.number:
-        move.stage = Stage.ASKED  # a source stops serving when it enters another generation
+        move.stage = MigrationStage.ASKED  # a source stops serving when it enters another generation
     target = None if move.target is None else state.members.workers[move.target]
     if target is not None and not _usable(state, target):
-        move.target, move.stage, target = None, Stage.ASKED, None
+        move.target, move.stage, target = None, MigrationStage.ASKED, None
         move.tries += 1
         if move.tries >= MAX_LOST_TARGETS:
             _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing")
@@ -321,8 +328,8 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
     target = state.members.workers[move.target]
     reclaim_slot(state, target.node, target.slot, f"its slot is needed for rank {rank}", now_s)
     occupied = (target.node, target.slot) in state.fill.by_slot
-    if move.stage is Stage.ASKED and target.stage is WorkerStage.IDLE and not occupied:
-        move.stage, move.target_s, move.waits = Stage.LENDING, now_s, ""
+    if move.stage is MigrationStage.ASKED and target.stage is WorkerStage.IDLE and not occupied:
+        move.stage, move.target_s, move.waits = MigrationStage.LENDING, now_s, ""
         move.serving_generation = state.newest.number
         state.log(
             f"rank {rank}: preparing worker {target.number} on {target.node} to take over from worker "
@@ -394,7 +401,7 @@ def _incomplete_units(state: JobState) -> set[str]:
     return {
         move.unit
         for move in state.moves.by_rank.values()
-        if move.stage is not Stage.READY and (whole or move.target is not None)
+        if move.stage is not MigrationStage.READY and (whole or move.target is not None)
     }
 
 
@@ -420,7 +427,7 @@ def _switch(state: JobState, ready: Sequence[Migration], now_s: float) -> None:
     incident = state.open_incident("migration", reason, now_s, None, None)
     incident.evidence["moves"] = [move.body() for move in ready]
     for move in ready:
-        move.stage = Stage.SWITCHING
+        move.stage = MigrationStage.SWITCHING
     state.moves.pending = True
     state.moves.switch_timeout_s = _switch_timeout_s(state)
     state.moves.switch_until_s = now_s + state.moves.switch_timeout_s

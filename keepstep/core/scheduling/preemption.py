@@ -21,7 +21,7 @@ RETRY_S = 30.0
 
 def request_machine(state: JobState, why: str, now_s: float) -> str:
     """Request a machine if preemption is enabled. Return a description of what to wait for, or ""."""
-    if not state.config.borrows:
+    if not state.config.can_preempt:
         return ""
     if (in_progress := state.preemptions.in_progress()) is None:
         if now_s < state.preemptions.retry_at_s:

@@ -89,7 +89,7 @@ def backfill_from_body(body: dict[str, Any]) -> BackfillJob:
 
 
 @dataclass(slots=True)
-class FillBook:
+class BackfillQueue:
     """All backfill jobs, by number. `version` changes whenever a slot is taken or freed."""
 
     jobs: dict[int, BackfillJob] = field(default_factory=dict)

@@ -47,7 +47,7 @@ def vacant_ranks(newest: Generation, gone: Collection[int], retired: Collection[
     return tuple(rank for rank in ranks_of(gone, newest.ranks) if rank not in back)
 
 
-def succeeding_generation(
+def replacement_generation(
     newest: Generation,
     gone: Collection[int],
     spares: Sequence[int],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from keepstep.core.detection.heartbeats import ASKING_S
+from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.policy.rules import Policy
 
 
@@ -77,11 +77,11 @@ class JobConfig:
     node_grace_s: float = 0.3
     node_stalled_s: float = 3.0
     suspect_hold_s: float = 0.8
-    probe_timeout_s: float = ASKING_S
+    probe_timeout_s: float = PROBE_TIMEOUT_S
     probe_slack_s: float = 0.2
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
-    borrows: bool = False
+    can_preempt: bool = False
     policy: Policy = field(default_factory=Policy)
 
     def __post_init__(self) -> None:

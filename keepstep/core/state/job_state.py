@@ -22,11 +22,11 @@ from keepstep.core.actions import (
     StandBy,
     StartWorker,
 )
-from keepstep.core.policy.engine import PolicyBook
+from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
-from keepstep.core.replicas.table import ReplicaBook
-from keepstep.core.state.backfill import FillBook
+from keepstep.core.replicas.table import ReplicaTable
+from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
@@ -136,7 +136,7 @@ class JobState:
     spare_tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
     broadcast: BroadcastState = field(default_factory=BroadcastState)
-    replicas: ReplicaBook = field(default_factory=lambda: ReplicaBook(0))
+    replicas: ReplicaTable = field(default_factory=lambda: ReplicaTable(0))
     nodes: dict[str, NodeState] = field(default_factory=dict)
     peer_directory: PeerDirectory = field(default_factory=PeerDirectory)
     checked_s: float = 0.0  # when suspect nodes were last checked
@@ -156,17 +156,17 @@ class JobState:
     divergence: str = ""
     comparisons: ComparisonState = field(default_factory=ComparisonState)
     moves: Migrations = field(default_factory=Migrations)
-    fill: FillBook = field(default_factory=FillBook)  # backfill jobs
+    fill: BackfillQueue = field(default_factory=BackfillQueue)  # backfill jobs
     preemptions: Preemptions = field(default_factory=Preemptions)
     spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
     announced_exits: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
-    policy: PolicyBook = field(init=False)
+    policy: PolicyEngine = field(init=False)
     policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
     def __post_init__(self) -> None:
-        self.policy = PolicyBook(self.config.policy)
-        self.replicas = ReplicaBook(self.config.world_size)
+        self.policy = PolicyEngine(self.config.policy)
+        self.replicas = ReplicaTable(self.config.world_size)
 
     # ---- queries ---------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from keepstep.core.timeouts import StepTimer
 POLICY = "the policy"  # requester of a migration or drain; stored in ledgers
 
 
-class Stage(enum.StrEnum):
+class MigrationStage(enum.StrEnum):
     """The progress of one migration."""
 
     ASKED = "asked"  # no target yet, or it is starting
@@ -33,7 +33,7 @@ class Migration:
     to: str = ""
     asked_s: float = 0.0
     target: int | None = None
-    stage: Stage = Stage.ASKED
+    stage: MigrationStage = MigrationStage.ASKED
     serving_generation: int = -1  # generation in which the source was told to serve; it stops in the next one
     address: str = ""
     tries: int = 0

@@ -23,7 +23,7 @@ class GradientsCompleted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class GatePassed:
+class BarrierPassed:
     """The commit barrier's all-reduce succeeded. `pending` is the highest planned generation, or 0."""
 
     pending: int = 0
@@ -114,7 +114,7 @@ class CheckpointLoaded:
 WorkerEvent = (
     StepStarted
     | GradientsCompleted
-    | GatePassed
+    | BarrierPassed
     | CollectiveFailed
     | BlockEnded
     | Interrupted
@@ -133,14 +133,14 @@ WorkerEvent = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EnterGate:
+class EnterBarrier:
     """Contribute `pending` to the commit barrier's all-reduce (MAX)."""
 
     pending: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Complain:
+class ReportFailure:
     """Report a failure in `generation` to the controller."""
 
     generation: int
@@ -148,7 +148,7 @@ class Complain:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CutGroups:
+class AbortGroups:
     """Poison the old process groups by closing their connections, so that blocked collectives return."""
 
 
@@ -183,7 +183,7 @@ class ReceiveState:
     """Copy state from these workers, which hold the same shard at the target step, then send `CopyCompleted`."""
 
     sources: tuple[int, ...]
-    verdict: RecoveryPlan
+    recovery_plan: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -191,14 +191,14 @@ class ServeState:
     """Serve state to these workers, starting at the step boundary."""
 
     targets: tuple[int, ...]
-    verdict: RecoveryPlan
+    recovery_plan: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadCheckpoint:
     """Load the checkpoint named in the recovery plan, because no consistent live copy exists."""
 
-    verdict: RecoveryPlan
+    recovery_plan: RecoveryPlan
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -216,9 +216,9 @@ class Leave:
 
 
 WorkerAction = (
-    EnterGate
-    | Complain
-    | CutGroups
+    EnterBarrier
+    | ReportFailure
+    | AbortGroups
     | Connect
     | CastVote
     | ApplyUpdate

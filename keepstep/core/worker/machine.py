@@ -7,17 +7,17 @@ Usage
 -----
 - Calls to `step` must not overlap, so the caller holds a lock. Events come from the user's thread (steps,
   commit barrier, safe points) and from the listener thread (`Interrupted`, `PlanAnnounced`). Blocking actions
-  such as `Connect`, `CastVote` and `ReceiveState` must run on the user's thread. `CutGroups` and `Leave` run
+  such as `Connect`, `CastVote` and `ReceiveState` must run on the user's thread. `AbortGroups` and `Leave` run
   immediately on the thread that received them.
-- A step is `StepStarted`, forward and backward, `GradientsCompleted` -> `EnterGate`, `GatePassed` -> Publish +
+- A step is `StepStarted`, forward and backward, `GradientsCompleted` -> `EnterBarrier`, `BarrierPassed` -> Publish +
   ApplyUpdate(roll=False), and `BlockEnded` once the scheduler, RNG and data cursor have advanced. The loop
-  ends with the commit barrier of an empty step: `GradientsCompleted`, `GatePassed`, exit.
-- On a failure, `CollectiveFailed` -> `Complain`. The process groups are then poisoned and user code continues
+  ends with the commit barrier of an empty step: `GradientsCompleted`, `BarrierPassed`, exit.
+- On a failure, `CollectiveFailed` -> `ReportFailure`. The process groups are then poisoned and user code continues
   with invalid results until its thread sends `SafePointReached`. While waiting (WAIT, LOAD) the caller
   repeats `CollectiveFailed` every few seconds, because a controller that crashed may have lost the report.
 - `Interrupted` aborts the groups immediately. `Connect` is returned once the user's thread is at a safe
   point: by the same call if it already is, otherwise by `SafePointReached` or, in a masked phase,
-  `BlockEnded`. After an interrupt, `GradientsCompleted` and `GatePassed` only count as safe points, because
+  `BlockEnded`. After an interrupt, `GradientsCompleted` and `BarrierPassed` only count as safe points, because
   poisoned collectives return invalid results.
 - A recovery is `Connect` -> `Connected` -> CastVote -> `VotesCounted`, followed by one of: RedoStep;
   ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState, then `CopyStarted` and `CopyCompleted`;
@@ -35,19 +35,18 @@ from typing import Any
 
 from keepstep.core.types import Attempt, Checkpoint, Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.events import (
+    AbortGroups,
     ApplyUpdate,
+    BarrierPassed,
     BlockEnded,
     CastVote,
     CheckpointLoaded,
     CollectiveFailed,
-    Complain,
     Connect,
     Connected,
     CopyCompleted,
     CopyStarted,
-    CutGroups,
-    EnterGate,
-    GatePassed,
+    EnterBarrier,
     GradientsCompleted,
     Interrupted,
     Leave,
@@ -57,6 +56,7 @@ from keepstep.core.worker.events import (
     Publish,
     ReceiveState,
     RedoStep,
+    ReportFailure,
     SafePointReached,
     ServeState,
     StateAdopted,
@@ -66,7 +66,7 @@ from keepstep.core.worker.events import (
     WorkerEvent,
 )
 from keepstep.core.worker.phase import INTERRUPTIBLE, MASKED, WorkerPhase
-from keepstep.core.worker.recovery_plan import sources_for, targets_for, verdict
+from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
 from keepstep.errors import InvariantError
 
 ANY_STEP = -1
@@ -145,12 +145,12 @@ class PlannedSwitch:
         if self.worker not in plan.members:
             return self._leave(f"planned generation {plan.number} does not include worker {self.worker}")
         self.next_generation = plan
-        return [CutGroups(), *self._enter_next()]
+        return [AbortGroups(), *self._enter_next()]
 
 
 HISTORY_LENGTH = 32
 # Returned in every step, so created once.
-_ENTER_BARRIER, _APPLY_UPDATE = EnterGate(pending=0), ApplyUpdate(roll=False)
+_ENTER_BARRIER, _APPLY_UPDATE = EnterBarrier(pending=0), ApplyUpdate(roll=False)
 __all__ = ["WorkerMachine", "WorkerPhase"]
 
 
@@ -178,14 +178,14 @@ class WorkerMachine(PlannedSwitch):
         self.generation: Generation | None = None
         self.next_generation: Generation | None = None  # announced, not entered yet
         self._awaited_plan = 0  # signaled in the commit barrier, but not received yet
-        self._gate_value = 0  # planned generation that the last commit barrier signaled
+        self._barrier_value = 0  # planned generation that the last commit barrier signaled
         self._failed_masked = False
         self.has_state = False
         self.step_count = 0
         self.lineage = Lineage()
         self.attempt: Attempt | None = None
         self._ahead: tuple[Generation, Lineage, Attempt, Lineage] | None = None
-        self.verdict: RecoveryPlan | None = None
+        self.recovery_plan: RecoveryPlan | None = None
         self._votes: tuple[Vote, ...] = ()
         self._history: deque[tuple[WorkerPhase, WorkerEvent]] = deque(maxlen=HISTORY_LENGTH)
 
@@ -202,7 +202,11 @@ class WorkerMachine(PlannedSwitch):
     @property
     def sources(self) -> tuple[int, ...]:
         """The members that hold this worker's shard at the recovery plan's target step."""
-        return () if self.verdict is None else sources_for(self._votes, self.verdict.courses, self.worker)
+        return (
+            ()
+            if self.recovery_plan is None
+            else sources_for(self._votes, self.recovery_plan.courses, self.worker)
+        )
 
     def _look_ahead(self) -> tuple[Attempt, Lineage]:
         """Return the next attempt and the lineage after it. Cached, because each step needs it several times."""
@@ -240,17 +244,17 @@ class WorkerMachine(PlannedSwitch):
         self.attempt = self._look_ahead()[0]
         self.phase = WorkerPhase.GATE
         pending = self._pending()
-        return [EnterGate(pending=pending) if pending else _ENTER_BARRIER]
+        return [EnterBarrier(pending=pending) if pending else _ENTER_BARRIER]
 
-    def _pass_barrier(self, event: GatePassed) -> list[WorkerAction]:
+    def _pass_barrier(self, event: BarrierPassed) -> list[WorkerAction]:
         self.phase = WorkerPhase.UPDATE
-        self._gate_value = event.pending
+        self._barrier_value = event.pending
         # Every rank contributed to this barrier, so every rank has committed the earlier steps.
         return [Publish(step=self.step_count), _APPLY_UPDATE]
 
     def _end_update(self, event: BlockEnded) -> list[WorkerAction]:
         self._commit()
-        pending, self._gate_value = self._gate_value, 0
+        pending, self._barrier_value = self._barrier_value, 0
         failed, self._failed_masked = self._failed_masked, False
         if self.next_generation is not None:
             return self._enter_next()
@@ -317,10 +321,10 @@ class WorkerMachine(PlannedSwitch):
             return self._enter_next()
         self.next_generation = new
         if self.phase in INTERRUPTIBLE:
-            return [CutGroups(), *self._enter_next()]
+            return [AbortGroups(), *self._enter_next()]
         if self.phase not in MASKED:
             self.phase = WorkerPhase.TURN
-        return [CutGroups()]
+        return [AbortGroups()]
 
     def _reach_safe_point(self, event: WorkerEvent) -> list[WorkerAction]:
         """Enter the next generation, or wait for one, now that the user's thread is at a safe point."""
@@ -333,13 +337,13 @@ class WorkerMachine(PlannedSwitch):
         new, self.next_generation = self.next_generation, None
         assert new is not None
         self.generation, self._plan, self._due, self._awaited_plan = new, None, None, 0
-        self.verdict, self._votes, self._gate_value, self._failed_masked = None, (), 0, False
+        self.recovery_plan, self._votes, self._barrier_value, self._failed_masked = None, (), 0, False
         self.phase = WorkerPhase.CONNECT
         return [Connect(generation=new)]
 
-    def _failure_report(self, event: CollectiveFailed) -> Complain:
+    def _failure_report(self, event: CollectiveFailed) -> ReportFailure:
         assert self.generation is not None
-        return Complain(generation=self.generation.number, reason=event.reason)
+        return ReportFailure(generation=self.generation.number, reason=event.reason)
 
     def _leave(self, reason: str) -> list[WorkerAction]:
         self.phase = WorkerPhase.LEFT
@@ -379,8 +383,8 @@ class WorkerMachine(PlannedSwitch):
             return []
         if sorted(vote.worker for vote in event.votes) != sorted(self.generation.members):
             raise self._invariant_error(event, "the votes are not exactly those of the generation's members")
-        self._votes, self.verdict = event.votes, verdict(event.votes)
-        match self.verdict.courses[self.worker]:
+        self._votes, self.recovery_plan = event.votes, compute_plan(event.votes)
+        match self.recovery_plan.courses[self.worker]:
             case Course.KEEP:
                 self.attempt = None
                 self.phase = self._training_phase()
@@ -394,26 +398,26 @@ class WorkerMachine(PlannedSwitch):
                 return []
             case Course.RECEIVE:
                 self.phase = WorkerPhase.RECEIVE
-                sources = sources_for(self._votes, self.verdict.courses, self.worker)
-                return [ReceiveState(sources=sources, verdict=self.verdict)]
+                sources = sources_for(self._votes, self.recovery_plan.courses, self.worker)
+                return [ReceiveState(sources=sources, recovery_plan=self.recovery_plan)]
             case Course.ROLLBACK:
                 self.phase = WorkerPhase.LOAD
-                return [LoadCheckpoint(verdict=self.verdict)]
+                return [LoadCheckpoint(recovery_plan=self.recovery_plan)]
 
     def _start_copy(self, event: CopyStarted) -> list[WorkerAction]:
         self.has_state, self.attempt = False, None
         return []
 
     def _complete_copy(self, event: CopyCompleted) -> list[WorkerAction]:
-        assert self.verdict is not None
-        if self.has_state or self.verdict.target is None or self.verdict.lineage is None:
+        assert self.recovery_plan is not None
+        if self.has_state or self.recovery_plan.target is None or self.recovery_plan.lineage is None:
             raise self._invariant_error(event, "the copy was never started")
-        self.step_count, self.lineage = self.verdict.target, self.verdict.lineage
+        self.step_count, self.lineage = self.recovery_plan.target, self.recovery_plan.lineage
         return self._hold()
 
     def _load_checkpoint(self, event: CheckpointLoaded) -> list[WorkerAction]:
-        assert self.verdict is not None
-        named = self.verdict.checkpoint
+        assert self.recovery_plan is not None
+        named = self.recovery_plan.checkpoint
         self.step_count = named.step if named else 0
         self.lineage = Lineage(named.lineage, named.step) if named else Lineage()
         return self._hold()
@@ -424,11 +428,11 @@ class WorkerMachine(PlannedSwitch):
         return []
 
     def _serve(self) -> list[WorkerAction]:
-        assert self.verdict is not None
+        assert self.recovery_plan is not None
         assert self.generation is not None
-        targets = targets_for(self._votes, self.verdict.courses, self.worker)
+        targets = targets_for(self._votes, self.recovery_plan.courses, self.worker)
         running = tuple(target for target in targets if target in self.generation.ranks)
-        return [ServeState(targets=running, verdict=self.verdict)] if running else []
+        return [ServeState(targets=running, recovery_plan=self.recovery_plan)] if running else []
 
     def _is_donor(self) -> bool:
         return self.generation is not None and self.worker in self.generation.donors
@@ -447,7 +451,7 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.RUN, StepStarted): _M._ignore,
     (_P.RUN, BlockEnded): _M._ignore,  # a block without an update: a micro-batch
     (_P.RUN, GradientsCompleted): _M._complete_gradients,
-    (_P.GATE, GatePassed): _M._pass_barrier,
+    (_P.GATE, BarrierPassed): _M._pass_barrier,
     (_P.UPDATE, BlockEnded): _M._end_update,
     (_P.ROLL, BlockEnded): _M._end_roll,
     # failures
@@ -473,7 +477,7 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.TURN, SafePointReached): _M._reach_safe_point,
     (_P.TURN, StepStarted): _M._reach_safe_point,
     (_P.TURN, GradientsCompleted): _M._reach_safe_point,
-    (_P.TURN, GatePassed): _M._reach_safe_point,
+    (_P.TURN, BarrierPassed): _M._reach_safe_point,
     (_P.TURN, BlockEnded): _M._reach_safe_point,
     (None, SafePointReached): _M._ignore,
     # vote and recovery plan; results for a superseded generation are ignored

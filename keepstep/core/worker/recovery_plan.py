@@ -11,7 +11,7 @@ from keepstep.core.replicas.formatting import numbers
 from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
 
 
-def verdict(votes: Sequence[Vote]) -> RecoveryPlan:
+def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
     """Return the newest step that every shard can reach, and how each member gets there.
 
     `votes` has exactly one vote per member, in any order. Raises ValueError if it is empty or a worker voted

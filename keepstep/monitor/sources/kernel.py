@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.monitor.gpus import GPUS, bus_of, cards
 from keepstep.monitor.readers import FileLines, KernelRing
@@ -43,7 +43,7 @@ class KernelSource:
         self._path = path
         self._gpus = gpus
         self._lines: FileLines | KernelRing = KernelRing(path) if path == KMSG else FileLines(path)
-        self._cards: dict[str, Card] = {}
+        self._cards: dict[str, GpuIdentity] = {}
 
     def start(self) -> None:
         try:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.monitor.source import NotHereError, Place, Rises
 from keepstep.monitor.sources.kernel import severity_of_xid
@@ -299,4 +299,4 @@ class NvmlSource:
             detail=detail,
             counter=kind in COUNTERS,
         )
-        return self._place.about(Card(index=gpu.index, uuid=gpu.uuid), signal)
+        return self._place.about(GpuIdentity(index=gpu.index, uuid=gpu.uuid), signal)

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.readers import fetch_text
@@ -69,7 +69,7 @@ DCGM: Mapping[str, tuple[Metric, ...]] = {
 class _Sample:
     name: str
     device: str
-    card: Card | None
+    card: GpuIdentity | None
     value: float
     counter: bool
 
@@ -94,7 +94,7 @@ class PrometheusSource:
         self._metrics = {**DCGM, **own}
         self._rises = Rises()
         self._codes: dict[str, int] = {}
-        self._cards: tuple[Card, ...] = ()
+        self._cards: tuple[GpuIdentity, ...] = ()
 
     def start(self) -> None:
         if not self._where:
@@ -108,7 +108,7 @@ class PrometheusSource:
         samples = list(self._samples(fetch_text(self._where)))
         at = {(sample.name, sample.device): sample.value for sample in samples}
         counted: defaultdict[tuple[Metric, str], float] = defaultdict(float)  # summed over links and metrics
-        holders: dict[tuple[Metric, str], Card | None] = {}
+        holders: dict[tuple[Metric, str], GpuIdentity | None] = {}
         for sample in samples:
             for metric in self._metrics.get(sample.name, ()):
                 if metric.how == "counter" or (metric.how == "value" and sample.counter):
@@ -156,7 +156,7 @@ class PrometheusSource:
         self,
         metric: Metric,
         device: str,
-        card: Card | None,
+        card: GpuIdentity | None,
         severity: str,
         *,
         value: float | None = None,
@@ -192,7 +192,7 @@ class PrometheusSource:
                 number, uuid = labels.get("gpu", ""), labels.get("UUID", "")
                 card = None
                 if number.isdecimal():
-                    card = Card(index=int(number), uuid=uuid)
+                    card = GpuIdentity(index=int(number), uuid=uuid)
                     if uuid and any(item.uuid for item in self._cards):
                         card = next((item for item in self._cards if item.uuid == uuid), None)
                         if card is None:

@@ -16,9 +16,9 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
-from keepstep.core.policy.health_report import reported
+from keepstep.core.policy.health_report import parse_report
 from keepstep.monitor.gpus import cards
 from keepstep.monitor.source import NotHereError, Place
 
@@ -26,7 +26,7 @@ MAX_FILE_BYTES = 64 << 10
 MAX_FILES = 256  # per poll
 
 
-class DroppedReports:
+class SpoolSource:
     """Reads reports from a spool directory. A missing one is created with mode 0700; its owner decides who
     may report.
     """
@@ -42,7 +42,7 @@ class DroppedReports:
     def __init__(self, place: Place, folder: Path) -> None:
         self._place = place
         self._folder = folder
-        self._cards: dict[int, Card] = {}
+        self._cards: dict[int, GpuIdentity] = {}
 
     def start(self) -> None:
         try:
@@ -61,9 +61,9 @@ class DroppedReports:
             paths = sorted(islice(whole, MAX_FILES))
         for path in paths:
             try:
-                signal = reported(_consume(path), node=self._place.node)
+                signal = parse_report(_consume(path), node=self._place.node)
                 if signal.slot is not None:
-                    card = self._cards.get(signal.slot, Card(index=signal.slot))
+                    card = self._cards.get(signal.slot, GpuIdentity(index=signal.slot))
                     signal = self._place.about(card, signal)
                 yield signal
             except (ValueError, RecursionError) as error:

@@ -12,7 +12,7 @@ from keepstep.errors import UsageError
 from keepstep.tools.cost.inputs import DAY_H, FailureRate
 
 if TYPE_CHECKING:
-    from keepstep.core.accounting.classify import Recorded
+    from keepstep.core.accounting.classify import FailureRecord
 
 DEFAULT_PER_1000_NODE_DAYS = 6.5
 
@@ -58,7 +58,7 @@ def of_ledger(place: Path) -> float:
     return _rate(sum(map(_failed, history.failures)), span_h, history.world_size, path)
 
 
-def _failed(seen: Recorded) -> bool:
+def _failed(seen: FailureRecord) -> bool:
     """Return whether this counts as a failure. An open incident does, unless it is a requested migration."""
     from keepstep.core.accounting.classify import classify
 

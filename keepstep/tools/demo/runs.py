@@ -22,7 +22,7 @@ from keepstep.client.step_reports import Comparison, Reports, compare, kill_to_n
 from keepstep.errors import UsageError
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
-from keepstep.tools.local_job import Harm, JobFailed, LaunchedJob, stoppable
+from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal, stoppable
 
 RANKS = 4
 SPARES = 1
@@ -158,7 +158,7 @@ def launch(script: Path, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJ
 
 def run_with_fault(
     console: Console, script: Path, plan: Plan, run_dir: Path
-) -> tuple[Reports, Harm, dict[str, Any]]:
+) -> tuple[Reports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {PRELOAD}"
     title = f"keepstep run {flags} examples/gpt.py --parallel hsdp"
@@ -173,7 +173,7 @@ def run_with_fault(
         )
         moment_s = time.monotonic() + plan.fraction * job.reader.reports.step_time_s(plan.rank)
         job.wait_until(lambda: time.monotonic() >= moment_s, timeout_s=10, what="the moment of the kill")
-        sent = job.strike(plan.rank)
+        sent = job.send_signal(plan.rank)
         view.signal_sent(sent)
 
         def resumed() -> bool:
@@ -254,7 +254,7 @@ def only_incident(job: LaunchedJob) -> dict[str, Any]:
 # ---- comparison -------------------------------------------------------------------------------------
 
 
-def evaluate(baseline: Reports, faulted: Reports, sent: Harm, incident: dict[str, Any]) -> Outcome:
+def evaluate(baseline: Reports, faulted: Reports, sent: SentSignal, incident: dict[str, Any]) -> Outcome:
     """Compare the runs. Lost and recomputed steps are the larger of the ledger's and the reports' counts."""
     twice = recomputation(line for lines in faulted.lines.values() for line in lines)
     phases = incident["phases_s"]

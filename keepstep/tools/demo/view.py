@@ -17,7 +17,7 @@ from rich.table import Table
 from rich.text import Text
 
 from keepstep.client.step_reports import Line
-from keepstep.tools.local_job import Harm
+from keepstep.tools.local_job import SentSignal
 
 BARS = "▁▂▃▄▅▆▇█"
 TREND_STEPS = 24
@@ -105,7 +105,7 @@ class DemoView:
         if not self._console.is_terminal:
             self._console.print(Text.assemble((f"{stamp}  ", "dim"), (text, style)), soft_wrap=True)
 
-    def signal_sent(self, sent: Harm) -> None:
+    def signal_sent(self, sent: SentSignal) -> None:
         """Show that a worker was sent a signal. Later timestamps are relative to it."""
         self._signal_at_s = sent.at_s
         row = self._rows[sent.rank]

@@ -11,10 +11,10 @@ from typing import Any
 
 from keepstep.controller.verify_ledger import first_flaw, read
 from keepstep.core.accounting.classify import Cause
-from keepstep.core.accounting.guarantee import moment
+from keepstep.core.accounting.guarantee import format_utc
 from keepstep.core.accounting.job_history import JobHistory, read_history
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.rundir import NotForYou
+from keepstep.ledger.rundir import AccessDeniedError
 from keepstep.ledger.store import Entry, Ledger, LedgerReader
 
 NAME = "ledger.sqlite"
@@ -60,7 +60,7 @@ def find(places: Iterable[Path]) -> list[Path]:
 def _below(folder: Path) -> list[Path]:
     """Return every ledger below `folder`.
 
-    Raises NotForYou if an unreadable folder may hide a ledger, whose failures the report would then miss.
+    Raises AccessDeniedError if an unreadable folder may hide a ledger, whose failures the report would then miss.
     """
     closed: list[str] = []
     walked = os.walk(folder, onerror=lambda error: closed.append(error.filename))
@@ -68,7 +68,7 @@ def _below(folder: Path) -> list[Path]:
     runs = {path.parent for path in found}
     for path in map(Path, closed):
         if runs.isdisjoint(path.parents):
-            raise NotForYou(path)
+            raise AccessDeniedError(path)
     return found
 
 
@@ -99,8 +99,8 @@ def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]
                 "job": history.job,
                 "entries": len(entries),
                 "head": entries[-1].hash,
-                "from": moment(history.begun_s),
-                "to": moment(history.last_s),
+                "from": format_utc(history.begun_s),
+                "to": format_utc(history.last_s),
                 "ended": history.ended,
             }
         )

@@ -50,7 +50,7 @@ def beyond_the_end(fault: Fault, steps: int) -> bool:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Strike:
+class Injection:
     """The outcome of one fault. `worker` and `incident` are None if it was not injected."""
 
     fault: Fault
@@ -89,7 +89,9 @@ class Strike:
         }
 
 
-def strikes(faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[str, Any]]) -> list[Strike]:
+def find_injections(
+    faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[str, Any]]
+) -> list[Injection]:
     """Match each fault to the worker in its marker file, and to the incident with that victim."""
     incident_of = {
         int(victim["worker"]): int(incident["number"])
@@ -100,7 +102,7 @@ def strikes(faults: Sequence[Fault], run_dir: Path, incidents: Sequence[Mapping[
     for number, fault in enumerate(faults):
         worker = _marked_worker(run_dir / "faults" / f"{number}.done")
         incident = None if worker is None else incident_of.get(worker)
-        found.append(Strike(fault=fault, worker=worker, incident=incident))
+        found.append(Injection(fault=fault, worker=worker, incident=incident))
     return found
 
 

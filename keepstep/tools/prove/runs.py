@@ -18,7 +18,7 @@ from keepstep.errors import KeepstepError
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import Death, Difference, first_difference, same_state, usual_cause
-from keepstep.tools.prove.faults import Strike, beyond_the_end, deaths, strikes
+from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections
 from keepstep.tools.prove.record import RunRecord, read_suspects
 from keepstep.tools.prove.view import ProveView
 
@@ -56,7 +56,7 @@ class Proof:
     identical: bool | None = None
     first_difference: Difference | None = None
     cause: str = ""
-    strikes: list[Strike] = field(default_factory=list)
+    find_injections: list[Injection] = field(default_factory=list)
     incidents: list[dict[str, Any]] = field(default_factory=list)
     recomputed_steps: int = 0
     committed_steps_lost: int = 0
@@ -84,7 +84,7 @@ class Proof:
             "identical": self.identical,
             "first_difference": None if difference is None else difference.as_json(),
             "usual_cause": self.cause or None,
-            "faults": [injection.as_json() for injection in self.strikes],
+            "faults": [injection.as_json() for injection in self.injections],
             "steps": self.steps,
             "incidents": self.incidents,
             "recomputed_steps": self.recomputed_steps,
@@ -111,7 +111,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
         _run_baseline(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)
     ]
     first, second = (run.record for run in baselines)
-    proof = Proof(steps=first.steps, strikes=[Strike(fault=fault) for fault in request.faults])
+    proof = Proof(steps=first.steps, injections=[Injection(fault=fault) for fault in request.faults])
     difference = _compare(first, second)
     if difference is not None:
         proof.deterministic = False
@@ -126,11 +126,11 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
     view.begin("with faults", first.steps)
     faulted = _run(request, folder / RUNS[2], view, limit_s=limit_s, faults=request.faults)
     proof.incidents = faulted.incidents
-    proof.strikes = strikes(request.faults, folder / RUNS[2], faulted.incidents)
+    proof.injections = find_injections(request.faults, folder / RUNS[2], faulted.incidents)
     twice = recomputation(faulted.record.lines)
     proof.recomputed_steps = max(twice.recomputed_steps, _sum(faulted.incidents, "steps_recomputed"))
     proof.committed_steps_lost = max(twice.committed_steps_lost, _sum(faulted.incidents, "steps_lost"))
-    if faulted.exit_code != 0 and not any(injection.worker is not None for injection in proof.strikes):
+    if faulted.exit_code != 0 and not any(injection.worker is not None for injection in proof.injections):
         raise Inconclusive(
             f"the run with faults exited with code {faulted.exit_code} before any fault was injected; "
             f"its last output:\n{faulted.last_output}"
@@ -145,7 +145,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
     proof.suspects = read_suspects(folder / RUNS[0], folder / RUNS[2])
     if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
-    elif all(injection.struck for injection in proof.strikes):
+    elif all(injection.struck for injection in proof.injections):
         proof.identical = True
     return proof
 
@@ -234,7 +234,7 @@ def describe_result(request: Request, proof: Proof) -> list[str]:
             f"first difference: {difference}",
             f"usual cause:      {proof.cause}",
         ]
-    missed = [injection.why_not(proof.steps) for injection in proof.strikes if not injection.struck]
+    missed = [injection.why_not(proof.steps) for injection in proof.injections if not injection.struck]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from keepstep.core.detection.hangs import VitalsConfig
+from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer.cuda.nccl import SETUP_TIMEOUT, NcclFabric
@@ -69,7 +69,7 @@ class Monitor:
             session.groups.poison(reason)
             if session.groups.observing and not fabric.aborting.wait(IDLE_S):
                 # No recovery will free a script that is blocked on the device.
-                session.leave(f"a collective failed ({reason})", status=EXIT_PEER_LOST)
+                session.terminate(f"a collective failed ({reason})", status=EXIT_PEER_LOST)
             fabric.aborting.wait()
         self._abort()
 
@@ -77,7 +77,7 @@ class Monitor:
         session, fabric = self._session, self._fabric
         limit_s = timeout_s(session, "abort")
         if not fabric.abort_communicators(limit_s, float(os.environ[SETUP_TIMEOUT])):
-            session.leave(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
+            session.terminate(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
         if not fabric.drain(limit_s):
             text = f"a kernel is stuck: {fabric.device} is still busy {limit_s:g} s after NCCL was aborted"
             fabric.on_device_error(RuntimeError(text))
@@ -85,7 +85,7 @@ class Monitor:
 
     def _check_progress(self, now_s: float) -> None:
         session = self._session
-        position = (session.groups.collectives, session.page.phase_since_ns)
+        position = (session.groups.collectives, session.segment.phase_since_ns)
         if position != self._position or not self._fabric.groups:
             self._position, self._moved_s, self._heartbeat = position, now_s, None
         idle = now_s - self._moved_s >= IDLE_S
@@ -116,7 +116,7 @@ class Monitor:
 
     def _host_waits_for_peers(self) -> bool:
         return (
-            self._session.page.phase is Phase.GATE
+            self._session.segment.phase is Phase.GATE
             or any(group.waiting for group in self._session.groups)
             or any(group.in_rendezvous for group in self._fabric.groups)
         )
@@ -137,8 +137,8 @@ class Monitor:
         configured_s = self._session.link.welcome.hang_timeout_s
         if configured_s is not None:
             return configured_s or math.inf
-        defaults = VitalsConfig()
-        return max(defaults.floor_s, defaults.pace_factor * self._session.page.workload.step_s)
+        defaults = HangConfig()
+        return max(defaults.floor_s, defaults.pace_factor * self._session.segment.workload.step_s)
 
 
 def _tolerate_graph_capture() -> None:

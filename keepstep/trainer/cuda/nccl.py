@@ -144,10 +144,10 @@ class NcclFabric(GlooFabric):
 
     # ---- aborting -------------------------------------------------------------------------------
 
-    def cut(self) -> int:
+    def abort(self) -> int:
         """Shut the gloo connections, and have the monitor abort the communicators. Does not block."""
         self.aborting.set()
-        return super().cut()
+        return super().abort()
 
     def abort_communicators(self, timeout_s: float, setup_timeout_s: float) -> bool:
         """Abort all communicators concurrently, since one can block behind another. False on timeout."""

@@ -19,7 +19,7 @@ from keepstep.trainer.state.containers import IMMUTABLE
 from keepstep.trainer.state.tensors import version
 
 
-class Served:
+class TrackedBatch:
     """One batch of the current step.
 
     Attributes:

@@ -31,22 +31,22 @@ def cursor_for(session: Session, loader: Any, epochs: int | None) -> DataCursor:
     built_as_rank = dist.get_rank()
 
     def on_inexact(reason: str) -> None:
-        is_taking_over = session.page.step == 0
+        is_taking_over = session.segment.step == 0
         if is_taking_over and session.rank != built_as_rank:
             # The pipeline may still read the old rank's shard. A worker built as this rank will not.
-            session.leave(
+            session.terminate(
                 f"this spare was built as rank {built_as_rank} and cannot become rank {session.rank}: "
                 f"{reason}"
             )
-        session.say(f"This recovery is not bit-exact: {reason}.")
+        session.log(f"This recovery is not bit-exact: {reason}.")
         session.protected.mark_inexact(reason, once=True)
 
     return make_cursor(
         loader,
         epochs,
-        log=session.say,
+        log=session.log,
         on_inexact=on_inexact,
-        is_warming_up=lambda: session.rehearsing,
+        is_warming_up=lambda: session.warming_up,
         registered=[*session.protected.others.items(), *session.protected.per_rank.items()],
     )
 

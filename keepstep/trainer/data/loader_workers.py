@@ -44,7 +44,7 @@ class _SigchldState:
 _sigchld = _SigchldState()
 
 
-def keep_belongings(sockets: str, page: str) -> None:
+def configure_multiprocessing(sockets: str, page: str) -> None:
     """Set the socket directory and the semaphore prefix that multiprocessing uses here and in child
     processes.
 

@@ -25,7 +25,7 @@ import torch.distributed as dist
 
 from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
 from keepstep.trainer.distributed.p2p import ThreadedWork
-from keepstep.wire.shared_memory import GATE_WORDS
+from keepstep.wire.shared_memory import BARRIER_WORDS
 
 _GENERATION_BITS, _COUNT_BITS, _VALUE_BITS = 24, 24, 16
 _COUNT_MASK = (1 << _COUNT_BITS) - 1
@@ -76,7 +76,7 @@ class LocalBarrier:
         count = self._count = self._count + 1
         key = (self._tag << _COUNT_BITS | (count & _COUNT_MASK)) << _VALUE_BITS
         ahead = min(value - self._base, (1 << _VALUE_BITS) - 1) if value else 0
-        word = GATE_WORDS[count & 1]
+        word = BARRIER_WORDS[count & 1]
         self._own.values[word] = key | ahead
 
         began_ns = time.monotonic_ns()

@@ -107,12 +107,12 @@ def _forward_to_elastic(name: str) -> Callable[..., Any]:
     return collective
 
 
-for _name in fake_collectives.ANSWERS:
+for _name in fake_collectives.FAKES:
     if _name not in vars(BucketGroup):
         setattr(BucketGroup, _name, _forward_to_elastic(_name))
 
 
-def hand_over(modules: Iterable[nn.Module]) -> None:
+def install_bucket_groups(modules: Iterable[nn.Module]) -> None:
     """Give the reducer of every DDP wrapper in `modules` a `BucketGroup`. Resetting a wrapper undoes this."""
     for wrapper in find_wrappers(modules):
         if isinstance(wrapper, DistributedDataParallel) and isinstance(wrapper.process_group, ElasticGroup):

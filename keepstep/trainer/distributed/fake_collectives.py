@@ -108,7 +108,7 @@ def _nothing(size: int, rank: int, *_: Any) -> None:
     """Leave the arguments unchanged, for a broadcast, a barrier or a send."""
 
 
-ANSWERS: dict[str, Callable[..., None]] = {
+FAKES: dict[str, Callable[..., None]] = {
     "allreduce": _reduce,
     "allreduce_coalesced": _reduce,
     "reduce": _reduce,
@@ -139,4 +139,4 @@ ANSWERS: dict[str, Callable[..., None]] = {
 def fill_outputs(name: str, size: int, rank: int, arguments: Sequence[Any]) -> None:
     """Fill the outputs of collective `name` as if every peer were a copy of this rank."""
     with torch.no_grad():
-        ANSWERS[name](size, rank, *arguments)
+        FAKES[name](size, rank, *arguments)

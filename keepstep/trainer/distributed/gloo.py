@@ -152,7 +152,7 @@ class GlooFabric:
             self._is_watched = True
             watch(self._connections(), self._hung_up)
 
-    def cut(self) -> int:
+    def abort(self) -> int:
         """Shut down this generation's connections, and return how many were open. Safe to call again."""
         with self._abort_lock:
             before = len(self._held)
@@ -168,7 +168,7 @@ class GlooFabric:
             return len(self._held) - before
 
     def wait_aborted(self) -> None:
-        """After `cut`, wait until no device runs work of this generation."""
+        """After `abort`, wait until no device runs work of this generation."""
 
     def release(self) -> None:
         """Release the fabric's references to its groups, after they were detached."""

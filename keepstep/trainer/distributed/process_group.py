@@ -29,7 +29,7 @@ from keepstep.trainer.distributed import c10d_compat, fake_collectives
 from keepstep.trainer.distributed.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.trainer.distributed.interrupt import interrupt_if_aborted
 from keepstep.trainer.distributed.p2p import wrap_p2p
-from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.registry import GroupRegistry, Place
 from keepstep.trainer.distributed.replay_log import (
     LogEntry,
     ReplayLog,
@@ -48,7 +48,7 @@ from keepstep.trainer.distributed.work import (
     wait_for_completion,
 )
 from keepstep.trainer.runtime import error_classifier
-from keepstep.wire.flight_recorder import CODES, FIRST_PAIRED, GroupRing, group_label
+from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
 
 BACKEND_NAME = "keepstep"
 _BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
@@ -88,7 +88,7 @@ class ElasticGroup(dist.ProcessGroup):
     """The process group that the script holds. `ranks` are its global ranks; `key` is equal on all members."""
 
     def __init__(
-        self, registry: Groups[ElasticGroup], name: str, ranks: list[int], group_rank: int, size: int
+        self, registry: GroupRegistry[ElasticGroup], name: str, ranks: list[int], group_rank: int, size: int
     ) -> None:
         super().__init__(group_rank, size)  # type: ignore[call-arg]
         self._own_rank = group_rank
@@ -100,7 +100,7 @@ class ElasticGroup(dist.ProcessGroup):
         self.network_barrier: NetworkBarrier | None = (
             None  # over the inner group, if ranks span several nodes
         )
-        self.flight_recorder: GroupRing | None = None
+        self.flight_recorder: GroupRecorder | None = None
         self.backend_options: Any = None  # the script's `pg_options`
         self.waiting = False  # the main thread is blocked on one of its operations
         self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
@@ -229,7 +229,7 @@ class ElasticGroup(dist.ProcessGroup):
         replay_log = registry.replay_log
         code = CODES.get(name, 0)
         place = self.record_start(
-            code, byte_count(arguments), _peer(arguments) if code >= FIRST_PAIRED else 0
+            code, byte_count(arguments), _peer(arguments) if code >= FIRST_P2P_CODE else 0
         )
         try:
             in_setup = replay_log is not None and not replay_log.setup_over
@@ -247,7 +247,7 @@ class ElasticGroup(dist.ProcessGroup):
         if registry.forked or registry.solo:
             return False
         if registry.place is Place.AFTER_BREAK:
-            all_ranks = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_PAIRED
+            all_ranks = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_P2P_CODE
             if all_ranks and threading.get_ident() == _MAIN:
                 registry.close_loop()
         elif registry.place in (Place.AFTER_BARRIER, Place.OUTSIDE) and not registry.poisoned:
@@ -269,7 +269,7 @@ class ElasticGroup(dist.ProcessGroup):
 
     def _begin(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Start the operation on the inner group, and return a work that supports a timeout."""
-        if CODES.get(name, 0) < FIRST_PAIRED:
+        if CODES.get(name, 0) < FIRST_P2P_CODE:
             return getattr(self.inner, name)(*arguments, **options)
         if arguments[-1] == BARRIER_TAG:
             raise UsageError(f"{name}: tag {BARRIER_TAG} is reserved by Keepstep. Use a smaller one.")
@@ -280,8 +280,8 @@ class ElasticGroup(dist.ProcessGroup):
         """Record the start of a collective for diagnostics, and return its flight recorder position."""
         registry, flight_recorder = self.registry, self.flight_recorder
         registry.collectives += 1
-        if registry.page is not None:
-            registry.page.collectives = registry.collectives  # shows which rank is missing in a hang
+        if registry.segment is not None:
+            registry.segment.collectives = registry.collectives  # shows which rank is missing in a hang
         return 0 if flight_recorder is None else flight_recorder.enter(code, byte_count, peer)
 
     def start_failed(self, name: str, arguments: tuple[Any, ...], place: int, error: Exception) -> DoneWork:
@@ -390,12 +390,12 @@ def _make(name: str) -> Callable[..., Any]:
     return collective
 
 
-for _name in fake_collectives.ANSWERS:
+for _name in fake_collectives.FAKES:
     if _name != "barrier":
         setattr(ElasticGroup, _name, _make(_name))
 
 
-def register(registry: Groups[ElasticGroup], *, devices: list[str]) -> None:
+def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> None:
     """Make torch build elastic groups for the backend name "keepstep"."""
 
     def create(options: Any, backend_options: Any = None) -> ElasticGroup:

@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 from keepstep.errors import UsageError
 from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.distributed.work import Operation, WaitTimer
-from keepstep.wire.flight_recorder import GroupRing, Ring
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.flight_recorder import FlightRecorder, GroupRecorder
+from keepstep.wire.shared_memory import WorkerSegment
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -42,7 +42,7 @@ class Place(enum.StrEnum):
 
 ALLOWED = frozenset({Place.SETUP, Place.STEP, Place.ASIDE, Place.CLOSING})
 
-_registries: weakref.WeakSet[Groups[Any]] = weakref.WeakSet()
+_registries: weakref.WeakSet[GroupRegistry[Any]] = weakref.WeakSet()
 
 
 def reject(reason: str) -> None:
@@ -65,7 +65,7 @@ class Member(Protocol):
     """A process group, as the registry uses it."""
 
     ranks: list[int]
-    flight_recorder: GroupRing | None
+    flight_recorder: GroupRecorder | None
     inner: ProcessGroup | None
     network_barrier: NetworkBarrier | None
 
@@ -73,7 +73,7 @@ class Member(Protocol):
 Group = TypeVar("Group", bound=Member)
 
 
-class Groups(Generic[Group]):
+class GroupRegistry(Generic[Group]):
     """All elastic groups of this process, and whether they may currently communicate."""
 
     def __init__(self, world_size: int) -> None:
@@ -92,8 +92,8 @@ class Groups(Generic[Group]):
         self.waits = WaitTimer()
         self.outstanding: deque[Operation] = deque()
         self.replay_log: ReplayLog | None = None
-        self.page: Page | None = None
-        self.flight_recorder: Ring | None = None
+        self.segment: WorkerSegment | None = None
+        self.flight_recorder: FlightRecorder | None = None
         self.fabric: GlooFabric | None = None
         self.connect_new: Callable[[Group], None] | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
@@ -119,7 +119,7 @@ class Groups(Generic[Group]):
     def in_aside(self) -> bool:
         return self.place is Place.ASIDE
 
-    def settle(
+    def set_state(
         self, *, place: Place | None = None, solo: bool | None = None, poisoned: bool | None = None
     ) -> None:
         """Update the given fields and recompute the fast-path flag."""
@@ -142,7 +142,7 @@ class Groups(Generic[Group]):
                 self.on_failure(reason)
             return
         first = not self.poisoned
-        self.settle(poisoned=True)
+        self.set_state(poisoned=True)
         if first and report:
             self.on_failure(reason)
 

@@ -24,12 +24,12 @@ from keepstep.wire.store_batch import unpack_parts
 DEFAULT_TIMEOUT_S = 60.0
 
 
-class StoreCut(ProtectionError):  # noqa: N818 - reads better at the call sites
+class StoreAborted(ProtectionError):  # noqa: N818 - reads better at the call sites
     """The store was aborted, or its agent is unreachable."""
 
 
 class AgentStore(dist.Store):
-    """A key-value store on an agent. Raises `StoreAborted` after `cut()` or a disconnect, and TimeoutError.
+    """A key-value store on an agent. Raises `StoreAborted` after `abort()` or a disconnect, and TimeoutError.
 
     Connecting is a separate step, so that another thread can get a reference first and abort the attempt.
     """
@@ -52,15 +52,15 @@ class AgentStore(dist.Store):
                 dial(self._set_socket)
             except (OSError, KeepstepError) as error:
                 self._aborted = True
-                raise StoreCut(f"the generation's store cannot be reached: {error}") from error
+                raise StoreAborted(f"the generation's store cannot be reached: {error}") from error
 
     def _set_socket(self, sock: socket.socket) -> None:
         with self._socket_lock:
             if self._aborted:
-                raise StoreCut("the store of this generation was aborted")
+                raise StoreAborted("the store of this generation was aborted")
             self._socket = sock
 
-    def cut(self) -> None:
+    def abort(self) -> None:
         """Abort the store permanently, and unblock all threads that wait for a request or the connection."""
         with self._socket_lock:
             self._aborted = True
@@ -72,7 +72,7 @@ class AgentStore(dist.Store):
 
     def close(self) -> None:
         """Abort the connection and close its descriptor."""
-        self.cut()
+        self.abort()
         with self._lock:
             if self._socket is not None:
                 self._socket.close()
@@ -99,25 +99,25 @@ class AgentStore(dist.Store):
         )
         with self._lock:
             if self._aborted or self._socket is None:
-                raise StoreCut("the store of this generation was aborted")
+                raise StoreAborted("the store of this generation was aborted")
             try:
                 self._socket.settimeout(limit_s + 10.0)
                 framing.send_frame(self._socket, codec.encode(request))
                 frame = framing.recv_frame(self._socket)
             except OSError as error:
                 self._aborted = True
-                raise StoreCut(f"the store's connection broke: {error}") from error
+                raise StoreAborted(f"the store's connection broke: {error}") from error
             if frame is None:
                 self._aborted = True
-                raise StoreCut("the store's connection was closed")
+                raise StoreAborted("the store's connection was closed")
             reply = codec.decode(frame)
         if not isinstance(reply, StoreReply) or reply.request != request.request:
-            raise StoreCut(f"unexpected reply from the store: {type(reply).__name__}")
+            raise StoreAborted(f"unexpected reply from the store: {type(reply).__name__}")
         if not reply.ok:
             if reply.detail == "timeout":
                 missing = f"{keys[0]}{reply.number}" if op == "gather" else ", ".join(keys)
                 raise TimeoutError(f"{op} {missing}: timed out after {limit_s:.1f} s")
-            raise StoreCut(f"{op} {', '.join(keys)}: {reply.detail}")
+            raise StoreAborted(f"{op} {', '.join(keys)}: {reply.detail}")
         return reply
 
     # ---- dist.Store interface -------------------------------------------------------------------

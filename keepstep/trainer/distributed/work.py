@@ -21,7 +21,7 @@ from keepstep.trainer.distributed.interrupt import StepStatus, interrupt_if_abor
 if TYPE_CHECKING:
     from keepstep.trainer.distributed.gloo import GlooFabric
     from keepstep.trainer.distributed.replay_log import LogEntry
-    from keepstep.wire.flight_recorder import GroupRing
+    from keepstep.wire.flight_recorder import GroupRecorder
 
 _Work = dist.distributed_c10d.Work
 POLL_INTERVAL, ABORTED_POLL_INTERVAL = (
@@ -113,7 +113,7 @@ class OperationContext(StepStatus, Protocol):
 class OperationOwner(Protocol):
     """The process group that started a collective."""
 
-    flight_recorder: GroupRing | None
+    flight_recorder: GroupRecorder | None
 
     @property
     def registry(self) -> OperationContext: ...

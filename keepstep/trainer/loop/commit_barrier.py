@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import torch
 
-from keepstep.core.worker.events import ApplyUpdate, EnterGate, GatePassed, GradientsCompleted
+from keepstep.core.worker.events import ApplyUpdate, BarrierPassed, EnterBarrier, GradientsCompleted
 from keepstep.errors import UsageError
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.barriers import NetworkBarrier
@@ -22,18 +22,18 @@ from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.scalers import Scalers
 from keepstep.trainer.loop.step_hooks import BarrierHook
 from keepstep.trainer.loop.warmup import Warmup
-from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome
 from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.validation.late_backward import refuse_later_backward
-from keepstep.trainer.validation.update_inputs import Unnamed
+from keepstep.trainer.validation.late_backward import reject_late_backward
+from keepstep.trainer.validation.update_inputs import RegistrationChecker
 from keepstep.wire.shared_memory import Phase
 
-_GRADIENTS_COMPLETED, _BARRIER_PASSED = GradientsCompleted(), GatePassed()  # reused in every step
+_GRADIENTS_COMPLETED, _BARRIER_PASSED = GradientsCompleted(), BarrierPassed()  # reused in every step
 
 
 class BarrierLoop(Protocol):
@@ -41,7 +41,7 @@ class BarrierLoop(Protocol):
 
     in_block: bool
 
-    def before_gate(self, closed_gates: int) -> None: ...
+    def before_barrier(self, final_barriers: int) -> None: ...
 
     def recover(self) -> Outcome: ...
 
@@ -58,7 +58,7 @@ class CommitBarrier:
         *,
         progress: Progress,
         faults: Faults,
-        migration_source: Lender,
+        migration_source: MigrationSource,
         recorder: Recorder,
         exchange: StateExchange,
         warmup: Warmup,
@@ -73,12 +73,12 @@ class CommitBarrier:
         self._warmup = warmup
         self.passed = False  # in the current block
         self._known: set[int] = set()
-        self._registration = Unnamed(session.protected)
+        self._registration = RegistrationChecker(session.protected)
         self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
         self.scalers = Scalers(session.protected)
         self.scalers.install(lambda: loop.in_block, self.reach, session.unsupported)
         install_backward_hooks(session.protected.parameters().values(), session.groups)
-        refuse_later_backward(
+        reject_late_backward(
             session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
         )
 
@@ -119,9 +119,9 @@ class CommitBarrier:
 
     def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
         try:
-            self._registration.refuse_states()
+            self._registration.check_states()
             if id(optimizer) not in self._known:
-                self._registration.meet(optimizer)
+                self._registration.check_optimizer(optimizer)
                 self._known.add(id(optimizer))
         except UsageError as error:
             self._session.unsupported(str(error))
@@ -146,7 +146,7 @@ class CommitBarrier:
 
     # ---- the barrier ----------------------------------------------------------------------------
 
-    def reach(self, closed_gates: int | None = None) -> None:
+    def reach(self, final_barriers: int | None = None) -> None:
         """Pass the barrier, once per block. Raises StepInterrupted if the step must be retried.
 
         For a barrier after the last step, `final_barriers` is the number of such barriers including this one.
@@ -154,47 +154,47 @@ class CommitBarrier:
         if self.passed:
             return  # a wrapped optimizer, or a later optimizer in the same block
         session = self._session
-        if not session.rehearsing:
+        if not session.warming_up:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
-            self._pass(self._progress.closed_gates if closed_gates is None else closed_gates)
+            self._pass(self._progress.final_barriers if final_barriers is None else final_barriers)
             if session.machine.generation is generation:  # do not count time spent in a recovery
-                session.page.count_gate(time.monotonic_ns() - began_ns)
+                session.segment.count_barrier(time.monotonic_ns() - began_ns)
         else:
             self._warmup.at_barrier()
         self.passed = True
         self.hook.barrier_passed()
 
-    def _pass(self, closed_gates: int) -> None:
+    def _pass(self, final_barriers: int) -> None:
         session, loop = self._session, self._loop
         if isinstance(session.fabric, NcclFabric) and not session.groups.poisoned:
             self._wait_for_device(session.fabric)
         if session.groups.finish_outstanding():
-            loop.before_gate(closed_gates)
+            loop.before_barrier(final_barriers)
             if self._migration_source.active:
                 self._migration_source.request_switch()
             actions = session.dispatch(_GRADIENTS_COMPLETED)
             entry = actions[0] if actions else None
-            if isinstance(entry, EnterGate) and (passed := self._reduce(entry.pending)) is not None:
-                actions = session.dispatch(GatePassed(pending=passed) if passed else _BARRIER_PASSED)
+            if isinstance(entry, EnterBarrier) and (passed := self._reduce(entry.pending)) is not None:
+                actions = session.dispatch(BarrierPassed(pending=passed) if passed else _BARRIER_PASSED)
                 if actions and isinstance(actions[-1], ApplyUpdate):
                     if self._exchange.offers:
                         self._exchange.withdraw()
                     if self._migration_source.active:
                         self._migration_source.after_barrier(
-                            passed, self._recorder, self._progress.closed_gates
+                            passed, self._recorder, self._progress.final_barriers
                         )
-                    session.groups.settle(place=Place.AFTER_BARRIER)
+                    session.groups.set_state(place=Place.AFTER_BARRIER)
                     if self._faults.ordered:
                         self._faults.at("after_gate")
-                    session.groups.waits.end(session.page.phase_since_ns)
-                    session.page.enter(Phase.UPDATE)
+                    session.groups.waits.end(session.segment.phase_since_ns)
+                    session.segment.enter(Phase.UPDATE)
                     if self._faults.ordered:
                         self._faults.begin_update()
                     return
         outcome = loop.recover()
         if outcome is Outcome.ROLL:
-            session.groups.settle(place=Place.AFTER_BARRIER)
-            session.page.enter(Phase.UPDATE)
+            session.groups.set_state(place=Place.AFTER_BARRIER)
+            session.segment.enter(Phase.UPDATE)
             return
         loop.interrupt(outcome)
 
@@ -216,7 +216,7 @@ class CommitBarrier:
         """
         session = self._session
         groups = session.groups
-        session.page.enter(Phase.GATE)
+        session.segment.enter(Phase.GATE)
         if session.local_barrier is not None:
             value = session.local_barrier.reduce(pending, lambda: groups.poisoned or session.released)
             if self._faults.ordered:

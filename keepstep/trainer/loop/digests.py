@@ -37,5 +37,5 @@ class DigestWriter:
         protected = self._session.protected
         counters = {name: value for name, value in protected.others.items() if stateful.is_counter(value)}
         tensors = fingerprint.digests(protected.tensors() | counters)
-        digest = fingerprint.combined(tensors)
+        digest = fingerprint.combine_digests(tensors)
         self._reports.write(rank, {kind: True, "step": step, "digest": digest, "tensors": tensors})

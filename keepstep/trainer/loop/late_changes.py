@@ -12,7 +12,7 @@ class LateChanges:
 
     def __init__(self, *, expected: bool) -> None:
         self.seen = False
-        self.after_gate = expected  # the record taken at the barrier may be incomplete
+        self.after_barrier = expected  # the record taken at the barrier may be incomplete
         self._after_block: bool | None = None  # None until a late change has been located
 
     @property
@@ -22,6 +22,6 @@ class LateChanges:
 
     def note(self, *, in_block: bool | None) -> None:
         """Note a late change. ``in_block`` is None if no record was taken at the end of the block."""
-        self.seen = self.after_gate = True
+        self.seen = self.after_barrier = True
         if in_block is not None:
             self._after_block = self._after_block or not in_block

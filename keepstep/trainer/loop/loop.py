@@ -16,7 +16,7 @@ from keepstep.core.worker.events import BlockEnded, ServeState
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.data.base import DataCursor
-from keepstep.trainer.data.batches import Served, clone
+from keepstep.trainer.data.batches import TrackedBatch, clone
 from keepstep.trainer.distributed.interrupt import run_always_call_hooks
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.commit_barrier import CommitBarrier
@@ -24,7 +24,7 @@ from keepstep.trainer.loop.digests import DigestWriter
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
 from keepstep.trainer.loop.warmup import Warmup
-from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.migration.target import MigrationTarget
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.recorder import Recorder
@@ -38,7 +38,7 @@ from keepstep.trainer.state.accelerate_state import protect_accelerators
 from keepstep.trainer.state.generators import is_generator, set_state_of, state_of
 from keepstep.trainer.state.tensor_bytes import read_ahead
 from keepstep.trainer.step import Step
-from keepstep.trainer.validation.weight_mutation import Strays
+from keepstep.trainer.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.shared_memory import Phase
 
 ALL_FINAL_BARRIERS = 1 << 30  # another rank has passed all final barriers
@@ -61,7 +61,7 @@ class Loop:
         *,
         progress: Progress,
         faults: Faults,
-        migration_source: Lender,
+        migration_source: MigrationSource,
         cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
@@ -74,10 +74,10 @@ class Loop:
         self._migration_source = migration_source
         protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
-        self.recorder = Recorder(session.page, session.protected, limit, session.checks)
-        self.recorder.on_record = session.keeper.send
+        self.recorder = Recorder(session.segment, session.protected, limit, session.checks)
+        self.recorder.on_record = session.backup.send
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
-        self._weight_checker = Strays(session)
+        self._weight_checker = WeightMutationChecker(session)
         self.recovery = Recovery(
             session,
             self.exchange.receive,
@@ -117,9 +117,9 @@ class Loop:
         self._until = until
         self._on_promoted = on_promoted
         self._just_promoted = False
-        self._served: list[Served] = []  # since the last commit
-        self._replay: deque[Served] = deque()
-        self._trailing: list[Served] = []  # served after the last update, until the loop has ended
+        self._served: list[TrackedBatch] = []  # since the last commit
+        self._replay: deque[TrackedBatch] = deque()
+        self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -129,7 +129,7 @@ class Loop:
         self._described = False
         if self._cursor is not None:
             for text in self._cursor.warnings(session.world_size):
-                session.say(text)
+                session.log(text)
 
     @property
     def barrier_passed(self) -> bool:
@@ -138,7 +138,7 @@ class Loop:
     @property
     def _steps_done(self) -> int:
         """The number of committed steps, excluding the barriers after the last step."""
-        return self.session.machine.step_count - self.progress.closed_gates
+        return self.session.machine.step_count - self.progress.final_barriers
 
     # ---- iteration ------------------------------------------------------------------------------
 
@@ -147,19 +147,19 @@ class Loop:
         session = self.session
         if self.in_block:
             raise UsageError("the next step was requested inside `with step:`. Leave the block first.")
-        if session.rehearsing:
+        if session.warming_up:
             warmup_step = self.warmup.next_step()
             if warmup_step is not None:
                 return warmup_step
             self._micro = 0
             self._just_promoted = True
         while True:
-            session.page.enter(Phase.BETWEEN)
+            session.segment.enter(Phase.BETWEEN)
             self._recover_and_rewind()
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
                 self._just_promoted = False
                 self._on_promoted()
-            if self.progress.closed_gates:  # this worker took over a rank that had finished
+            if self.progress.final_barriers:  # this worker took over a rank that had finished
                 self.progress.final_step = self._steps_done
                 self.digests.at_end(self.progress.final_step)
                 raise StopIteration
@@ -179,7 +179,7 @@ class Loop:
         while session.needs_recovery:
             if self.recover() is Outcome.REDO:
                 self.progress.rewind_due = True
-            session.page.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
+            session.segment.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
         if self.progress.rewind_due:
             self.progress.rewind_due = False
             self._restore_step_start()
@@ -193,8 +193,8 @@ class Loop:
             self._offer(self._start_cursor)
 
     def _restore_step_start(self) -> None:
-        self._weight_checker.before_redo()
-        self.recorder.put_back(self.session.machine.step_count)
+        self._weight_checker.before_retry()
+        self.recorder.rollback(self.session.machine.step_count)
 
     def _next_batch_step(self) -> Step | None:
         """Return the next batch as a step, or None at the end of the loop."""
@@ -210,14 +210,14 @@ class Loop:
             return None
         if self._cursor is None:
             fetched = self.recorder.start_rng if not self._served else rng.capture()
-            self._served.append(Served(None, fetched))
+            self._served.append(TrackedBatch(None, fetched))
             return self._make_step(None)
         try:
             batch = self._call_loader(self._cursor.next_batch)
         except StopIteration:
             return None
         generators = (*self._registered_generators, *self._cursor.generators)
-        self._served.append(Served(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
+        self._served.append(TrackedBatch(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
@@ -241,11 +241,11 @@ class Loop:
         if not self._cursor.communicates:
             return method(*args, **kwargs)
         groups = self.session.groups
-        groups.settle(place=Place.ASIDE)
+        groups.set_state(place=Place.ASIDE)
         try:
             return method(*args, **kwargs)
         finally:
-            groups.settle(place=Place.OUTSIDE)
+            groups.set_state(place=Place.OUTSIDE)
 
     def _make_step(self, batch: Any, *, retry: bool = False) -> Step:
         if self._cursor is not None:
@@ -273,21 +273,21 @@ class Loop:
         if session.serving is not None:
             self._offer(cursor)
         if self._migration_source.active:
-            self._migration_source.offer_state(cursor, self.progress.closed_gates)
+            self._migration_source.offer_state(cursor, self.progress.final_barriers)
         if self._faults.ordered:
             self._faults.at("between")
         with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
             self.exchange.replicas.at_boundary()
             self.recorder.write_start(
-                machine.step_count, machine.lineage.digest, cursor, self.progress.closed_gates
+                machine.step_count, machine.lineage.digest, cursor, self.progress.final_barriers
             )
         if not self._described and is_due(machine.step_count, self.progress.resumption_due):
             self._described = True
             describe_state(session, self.recorder)
         if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
             self._warned_late = True
-            session.say(LATE_CHANGE)
-        self.recorder.remember(machine.step_count)
+            session.log(LATE_CHANGE)
+        self.recorder.save_snapshot(machine.step_count)
         self._weight_checker.step_begins()
 
     def _serve_as_donor(self, action: ServeState) -> None:
@@ -298,17 +298,19 @@ class Loop:
             cursor = self._start_cursor
         else:
             cursor = self._position()
-        self.exchange.offer(action, cursor, self.progress.closed_gates)
+        self.exchange.offer(action, cursor, self.progress.final_barriers)
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
         session = self.session
         if session.serving is not None:
             action, session.serving = session.serving, None
-            self.exchange.offer(action, cursor, self.progress.closed_gates)
+            self.exchange.offer(action, cursor, self.progress.final_barriers)
 
-    def set_position(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
+    def set_position(
+        self, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool
+    ) -> None:
         """Move the loop to `step`, with the data cursor and final barrier count of its state record."""
-        self.progress.closed_gates = closed_gates
+        self.progress.final_barriers = final_barriers
         self._weight_checker.forget()
         self._trailing.clear()
         self._served.clear()
@@ -317,7 +319,7 @@ class Loop:
         self._micro = 0
         if self._cursor is not None and cursor is not None:
             self._restore_cursor(cursor, verify=own)
-        self._batches = step - closed_gates if cursor is None else cursor["served"]
+        self._batches = step - final_barriers if cursor is None else cursor["served"]
         self.barrier.scalers.forget_step()
 
     # ---- the block ------------------------------------------------------------------------------
@@ -329,9 +331,9 @@ class Loop:
         self.in_block = True
         self.barrier.passed = False
         session = self.session
-        if not session.rehearsing:
-            session.page.enter(Phase.STEP)
-            session.groups.settle(place=Place.STEP)
+        if not session.warming_up:
+            session.segment.enter(Phase.STEP)
+            session.groups.set_state(place=Place.STEP)
             if self._faults.ordered:
                 self._faults.begin_block()
 
@@ -341,7 +343,7 @@ class Loop:
         session = self.session
         if self._faults.ordered:
             self._faults.end_block()
-        if session.rehearsing:
+        if session.warming_up:
             if error is None and self.barrier.passed:
                 self.warmup.committed()
             return isinstance(error, StepInterrupted)
@@ -349,20 +351,20 @@ class Loop:
             return self._handle_block_error(error)
         if not self._clones_batches and self._served and self._served[-1].is_changed():
             self._clones_batches = True
-            session.say("the script modifies its batches in place; it gets copies from now on")
+            session.log("the script modifies its batches in place; it gets copies from now on")
         if self.barrier.passed:
             self._commit()
         elif session.groups.poisoned:
             self.progress.rewind_due = True
         else:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
-        session.groups.settle(place=Place.OUTSIDE)
+        session.groups.set_state(place=Place.OUTSIDE)
         return False
 
     def _handle_block_error(self, error: BaseException) -> bool:
         session = self.session
         groups = session.groups
-        groups.settle(place=Place.OUTSIDE)
+        groups.set_state(place=Place.OUTSIDE)
         self.reports.drop()
         if isinstance(error, StepInterrupted):
             return True  # the barrier has recovered and set `rewind_due`
@@ -378,22 +380,22 @@ class Loop:
             return True
         return False
 
-    def before_gate(self, closed_gates: int) -> None:
+    def before_barrier(self, final_barriers: int) -> None:
         """Back up the state record and write the report. Called once all of this rank's collectives have
         succeeded.
         """
         session = self.session
         after = session.next_lineage
         if self.in_block and not self.barrier.hook.changed_weights:
-            self.recorder.check_before_gate()
-            self._weight_checker.before_gate()
+            self.recorder.check_before_barrier()
+            self._weight_checker.before_barrier()
         cursor = self._position()
         self.exchange.replicas.at_barrier()
-        self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
+        self.recorder.write_barrier(after.step, after.digest, cursor, final_barriers)
         if self.reports.waiting:
             assert session.rank is not None
             self.reports.flush(session.rank, after.step - 1, session.generation_number)
-        session.keeper.await_kept()
+        session.backup.wait_for_backup()
         if self._faults.ordered:
             self._faults.at("gate")
 
@@ -412,13 +414,13 @@ class Loop:
     def _commit(self) -> None:
         """Count the step as complete, at the end of a block that passed the commit barrier."""
         session = self.session
-        session.page.enter(Phase.BLOCK_END)
+        session.segment.enter(Phase.BLOCK_END)
         self.recorder.write_block_end()
         if self._faults.ordered:
             self._faults.at("block_end")
         session.dispatch(_BLOCK_ENDED)
         session.groups.failed = ""
-        session.page.step = session.machine.step_count
+        session.segment.step = session.machine.step_count
         self._batches += len(self._served)
         self._served.clear()
         self._replay.clear()
@@ -429,7 +431,7 @@ class Loop:
         if self._faults.ordered:
             self._faults.note_block_time()
         if self._committed_ns:
-            session.page.count_step(spent_ns, computed_ns)
+            session.segment.count_step(spent_ns, computed_ns)
         self._committed_ns = now_ns
         if self.progress.resumption_due and not session.needs_recovery:
             self.progress.resumption_due = False
@@ -443,22 +445,22 @@ class Loop:
         """Enter `with step.aside():`."""
         if self.in_block:
             raise UsageError("step.aside() inside `with step:`: move it before the block.")
-        if self.session.rehearsing:
+        if self.session.warming_up:
             self.warmup.ran_aside = True
             return
         if self.exchange.offers:  # an evaluation may swap other weights in
-            self.session.page.enter(Phase.WAITING)
+            self.session.segment.enter(Phase.WAITING)
             self.exchange.await_copies()
-        self.session.page.enter(Phase.ASIDE)
-        self.session.groups.settle(place=place)
+        self.session.segment.enter(Phase.ASIDE)
+        self.session.groups.set_state(place=place)
         self._faults.at("aside")
 
     def leave_aside(self, error: BaseException | None) -> bool:
         """Leave `with step.aside():`. Return whether to suppress `error`."""
-        if self.session.rehearsing:
+        if self.session.warming_up:
             return False
         groups = self.session.groups
-        groups.settle(place=Place.OUTSIDE)
+        groups.set_state(place=Place.OUTSIDE)
         if isinstance(error, StepInterrupted):
             run_always_call_hooks(error)
         if error is None or isinstance(error, StepInterrupted):
@@ -476,45 +478,45 @@ class Loop:
         Returns False if it was interrupted, in which case a step may have to be retried first.
         """
         session = self.session
-        session.groups.settle(place=Place.CLOSING)
+        session.groups.set_state(place=Place.CLOSING)
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()
         self._replay.clear()
         self.barrier.passed = False
         self._offer(self._position())
         steps = self._steps_done
-        first = self.progress.closed_gates == 0
-        session.page.loop_exit_step = steps
+        first = self.progress.final_barriers == 0
+        session.segment.loop_exit_step = steps
         try:
             if first:
                 self._redeliver(retried)
-            self.barrier.reach(closed_gates=self.progress.closed_gates + 1)
-            self.progress.closed_gates += 1
+            self.barrier.reach(final_barriers=self.progress.final_barriers + 1)
+            self.progress.final_barriers += 1
             session.dispatch(_BLOCK_ENDED)
-            session.page.step = session.machine.step_count
-            session.groups.settle(place=Place.CLOSING)
+            session.segment.step = session.machine.step_count
+            session.groups.set_state(place=Place.CLOSING)
             self._serve_remaining_targets()
         except StepInterrupted:
-            session.page.loop_exit_step = None
-            session.groups.settle(place=Place.OUTSIDE)
+            session.segment.loop_exit_step = None
+            session.groups.set_state(place=Place.OUTSIDE)
             self.progress.rewind_due = False
             return False
         except Released:
-            self.progress.closed_gates = ALL_FINAL_BARRIERS
+            self.progress.final_barriers = ALL_FINAL_BARRIERS
         if first:
             self.progress.final_step = steps
             self.digests.at_end(steps)
-        session.page.enter(Phase.DONE)
+        session.segment.enter(Phase.DONE)
         return True
 
-    def _redeliver(self, trailing: list[Served]) -> None:
+    def _redeliver(self, trailing: list[TrackedBatch]) -> None:
         """Join the loader's collectives for the batches that a replacement fetches before it leaves the loop."""
         if self._cursor is None or not self._cursor.communicates:
             return
         with contextlib.suppress(StepInterrupted):  # the barrier below recovers
             for served in trailing:
                 self._call_loader(self._cursor.deliver, served.batch, retry=True)
-        self.session.groups.settle(place=Place.CLOSING)
+        self.session.groups.set_state(place=Place.CLOSING)
 
     def _serve_remaining_targets(self) -> None:
         """Keep a finished rank available as a source until its targets have copied the state."""

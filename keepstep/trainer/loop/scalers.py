@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.validation.update_inputs import REFUSAL
+from keepstep.trainer.validation.update_inputs import UNREGISTERED_MESSAGE
 
 
 class Scalers:
@@ -41,7 +41,7 @@ class Scalers:
             if not in_block():
                 return original(scaler, *args, **kwargs)
             if scaler.is_enabled() and not any(scaler is one for one in self._known):
-                unsupported(REFUSAL.format(what=type(scaler).__name__, name="scaler"))
+                unsupported(UNREGISTERED_MESSAGE.format(what=type(scaler).__name__, name="scaler"))
             result = original(scaler, *args, **kwargs)
             reach()
             return result

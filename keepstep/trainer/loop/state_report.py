@@ -67,6 +67,6 @@ def describe_state(session: Session, recorder: Recorder) -> None:
         )
     )
     if os.environ.get("KEEPSTEP_DRY_RUN") == "1":
-        session.page.enter(Phase.WAITING)
+        session.segment.enter(Phase.WAITING)
         threading.Event().wait(DRY_RUN_WAIT_S)
-        session.leave("the dry run is over", status=0)
+        session.terminate("the dry run is over", status=0)

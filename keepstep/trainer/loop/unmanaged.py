@@ -66,16 +66,16 @@ class UnmanagedUpdates:
 
     def obstacle(self) -> str | None:
         """Return why a loop that starts now cannot be protected, or None."""
-        if self._session.rehearsing:
+        if self._session.warming_up:
             return None
         if _open_joins and self._session.world_size > 1:
             return UNDER_JOIN
-        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.obstacle()
+        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.unsupported_reason()
 
     def start_unprotected_loop(self, reason: str) -> None:
         """Stay in the setup phase for the rest of the job."""
         self._session.groups.replay_log = None
-        self._session.groups.settle(place=Place.SETUP)
+        self._session.groups.set_state(place=Place.SETUP)
         self._session.checks.passed(LOOP)  # a warm-up's reason no longer applies
         self._session.checks.failed(LOOP, reason, self.count)
 
@@ -83,7 +83,7 @@ class UnmanagedUpdates:
         """Stop counting: the updates so far were part of the setup."""
         self._hook.remove()
         if self.count:
-            self.count = self._session.page.step = 0
+            self.count = self._session.segment.step = 0
             self._session.checks.passed(LOOP)
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
@@ -95,7 +95,7 @@ class UnmanagedUpdates:
             self._reports.flush(session.rank, self.count, session.generation_number)
         # Several optimizers that step in each iteration make one update.
         updates = self._by_optimizer[optimizer] = self._by_optimizer.get(optimizer, 0) + 1
-        self.count = session.page.step = max(self.count, updates)
+        self.count = session.segment.step = max(self.count, updates)
         if self.count > MAX_WARMUP_UPDATES:
             session.groups.replay_log = None
 

@@ -12,7 +12,7 @@ from keepstep.errors import StepInterrupted
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.migration.target import MigrationTarget
-from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.step import Step, StepLoop
@@ -28,7 +28,7 @@ def _steps_needed() -> int:
     """Return the number of warm-up steps. With `static_graph=True`, DDP only rebuilds its buckets in the
     third.
     """
-    wrappers = find_wrappers(with_built())
+    wrappers = find_wrappers(with_wrappers())
     static = any(isinstance(one, DistributedDataParallel) and one.static_graph for one in wrappers)
     return WARMUP_STEPS + static
 
@@ -75,7 +75,7 @@ class Warmup:
             if self._become_rank():
                 self._migration_target.restore_rank_state()
                 if self.ran_aside and not self._progress.script_reads_live:
-                    self._session.say(UNGUARDED_ASIDE)
+                    self._session.log(UNGUARDED_ASIDE)
                 return None
         batch = None
         if self._cursor is not None:

@@ -19,7 +19,7 @@ from keepstep.core.worker.events import PlanDue
 from keepstep.errors import ProtectionError
 from keepstep.trainer.rank_state.gradients import gradients_of
 from keepstep.trainer.recovery.device_transfer import uses_nccl
-from keepstep.trainer.recovery.manifests import build_manifest, sums_of
+from keepstep.trainer.recovery.manifests import build_manifest, state_checksums
 from keepstep.trainer.state.tensors import local_part
 from keepstep.transfer import StateServer
 from keepstep.transfer.pinned import Buffer
@@ -35,7 +35,7 @@ COPY_WAIT_S = 0.05
 MAX_COPY_WAITS = 3
 
 
-class Keys:
+class MigrationKeys:
     """The keys under which a source offers data to one target."""
 
     def __init__(self, target: int) -> None:
@@ -44,7 +44,7 @@ class Keys:
         self.checksums = f"move/{target}/proof"
 
 
-class Lender:
+class MigrationSource:
     """Offers this rank's state to one target at a time. `begin` runs on the listener thread."""
 
     def __init__(self, session: Session) -> None:
@@ -52,7 +52,7 @@ class Lender:
         self._server: StateServer | None = None
         self.active = False  # whether a migration from this rank is in progress
         self._target: int | None = None
-        self._keys = Keys(-1)
+        self._keys = MigrationKeys(-1)
         self._reported = threading.Condition()
         self._waits_left = 0
         self._held_step: int | None = None  # as reported by the target
@@ -72,7 +72,7 @@ class Lender:
                 on_note=self._on_target_report,
             )
         if target != self._target:
-            self._target, self._keys = target, Keys(target)
+            self._target, self._keys = target, MigrationKeys(target)
             self._held_step, self._forced, self._waits_left = None, False, MAX_COPY_WAITS
             self.active = True
         session.link.send(
@@ -91,16 +91,16 @@ class Lender:
 
     # ---- training thread ------------------------------------------------------------------------
 
-    def offer_state(self, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+    def offer_state(self, cursor: dict[str, Any] | None, final_barriers: int) -> None:
         """Offer the state from the start of a step until its update."""
         assert self._server is not None
         planned = self._session.machine.planned is not None
         self._withdraw(self._keys.state)
         if (planned and not self._forced) or self._server.awaited(self._keys.state):
             session, skip = self._session, self._reason_to_skip()
-            extra = {"skip": skip, "workload": dataclasses.asdict(session.page.workload)}
+            extra = {"skip": skip, "workload": dataclasses.asdict(session.segment.workload)}
             manifest, buffers = build_manifest(
-                session, cursor, closed_gates, tensors={} if skip else None, extra=extra
+                session, cursor, final_barriers, tensors={} if skip else None, extra=extra
             )
             self._offer(self._keys.state, manifest, buffers)
 
@@ -112,7 +112,7 @@ class Lender:
         return reason_to_skip(
             state_bytes=sum(one.nbytes for one in session.protected.tensors().values() if one.is_cuda),
             gradient_bytes=sum(local_part(one).nbytes for one in on_device if one.requires_grad),
-            window_s=session.page.workload.step_s + COPY_WAIT_S,
+            window_s=session.segment.workload.step_s + COPY_WAIT_S,
             nccl=uses_nccl(session),
         )
 
@@ -150,7 +150,7 @@ class Lender:
         except (RuntimeError, OSError, ProtectionError):
             return False  # the store was aborted; the cause is reported elsewhere
 
-    def after_barrier(self, passed: int, recorder: Recorder, closed_gates: int) -> None:
+    def after_barrier(self, passed: int, recorder: Recorder, final_barriers: int) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.
 
         `passed` is the barrier's result. It equals the plan's number if the switch happens at the end of this
@@ -167,11 +167,11 @@ class Lender:
         manifest, buffers = build_manifest(
             session,
             None,
-            closed_gates,
+            final_barriers,
             tensors=gradients,
             extra={
                 "buffers": recorder.own_buffers(),
-                "gradients": recorder.gradients.matter,
+                "gradients": recorder.gradients.reused,
                 "lineage": {"digest": after.digest, "step": after.step, "tail": list(after.tail)},
             },
         )
@@ -181,7 +181,10 @@ class Lender:
         """Offer checksums of the updated state, and the state record including late changes."""
         if self._target is None or self._forced:
             return
-        extra = {"sums": sums_of(self._session), "record": self._recorder.payload if self._recorder else b""}
+        extra = {
+            "sums": state_checksums(self._session),
+            "record": self._recorder.payload if self._recorder else b"",
+        }
         manifest, _ = build_manifest(self._session, None, 0, tensors={}, extra=extra)
         self._offer(self._keys.checksums, manifest, [])
 

@@ -19,12 +19,12 @@ from keepstep.core.timeouts import Workload
 from keepstep.core.types import Lineage
 from keepstep.core.worker.events import CopyStarted, StateAdopted
 from keepstep.errors import KeepstepError, ProtectionError, WireError
-from keepstep.trainer.migration.source import Keys
+from keepstep.trainer.migration.source import MigrationKeys
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.recovery.manifests import sums_of
+from keepstep.trainer.recovery.manifests import state_checksums
 from keepstep.trainer.recovery.state_sync import SetPosition, copy_in_place, load_shared_values
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.faults import Faults
@@ -32,8 +32,8 @@ from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
 from keepstep.trainer.step import Step
-from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, receive, tell_source
-from keepstep.transfer.staging import Landing
+from keepstep.transfer import Manifest, Received, TransferError, fetch_manifest, notify_source, receive
+from keepstep.transfer.staging import ReceiveBuffers
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
@@ -89,7 +89,7 @@ class MigrationTarget:
         Returns True if the source's gradients are in place and must be applied, or False to unwind the step.
         """
         session = self._session
-        session.page.enter(Phase.WAITING)
+        session.segment.enter(Phase.WAITING)
         priority.deprioritize()
         try:
             while self.due:
@@ -114,7 +114,7 @@ class MigrationTarget:
     def _follow(self, step: Step) -> bool:
         session = self._session
         assert session.prepare is not None
-        keys = Keys(session.worker)
+        keys = MigrationKeys(session.worker)
         while True:
             self._check_interrupted()
             if self._failed_copies < MAX_FAILED_COPIES:
@@ -142,7 +142,7 @@ class MigrationTarget:
         # The first offer may be for a step that is nearly over. Later offers arrive as their step begins.
         fresh, self._seen, self._held = self._seen >= 0, manifest.step, None
         content = serialization.from_bytes(manifest.values)
-        session.page.workload = Workload(**content["workload"])
+        session.segment.workload = Workload(**content["workload"])
         if content["skip"]:
             self._skip(content["skip"])
             return
@@ -156,14 +156,14 @@ class MigrationTarget:
             if fresh and time.monotonic() - began_s > LONG_COPY_S:
                 self._skip(f"it did not finish within one step ({error})")
             elif self._failed_copies >= MAX_FAILED_COPIES:
-                session.say(f"a step is too short to copy the state: {error}")
+                session.log(f"a step is too short to copy the state: {error}")
             return
         self._failed_copies, self._held = 0, manifest.step
         self._bytes, self._seconds = result.bytes, time.monotonic() - began_s
 
     def _skip(self, reason: str) -> None:
         self._skipped, self._failed_copies = True, MAX_FAILED_COPIES
-        self._session.say(f"skipping the pre-copy: {reason}")
+        self._session.log(f"skipping the pre-copy: {reason}")
 
     def _report_ready(self) -> None:
         """Report readiness. Report again if the copy for the switch has a different outcome than the first."""
@@ -195,7 +195,7 @@ class MigrationTarget:
 
     # ---- the switch -----------------------------------------------------------------------------
 
-    def _await_switch(self, keys: Keys) -> Manifest | None:
+    def _await_switch(self, keys: MigrationKeys) -> Manifest | None:
         """Return the manifest of the switch, or None if the source starts another step instead."""
         while True:
             self._check_interrupted()
@@ -215,7 +215,7 @@ class MigrationTarget:
         content = serialization.from_bytes(switch.values)
         try:
             gradients = fit_gradients(session.protected.parameters(), {spec.name for spec in switch.tensors})
-            landing = Landing(gradients[spec.name] for spec in switch.tensors)
+            landing = ReceiveBuffers(gradients[spec.name] for spec in switch.tensors)
             token = session.identity.token
             self._received = receive(
                 [self._address],
@@ -227,12 +227,12 @@ class MigrationTarget:
                 session.copying,
                 tls=self._tls,
             )
-            landing.land()
+            landing.commit()
             # This worker's forward pass was only a warm-up. The buffers that the source's forward pass
             # changed arrive with the gradients.
             self._recorder.load_buffers(content)
         except (TransferError, WireError, ValueError, KeyError, RuntimeError) as error:
-            session.say(f"could not receive the gradients of step {switch.step}: {error}")
+            session.log(f"could not receive the gradients of step {switch.step}: {error}")
             session.dispatch(CopyStarted())  # the copied state is now one step old
             return False
         load_shared_values(session, self._recorder, content)
@@ -252,7 +252,7 @@ class MigrationTarget:
             expected, record = self._fetch_checksums()
         except RankAssignedError:
             expected, record = None, b""
-        own = sums_of(session)
+        own = state_checksums(session)
         if expected is None or expected != own:
             differing = [] if expected is None else [name for name in own if expected.get(name) != own[name]]
             found = (
@@ -260,7 +260,7 @@ class MigrationTarget:
                 if expected
                 else "no checksums received"
             )
-            session.say(f"could not verify the last step's update ({found}); requesting the full state")
+            session.log(f"could not verify the last step's update ({found}); requesting the full state")
             return
         after = content["lineage"]
         content["record"] = self._download(after["digest"]) if digests_of(record) else record
@@ -276,14 +276,14 @@ class MigrationTarget:
         try:
             return fetch_record(self._session, self._prepare.rank, lineage).data
         except (OSError, KeepstepError) as error:
-            self._session.say(f"could not fetch the source's per-rank state: {error}")
+            self._session.log(f"could not fetch the source's per-rank state: {error}")
             return None
 
     def _fetch_checksums(self) -> tuple[dict[str, int] | None, bytes]:
         """Return the source's checksums and state record, both taken after the update."""
         until_s = time.monotonic() + timeout_s(self._session, "proof")
         while time.monotonic() < until_s:
-            manifest = self._manifest(Keys(self._session.worker).checksums, POLL_S)
+            manifest = self._manifest(MigrationKeys(self._session.worker).checksums, POLL_S)
             if manifest is not None:
                 content = serialization.from_bytes(manifest.values)
                 return content["sums"], content["record"]
@@ -300,7 +300,7 @@ class MigrationTarget:
         record = self._recorder.load(content["record"])
         self._set_position(session.machine.step_count, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])
-        session.page.step = session.machine.step_count
+        session.segment.step = session.machine.step_count
         session.link.send(
             StateReceived(
                 worker=session.worker,
@@ -331,7 +331,7 @@ class MigrationTarget:
 
     def _notify_source(self, key: str, held: int | None) -> bool:
         try:
-            tell_source(self._address, self._session.identity.token, key, held, tls=self._tls)
+            notify_source(self._address, self._session.identity.token, key, held, tls=self._tls)
         except (TransferError, KeepstepError, ProtectionError):
             return False
         return True

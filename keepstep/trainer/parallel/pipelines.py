@@ -14,7 +14,7 @@ SCHEDULES = "torch.distributed.pipelining.schedules"
 LOSSES = "_internal_losses"
 
 
-def begin_every_step_clean() -> None:
+def patch_pipeline_schedules() -> None:
     """Patch schedules to clear their losses before each step, if the script has imported them."""
     module: Any = sys.modules.get(SCHEDULES)
     if module is None:

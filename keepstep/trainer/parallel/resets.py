@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.trainer import torch_internals
 from keepstep.trainer.parallel import legacy_fsdp
-from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 
 
 def reset(modules: Iterable[nn.Module]) -> None:
@@ -59,8 +59,8 @@ def _reset_fsdp(root: FSDPModule) -> None:
                     parameter._unsharded_param.grad = None
 
 
-def obstacle() -> str | None:
+def unsupported_reason() -> str | None:
     """Return why this PyTorch version cannot reset the script's wrappers, or None if it can."""
-    if any(isinstance(module, FSDPModule) for module in with_built()):
+    if any(isinstance(module, FSDPModule) for module in with_wrappers()):
         return torch_internals.unavailable(torch_internals.FSDP_RESET)
     return None

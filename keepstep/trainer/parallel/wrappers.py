@@ -21,7 +21,7 @@ _ordinals: weakref.WeakKeyDictionary[DistributedDataParallel, int] = weakref.Wea
 _counts: Counter[int] = Counter()  # number of wrappers, by the ID of their process group
 
 
-def note_new_ones() -> None:
+def track_ddp_wrappers() -> None:
     """Start tracking new DDP wrappers. Call once, before the script can construct one."""
     register_module_module_registration_hook(_track)
 
@@ -41,7 +41,7 @@ def ordinal_of(wrapper: DistributedDataParallel) -> int | None:
     return _ordinals.get(wrapper)
 
 
-def with_built(modules: Iterable[nn.Module] = ()) -> list[nn.Module]:
+def with_wrappers(modules: Iterable[nn.Module] = ()) -> list[nn.Module]:
     """Return `modules` followed by all DDP wrappers and FSDP2 modules in this process."""
     sharded = [module for module in list(_module_state_mapping) if isinstance(module, FSDPModule)]
     return [*modules, *_ordinals, *reversed(sharded)]  # roots are sharded last, so this puts them first
@@ -51,7 +51,7 @@ def reshard() -> None:
     """Reshard all FSDP2 modules. After a forward without a backward, a root still exposes gathered
     parameters.
     """
-    for module in with_built():
+    for module in with_wrappers():
         if isinstance(module, FSDPModule):
             module.reshard()
 

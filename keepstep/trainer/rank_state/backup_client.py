@@ -21,10 +21,10 @@ from typing import Any, Protocol
 
 from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.errors import KeepstepError, WireError
-from keepstep.trainer.runtime.peer_client import Own, Route
+from keepstep.trainer.runtime.peer_client import Route, SocketCallback
 from keepstep.wire import chunks, framing
 from keepstep.wire.backup_frames import ACK_BYTES, RecordSent, pack_record, unpack_ack
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 SEND_BUFFER_BYTES = 4 << 20
@@ -42,7 +42,7 @@ def clear_eventfd(wake: int) -> bool:
 class Connector:
     """Connects to the backup node in a background thread, which starts when the first route is set."""
 
-    def __init__(self, dial: Callable[[Route, Own], socket.socket]) -> None:
+    def __init__(self, dial: Callable[[Route, SocketCallback], socket.socket]) -> None:
         self.route: Route | None = None
         self.failure = ""
         self._dial = dial
@@ -54,7 +54,7 @@ class Connector:
         self._dialling: socket.socket | None = None
         self._thread: threading.Thread | None = None
 
-    def turn(self, route: Route | None) -> None:
+    def set_route(self, route: Route | None) -> None:
         with self._changed:
             if route == self.route:
                 return
@@ -171,10 +171,10 @@ class Owner(Protocol):
     def interrupted(self) -> bool:
         """Whether the current commit barrier was interrupted."""
 
-    def say(self, text: str) -> None: ...
+    def log(self, text: str) -> None: ...
 
 
-class Keeper:
+class BackupClient:
     """Sends state records and waits for their acknowledgement. Without a route, every call returns
     immediately.
 
@@ -189,9 +189,9 @@ class Keeper:
     def __init__(
         self,
         owner: Owner,
-        page: Page,
+        page: WorkerSegment,
         limit_s: float,
-        dial: Callable[[Route, Own], socket.socket],
+        dial: Callable[[Route, SocketCallback], socket.socket],
         report: Callable[[Any], object],
     ) -> None:
         self.spent_s = self._step_spent_s = 0.0
@@ -213,11 +213,11 @@ class Keeper:
         """The route to the current backup node."""
         return self._connector.route
 
-    def turn(self, route: Route | None) -> None:
+    def set_route(self, route: Route | None) -> None:
         """Switch to another backup node, or to none. Thread-safe and non-blocking."""
         if route != self.route:
             self._next_upload_s = 0.0
-        self._connector.turn(route)
+        self._connector.set_route(route)
 
     def interrupt(self) -> None:
         """Wake a waiting commit barrier after a newer generation was announced. Thread-safe."""
@@ -233,7 +233,7 @@ class Keeper:
             self._guarded(connection, lambda: self._send(connection, kind, step, lineage, payload))
         self._step_spent_s += time.monotonic() - started_s
 
-    def await_kept(self) -> bool:
+    def wait_for_backup(self) -> bool:
         """Wait until the newest record is acknowledged. Return False if the step continues without a backup."""
         route = self._connector.route
         if route is None:
@@ -357,7 +357,7 @@ class Keeper:
             self._misses, self._next_wait_s, self._next_upload_s = 0, 0.0, 0.0
             if self._outage_reason:
                 self._outage_reason = ""
-                self._owner.say(f"per-rank state is backed up on {route.node} again")
+                self._owner.log(f"per-rank state is backed up on {route.node} again")
                 self._report(BackupRegained(worker=self._owner.worker))
             return
         if self._owner.interrupted:
@@ -367,7 +367,7 @@ class Keeper:
             self._misses, self._next_wait_s = min(self._misses + 1, 10), time.monotonic() + pause_s
         if not self._outage_reason:
             self._outage_reason = self._reason(route)
-            self._owner.say(f"per-rank state is not backed up on another node: {self._outage_reason}")
+            self._owner.log(f"per-rank state is not backed up on another node: {self._outage_reason}")
             self._report(BackupMissed(worker=self._owner.worker, reason=self._outage_reason))
 
     def _reason(self, route: Route) -> str:

@@ -85,7 +85,7 @@ class Buffers:
         # Confirm with digests, because NaN is not equal to itself.
         return content is not None and not torch.equal(content, buffer) and digest(content) != digest(buffer)
 
-    def put_back(self, changing: Collection[str]) -> None:
+    def rollback(self, changing: Collection[str]) -> None:
         """Restore the copies saved by `copy`."""
         self.load({name: self._copies[name] for name in self._copies.keys() & {*changing, *self.changed()}})
 

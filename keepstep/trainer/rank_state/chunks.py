@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from keepstep.trainer.state.value_format import VIEW_BYTES, Segment
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, chunk_directory, digests_of
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 _MEAN_GROUP_BYTES = 256 << 10
 # DataLoader workers and NCCL crash when shared memory runs out, so part of it is left to them.
@@ -62,7 +62,7 @@ def _pieces(segments: Iterable[Segment]) -> Iterator[Segment]:
 class ChunkFiles:
     """The chunk files of one worker's state records. A chunk is written before the index that lists it."""
 
-    def __init__(self, page: Page) -> None:
+    def __init__(self, page: WorkerSegment) -> None:
         self._page = page
         self._directory = chunk_directory(page.path)
         self._stored: set[bytes] = set()

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from keepstep.errors import WireError
-from keepstep.trainer.runtime.peer_client import Directory, Route
+from keepstep.trainer.runtime.peer_client import PeerDirectory, Route
 from keepstep.wire import framing
 from keepstep.wire.chunks import Chunk, digests_of, pack_request
 from keepstep.wire.messages import Fetched
@@ -32,7 +32,7 @@ def fetch_record(session: Session, rank: int, lineage: str) -> Fetched:
     return replace(answer, data=data, detail=detail)
 
 
-def download(directory: Directory, address: str, rank: int, digests: list[bytes]) -> bytes | None:
+def download(directory: PeerDirectory, address: str, rank: int, digests: list[bytes]) -> bytes | None:
     """Return the concatenated chunks from the agent at ``address``, or None if one is missing or corrupt."""
     wanted = list(dict.fromkeys(digests))
     received = {}

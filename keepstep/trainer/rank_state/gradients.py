@@ -42,15 +42,15 @@ class GradientSnapshot:
     """The gradients at the start of a step. `reused` is set once the script is seen to keep using them."""
 
     def __init__(self) -> None:
-        self.matter = False
+        self.reused = False
         self._found: dict[int, weakref.ref[Tensor]] = {}  # by the parameter's position
         self._copies: dict[int, Tensor] = {}
 
-    def remember(self, parameters: Sequence[Tensor]) -> None:
+    def save_snapshot(self, parameters: Sequence[Tensor]) -> None:
         """Record the gradients at the start of a step."""
         found = {at: one.grad for at, one in enumerate(parameters) if one.grad is not None}
         self._found, self._copies = {}, {}
-        if self.matter:
+        if self.reused:
             self._copies = {at: gradient.detach().clone() for at, gradient in found.items()}
         elif found:
             self._found = {at: weakref.ref(gradient) for at, gradient in found.items()}
@@ -59,9 +59,9 @@ class GradientSnapshot:
         """Set `reused` if a gradient was neither dropped nor replaced. Call at the commit barrier."""
         for at, old in self._found.items():
             if (gradient := parameters[at].grad) is not None and gradient is old():
-                self.matter = True
+                self.reused = True
 
-    def put_back(self, parameters: Sequence[Tensor]) -> None:
+    def rollback(self, parameters: Sequence[Tensor]) -> None:
         """Restore the gradients before a retry."""
         for at, parameter in enumerate(parameters):
             copy = self._copies.get(at)

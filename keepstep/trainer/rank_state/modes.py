@@ -18,13 +18,13 @@ class Modes:
         self._submodules = [part for module in modules for part in module.modules()]
         self._parameters = list(parameters)
 
-    def take(self) -> bytes:
+    def snapshot(self) -> bytes:
         """Return one byte per flag. Called at every step."""
         return bytes(map(_training, self._submodules)) + bytes(map(_requires_grad, self._parameters))
 
-    def give(self, flags: bytes) -> None:
+    def restore(self, flags: bytes) -> None:
         """Restore a snapshot from this worker or from a replica."""
-        current = self.take()
+        current = self.snapshot()
         if flags == current or len(flags) != len(current):  # a replica may wrap its submodules differently
             return
         for part, training in zip(self._submodules, flags, strict=False):

@@ -27,7 +27,7 @@ from keepstep.trainer.state import serialization, stateful
 from keepstep.trainer.state.containers import References, restore_references, save_references
 from keepstep.trainer.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 # Payload layout: this header, the annex, the body (serialized values), then the name, length and state of
 # each random generator. Generator states are stored raw, because they make up most of a record and two
@@ -147,7 +147,7 @@ def _too_large(size_bytes: int, largest: str) -> str:
 class Recorder:
     """Writes and restores this rank's state records."""
 
-    def __init__(self, page: Page, protected: Protected, record_bytes: int, checks: Checks) -> None:
+    def __init__(self, page: WorkerSegment, protected: Protected, record_bytes: int, checks: Checks) -> None:
         self._page = page
         self._checks = checks
         self._protected = protected
@@ -211,13 +211,13 @@ class Recorder:
 
     # ---- state records --------------------------------------------------------------------------
 
-    def _body(self, cursor: dict[str, Any] | None, closed_gates: int) -> Body:
+    def _body(self, cursor: dict[str, Any] | None, final_barriers: int) -> Body:
         """Serialize everything in the record except the random generators."""
         per_rank = self._protected.per_rank
         plain = cursor is None and not self._recorded_buffers and not per_rank
-        if plain and closed_gates in self._plain_body:
-            return self._plain_body[closed_gates]
-        content = {"cursor": cursor, "closed": closed_gates, "buffers": self.own_buffers(), "per_rank": {}}
+        if plain and final_barriers in self._plain_body:
+            return self._plain_body[final_barriers]
+        content = {"cursor": cursor, "closed": final_barriers, "buffers": self.own_buffers(), "per_rank": {}}
         if per_rank:
             content["per_rank"] = {name: stateful.view(value) for name, value in per_rank.items()}
             content["assigned"] = self._bindings.observe(per_rank)
@@ -235,20 +235,22 @@ class Recorder:
             return split(segments, () if isinstance(previous, bytes) else previous)
         rest = b"".join(segments)
         if plain:
-            self._plain_body = {closed_gates: rest}
+            self._plain_body = {final_barriers: rest}
         return rest
 
-    def write_gate(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+    def write_barrier(
+        self, step: int, lineage: str, cursor: dict[str, Any] | None, final_barriers: int
+    ) -> None:
         """Write the commit barrier's record: the state with which this rank will start `step`."""
-        pieces = (self._body(cursor, closed_gates), self._packer.pack(rng.capture()))
-        self._barrier_key = None if closed_gates else (step, lineage)
+        pieces = (self._body(cursor, final_barriers), self._packer.pack(rng.capture()))
+        self._barrier_key = None if final_barriers else (step, lineage)
         self._barrier_cursor, self._barrier_entries = cursor, len(self._protected.per_rank)
         self._block_recorded = False
-        self._write("gate", step, lineage, pieces, incomplete=self._late.after_gate and not closed_gates)
+        self._write("gate", step, lineage, pieces, incomplete=self._late.after_barrier and not final_barriers)
 
     def write_block_end(self) -> None:
         """Add late changes, if this rank makes any, to the barrier record. Call when a committed block ends."""
-        if not self._late.after_gate or self._barrier_key is None:
+        if not self._late.after_barrier or self._barrier_key is None:
             return
         pieces = (self._body(self._barrier_cursor, 0), self._packer.pack(rng.capture()))
         if pieces != self._written:
@@ -261,10 +263,12 @@ class Recorder:
         if self._barrier_key == (step, lineage):
             self.write_start(step, lineage, self._barrier_cursor, 0)
 
-    def write_start(self, step: int, lineage: str, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+    def write_start(
+        self, step: int, lineage: str, cursor: dict[str, Any] | None, final_barriers: int
+    ) -> None:
         """Write the record of the rank's state at the start of a step, after `step` commits."""
         self.start_rng = rng.capture()
-        pieces = (self._body(cursor, closed_gates), self._packer.pack(self.start_rng))
+        pieces = (self._body(cursor, final_barriers), self._packer.pack(self.start_rng))
         key, barrier_key, self._barrier_key = (step, lineage), self._barrier_key, None
         if pieces != self._written:
             if barrier_key == key and self._barrier_entries == len(self._protected.per_rank):
@@ -283,7 +287,7 @@ class Recorder:
         self._payload = pack_index(self._chunks)
 
     def _write(self, kind: str, step: int, lineage: str, pieces: Pieces, *, incomplete: bool) -> None:
-        flags = _INCOMPLETE * incomplete | _LATE * self._late.after_gate
+        flags = _INCOMPLETE * incomplete | _LATE * self._late.after_barrier
         same = pieces[0] is self._written[0] and pieces[1] is self._written[1]
         if not same or flags != self._flags or self.annex is not self._annex:
             self._encode(pieces, flags)
@@ -332,7 +336,7 @@ class Recorder:
         if "omitted" in record:
             self._protected.mark_inexact(record["omitted"], once=True)
         if record["flags"] & _LATE:
-            self._late.after_gate = True
+            self._late.after_barrier = True
         if record["flags"] & _INCOMPLETE:
             self._protected.mark_inexact(INCOMPLETE, once=True)
         return record
@@ -344,7 +348,7 @@ class Recorder:
 
     # ---- retrying a step ------------------------------------------------------------------------
 
-    def remember(self, step: int) -> None:
+    def save_snapshot(self, step: int) -> None:
         """Take the snapshot for `rollback`. Call at the start of a step, after `write_start`."""
         self._snapshot_step = step
         self._values = self._protected.values(state=False)
@@ -357,10 +361,10 @@ class Recorder:
         self._references = save_references(
             [*self._protected.others.values(), *self._protected.per_rank.values()]
         )
-        self._modes = self._protected.modes.take()
+        self._modes = self._protected.modes.snapshot()
         self._protected.watch_mutations()
         self._protected.module_buffers.copy(self._recorded_buffers, self.small_bytes)
-        self.gradients.remember(self._protected.trained)
+        self.gradients.save_snapshot(self._protected.trained)
 
     def forget(self) -> None:
         """Discard the snapshot after a state transfer, so that it cannot overwrite new state of the same
@@ -369,7 +373,7 @@ class Recorder:
         self._snapshot_step, self._barrier_key = -1, None
         self._protected.module_buffers.forget()
 
-    def put_back(self, step: int) -> None:
+    def rollback(self, step: int) -> None:
         """Restore the state from the start of `step` before a retry. The loop restores the random generators."""
         if step != self._snapshot_step:
             return  # the step was interrupted before it started, so nothing has changed
@@ -380,11 +384,11 @@ class Recorder:
             self._protected.load_per_rank_values(saved["per_rank"])
         elif self._per_rank:
             self._protected.load_per_rank_values(self._per_rank)
-        self._protected.modes.give(self._modes)
-        self._protected.module_buffers.put_back(self._recorded_buffers)
-        self.gradients.put_back(self._protected.trained)
+        self._protected.modes.restore(self._modes)
+        self._protected.module_buffers.rollback(self._recorded_buffers)
+        self.gradients.rollback(self._protected.trained)
 
-    def check_before_gate(self) -> None:
+    def check_before_barrier(self) -> None:
         """Check what forward modified in place. Add small buffers to the record and reject anything else."""
         for name in self._protected.mutated_before_barrier():
             if name in self._recorded_buffers:

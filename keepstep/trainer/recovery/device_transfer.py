@@ -71,10 +71,10 @@ def fetch(
         return set()
     tensors = [on_device[piece] for piece in pieces]
     if failure := _copy(session, faults, target).receive(tensors):
-        session.say(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
+        session.log(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
         return set()
     size_mb = sum(tensor.nbytes for tensor in tensors) / 1e6
-    session.say(f"received {size_mb:.1f} MB of state from worker {source} over NCCL")
+    session.log(f"received {size_mb:.1f} MB of state from worker {source} over NCCL")
     return set(pieces)
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 def build_manifest(
     session: Session,
     cursor: dict[str, Any] | None,
-    closed_gates: int,
+    final_barriers: int,
     *,
     tensors: Mapping[str, Tensor] | None = None,
     extra: Mapping[str, Any] | None = None,
@@ -38,9 +38,9 @@ def build_manifest(
     held = session.protected.tensors() if tensors is None else tensors
     content = {
         "values": session.protected.values(),
-        "modes": session.protected.modes.take(),
+        "modes": session.protected.modes.snapshot(),
         "cursor": cursor,
-        "closed": closed_gates,
+        "closed": final_barriers,
         "rng": rng.capture(),
         **(extra or {}),
     }
@@ -61,7 +61,7 @@ def build_manifest(
     return manifest, [outgoing(tensor, name) for name, tensor in held.items()]
 
 
-def sums_of(session: Session) -> dict[str, int]:
+def state_checksums(session: Session) -> dict[str, int]:
     """Return a checksum of each protected tensor, and one of all non-tensor values under the key ""."""
     tensors = session.protected.tensors()
     sums = device_checksums(tensors)

@@ -20,7 +20,7 @@ from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.parallel import resets
 from keepstep.trainer.parallel.rerank import Reranker
-from keepstep.trainer.parallel.wrappers import with_built
+from keepstep.trainer.parallel.wrappers import with_wrappers
 from keepstep.trainer.recovery.spare_check import device_of, held_bytes
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.rank_environment import exit_if_child_read_rank, set_rank_environment
@@ -46,7 +46,7 @@ def fetch_replay_log(session: Session, rank: int, *, whole: bool = False) -> Rep
             replay_log.fetch_whole = functools.partial(fetch_replay_log, session, rank, whole=True)
             return replay_log
         if time.monotonic() > deadline_s:
-            session.leave(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
+            session.terminate(f"rank {rank} has not finished its setup in {limit_s:.0f} s")
         time.sleep(pause_s)
         pause_s = min(2 * pause_s, LAST_POLL_S)
 
@@ -56,13 +56,13 @@ def send_replay_log(session: Session, *, whole: bool = False) -> None:
     replay_log = session.groups.replay_log
     if replay_log is None:
         return  # a replacement: the original worker has already sent the log
-    if session.rehearsing or session.rank is None:
+    if session.warming_up or session.rank is None:
         replay_log.setup_over = True
         return
     if not replay_log.setup_over:
         state = {storage_key(tensor) for tensor in session.protected.whole_tensors().values()}
         for text in replay_log.end_setup(state):
-            session.say(text)
+            session.log(text)
     replay_log.whole, replay_log.groups = whole, [group.key for group in session.groups]
     replay_log.parameters = _names_of_parameters(session)
     data = replay_log.to_bytes()
@@ -101,12 +101,12 @@ class Promotion:
         first follow the source.
         """
         session = self._session
-        modules = with_built(session.protected.modules.values())
+        modules = with_wrappers(session.protected.modules.values())
         resets.reset(modules)
         reranker = Reranker(list(session.groups), modules)
         if session.announced is None and session.prepare is None:
             exit_if_child_read_rank(session)
-            session.page.enter(Phase.PARKED)
+            session.segment.enter(Phase.PARKED)
             held = held_bytes(device_of(session))
             session.link.send(WorkerIdle(worker=session.worker, readiness="hot", held_bytes=held))
         generation = session.await_rank(symmetric=False)
@@ -125,8 +125,8 @@ class Promotion:
         set_rank_environment(rank)
         session.learn_shard()
         session.groups.replay_log = None
-        session.groups.settle(solo=False, place=Place.OUTSIDE, poisoned=True)
-        session.rehearsing = False
+        session.groups.set_state(solo=False, place=Place.OUTSIDE, poisoned=True)
+        session.warming_up = False
         session.join()
         return True
 
@@ -138,16 +138,16 @@ class Promotion:
             hooked = self._on_rank_change is not None
             set_sampler_rank(reranker.samplers, old, rank, self._session.world_size, hooked=hooked)
         except UsageError as error:
-            self._session.leave(f"built as rank {old}, it cannot become rank {rank}: {error}")
+            self._session.terminate(f"built as rank {old}, it cannot become rank {rank}: {error}")
         own = [group.key for group in self._session.groups]
         expected = fetch_replay_log(self._session, rank)
         if own != expected.groups:
-            self._session.leave(
+            self._session.terminate(
                 f"this spare was built as rank {old} with the groups {own}, but rank {rank} has "
                 f"{expected.groups}: init(symmetric=True) needs the same groups on every rank"
             )
         if _names_of_parameters(self._session) != expected.parameters:
-            self._session.leave(
+            self._session.terminate(
                 f"this spare was built as rank {old}, whose parameters differ from those of rank "
                 f"{rank}: init(symmetric=True) needs the same model on every rank, not the stages of a "
                 "pipeline"

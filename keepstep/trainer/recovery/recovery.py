@@ -40,9 +40,9 @@ from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.reports import Reports
-from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.parallel import resets
-from keepstep.trainer.parallel.wrappers import with_built
+from keepstep.trainer.parallel.wrappers import with_wrappers
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime import timeouts
 from keepstep.trainer.runtime.faults import Faults
@@ -80,7 +80,7 @@ def open_fabric(session: Session, generation: Generation) -> None:
             session.retired_stores.append(older)  # torch's C++ side may still hold it
         session.store = store  # from here on, a newer generation aborts the connection attempt
         if not session.is_current(generation):
-            store.cut()
+            store.abort()
     store.connect(session.directory.dial_store(generation))
     fabric = make_fabric(session)
     with session.lock:
@@ -89,10 +89,10 @@ def open_fabric(session: Session, generation: Generation) -> None:
             session.local_barrier = None
         session.fabric = fabric
         session.groups.follow(fabric)
-        session.page.generation = generation.number
+        session.segment.generation = generation.number
         session.copying.clear()
         if not session.is_current(generation):
-            session.cut("a newer generation was announced")
+            session.abort("a newer generation was announced")
 
 
 def make_fabric(session: Session) -> GlooFabric:
@@ -139,7 +139,7 @@ def connect_group(session: Session, group: Any) -> None:
             timeouts.timeout_s(session, "connect"),
             group.backend_options,
         )
-    group.connected(inner, session.page.generation)
+    group.connected(inner, session.segment.generation)
     if session.local_barrier is None:  # on a single node, the agent sees every rank's exit
         session.fabric.watch()
 
@@ -180,7 +180,7 @@ class Recovery:
         *,
         progress: Progress,
         faults: Faults,
-        migration_source: Lender,
+        migration_source: MigrationSource,
     ) -> None:
         self._progress = progress
         self._faults = faults
@@ -196,7 +196,7 @@ class Recovery:
     def run(self) -> Outcome:
         """Recover, and return how to continue. Raises Released if all ranks have finished."""
         session = self._session
-        session.page.enter(Phase.WAITING)
+        session.segment.enter(Phase.WAITING)
         while True:
             # Repeated in each iteration: a generation may be announced between the end of a copy and its
             # report.
@@ -216,9 +216,9 @@ class Recovery:
                     return Outcome.REDO
                 case ApplyUpdate():
                     return Outcome.ROLL
-                case LoadCheckpoint(verdict=verdict):
+                case LoadCheckpoint(recovery_plan=recovery_plan):
                     # The controller restarts every rank from the script's own checkpoint.
-                    session.say(f"rollback: {verdict.reason}")
+                    session.log(f"rollback: {recovery_plan.reason}")
                     session.await_restart()
 
     def _generation(self) -> Generation:
@@ -243,7 +243,7 @@ class Recovery:
             reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
             with session.lock:
                 if session.is_current(generation):
-                    session.say(f"recovery failed: {reason}")
+                    session.log(f"recovery failed: {reason}")
                     session.dispatch(CollectiveFailed(reason=reason))
             return False
         return True
@@ -256,18 +256,18 @@ class Recovery:
             self._migration_source.offer_checksums()
         elif self._migration_source.active:
             self._migration_source.end()
-        session.groups.settle(poisoned=True)
+        session.groups.set_state(poisoned=True)
         if session.fabric is not None:
-            session.fabric.cut()
+            session.fabric.abort()
             session.fabric.wait_aborted()
         session.groups.drain()
         self._eager_setup.remember()
         session.groups.detach()
         if session.fabric is not None:
             session.fabric.release()
-        modules = with_built(session.protected.modules.values())
+        modules = with_wrappers(session.protected.modules.values())
         resets.reset(modules)
-        ddp.hand_over(modules)
+        ddp.install_bucket_groups(modules)
         open_fabric(session, generation)
         assert session.store is not None
         ddp.publish_layouts(session.store)
@@ -285,7 +285,7 @@ class Recovery:
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
-                session.groups.settle(poisoned=False)
+                session.groups.set_state(poisoned=False)
                 session.dispatch(Connected(generation=generation.number))
 
     def _vote(self, generation: Generation, vote: Vote) -> None:
@@ -303,17 +303,17 @@ class Recovery:
                 raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
             votes.append(other)
         session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
-        verdict = session.machine.verdict
-        if verdict is None or not session.is_current(generation):
+        recovery_plan = session.machine.recovery_plan
+        if recovery_plan is None or not session.is_current(generation):
             return
         self._progress.resumption_due = True
         session.link.send(
             RecoveryPlanned(
                 worker=session.worker,
                 generation=generation.number,
-                target=verdict.target,
-                course=verdict.courses[session.worker].value,
-                reason=verdict.reason,
+                target=recovery_plan.target,
+                course=recovery_plan.courses[session.worker].value,
+                reason=recovery_plan.reason,
                 connect_s=self._connect_s,
                 vote_s=time.monotonic() - started_s,
                 recomputed=0 if generation.planned and not self.in_step else None,
@@ -336,4 +336,4 @@ class Recovery:
         )
         report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:
-            session.say("this rank's per-rank state was not found; training continues, but not bit-exactly")
+            session.log("this rank's per-rank state was not found; training continues, but not bit-exactly")

@@ -129,7 +129,7 @@ class SpareCheck:
             )
         if passed != [True] and not self._session.groups.observing:
             threading.Event().wait(FAILED_CHECK_WAIT_S)
-            self._session.leave("the device check failed", status=EXIT_CHECK_FAILED)
+            self._session.terminate("the device check failed", status=EXIT_CHECK_FAILED)
 
     def recheck(self) -> None:
         """Start another check in a new thread. Called on the listener thread at the controller's request."""
@@ -141,7 +141,7 @@ class SpareCheck:
         self._count += 1
         session = self._session
         for fault in self._faults:
-            if fault.strikes(session.worker, session.identity.slot, self._count):
+            if fault.applies_to(session.worker, session.identity.slot, self._count):
                 result = CheckResult(f"injected fault: {fault}", result.free_bytes, result.seconds)
         self._report(result)
         return not result.problem
@@ -149,7 +149,7 @@ class SpareCheck:
     def _report(self, result: CheckResult) -> None:
         session = self._session
         if result.problem:
-            session.say(f"cannot run a rank: {result.problem}")
+            session.log(f"cannot run a rank: {result.problem}")
         session.link.send(
             SpareChecked(
                 worker=session.worker,

@@ -31,7 +31,7 @@ from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
 from keepstep.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
 from keepstep.transfer.pinned import Buffer
-from keepstep.transfer.staging import Landing
+from keepstep.transfer.staging import ReceiveBuffers
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 
@@ -41,7 +41,9 @@ MAX_SOURCES = 8  # enough for a majority and to fill the target's link
 class SetPosition(Protocol):
     """Moves the training loop to the position that a state record names: `Loop.set_position`."""
 
-    def __call__(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None: ...
+    def __call__(
+        self, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool
+    ) -> None: ...
 
 
 class StateExchange:
@@ -61,10 +63,10 @@ class StateExchange:
         self.offers = False  # whether there is anything to withdraw
         self._tls = TlsFiles.from_environment()
 
-    def offer(self, action: ServeState, cursor: dict[str, Any] | None, closed_gates: int) -> None:
+    def offer(self, action: ServeState, cursor: dict[str, Any] | None, final_barriers: int) -> None:
         """Let the targets in `action` copy this worker's state until the next update."""
         session = self._session
-        lineage = action.verdict.lineage
+        lineage = action.recovery_plan.lineage
         if lineage is None or session.store is None:
             raise ProtectionError("asked to serve state without a target")
         with session.lock:
@@ -94,9 +96,9 @@ class StateExchange:
         manifest, buffers = build_manifest(
             session,
             cursor,
-            closed_gates,
+            final_barriers,
             tensors=self._tensors_to_offer(tensors, waits=waits),
-            extra={"gradients": self._recorder.gradients.matter, "replica": checked},
+            extra={"gradients": self._recorder.gradients.reused, "replica": checked},
             lineage=lineage.digest,
         )
         key = f"{session.generation_number}/{lineage.digest}"
@@ -111,8 +113,8 @@ class StateExchange:
         too.
         """
         session = self._session
-        phase = session.page.phase
-        session.page.enter(Phase.WAITING)
+        phase = session.segment.phase
+        session.segment.enter(Phase.WAITING)
         try:
             device_transfer.serve(session, self._faults, self._targets, manifest, buffers)
         except (ProtectionError, TransferError, TimeoutError) as error:
@@ -120,7 +122,7 @@ class StateExchange:
         finally:
             assert self._server is not None and self._offered is not None
             self._server.withdraw(self._offered)
-            session.page.enter(phase)
+            session.segment.enter(phase)
 
     def _tensors_to_offer(self, held: dict[str, torch.Tensor], *, waits: bool) -> dict[str, torch.Tensor]:
         """Return the tensors to offer. Unless this worker `waits`, those that its next step may change are
@@ -130,7 +132,7 @@ class StateExchange:
         tensors = {name: one for name, one in held.items() if name not in self.replicas.excluded}
         buffers = tensors.keys() & protected.buffers().keys()
         mutable = {name: tensors[name] for name in buffers if tensors[name].nbytes <= recorder.small_bytes}
-        if recorder.gradients.matter:
+        if recorder.gradients.reused:
             mutable |= gradients_of(protected.parameters())
         return tensors | {
             name: tensor if waits else tensor.to("cpu", copy=True) for name, tensor in mutable.items()
@@ -153,13 +155,13 @@ class StateExchange:
                 assert session.store is not None
                 session.store.get_within(f"copied/{target}", timeout_s(session, "offer"))
         except (ProtectionError, TimeoutError) as error:
-            session.say(f"worker {target} did not confirm its copy: {error}")
+            session.log(f"worker {target} did not confirm its copy: {error}")
             self.withdraw()  # the caller may now change the state
 
     def receive(self, action: ReceiveState) -> TransferResult:
         """Receive the state of the recovery plan's target step. Transfer and store errors propagate."""
         session = self._session
-        lineage, store = action.verdict.lineage, session.store
+        lineage, store = action.recovery_plan.lineage, session.store
         if lineage is None or store is None:
             raise ProtectionError("asked to receive state without a target")
         started_s = time.monotonic()
@@ -184,7 +186,9 @@ class StateExchange:
         device_transfer.release_sources(session)
         bit_exact = self._load_rank_state(manifest, lineage.digest)
         session.dispatch(CopyCompleted())
-        session.page.step = session.machine.step_count  # attribute a later failure to this step, not step 0
+        session.segment.step = (
+            session.machine.step_count
+        )  # attribute a later failure to this step, not step 0
         store.set(f"copied/{session.worker}", b"1")
         return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
@@ -200,7 +204,7 @@ class StateExchange:
         assert rank is not None
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
-            session.say(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
+            session.log(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
             session.protected.mark_inexact("its per-rank state was lost", once=True)
             self._set_position(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
@@ -235,7 +239,7 @@ def copy_in_place(
     missing = [spec.name for spec in manifest.tensors if spec.name not in tensors]
     if missing:
         raise ProtectionError(f"this worker has no {missing[0]}: does the script build the same model?")
-    landing = Landing(tensors[spec.name] for spec in manifest.tensors)
+    landing = ReceiveBuffers(tensors[spec.name] for spec in manifest.tensors)
     filled: set[int] = set()
     if device_sources is not None:
         filled = device_transfer.fetch(session, faults, device_sources, manifest, landing.views)
@@ -251,12 +255,12 @@ def copy_in_place(
         on_chunk=lambda: faults.at("transfer_target"),
         skip=filled,
     )
-    landing.land()
+    landing.commit()
     return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
 def load_shared_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
     """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
-    session.protected.modes.give(shared["modes"])
-    recorder.gradients.matter = shared["gradients"]
+    session.protected.modes.restore(shared["modes"])
+    recorder.gradients.reused = shared["gradients"]

@@ -99,7 +99,7 @@ class ReplicaChecker:
 
     def _warn(self, reason: str, *, once: bool = False) -> None:
         self._protected.mark_inexact(reason, once=once)
-        self._session.say(f"warning: {reason}")
+        self._session.log(f"warning: {reason}")
 
     # ---- replica sets ---------------------------------------------------------------------------
 
@@ -112,7 +112,7 @@ class ReplicaChecker:
             elif step == DERIVE_STEP:
                 self._sets.derive(session.store, session.world_size, MAX_PER_RANK_BYTES)
         except (ProtectionError, TimeoutError) as error:
-            session.say(f"replica sets are derived from parameter names and shapes only: {error}")
+            session.log(f"replica sets are derived from parameter names and shapes only: {error}")
         if step >= DERIVE_STEP:
             self._join_set()
             self._keep_per_rank(self.excluded)
@@ -142,7 +142,7 @@ class ReplicaChecker:
                 if own.ranks[1:]
                 else f"this rank has no replica: {FIX}"
             )
-            session.say(f"state such as {list_names(own.split_by)} differs between ranks; {outcome}")
+            session.log(f"state such as {list_names(own.split_by)} differs between ranks; {outcome}")
 
     def before_rendezvous(self, store: AgentStore) -> None:
         """Publish the replica sets before a recovery's rendezvous."""
@@ -164,7 +164,7 @@ class ReplicaChecker:
         known |= new
         self._in_annex.update(filter(self._annex.track, new))
         if self._promote(new - self._in_annex) and self._session.rank == 0:
-            self._session.say(
+            self._session.log(
                 f"state that differs between ranks is backed up per rank: {list_names(sorted(new))}"
             )
 

@@ -11,7 +11,7 @@ from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from keepstep.core.replicas.comparison import Entry, Kind
-from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 from keepstep.trainer.replicas.checksums import checksums, is_plain
 from keepstep.trainer.state import serialization, stateful
 from keepstep.trainer.state.registry import Protected
@@ -51,7 +51,7 @@ class Inventory:
     def __init__(self, protected: Protected) -> None:
         self._protected = protected
         wrapped: set[int] = set()
-        for wrapper in find_wrappers(with_built()):
+        for wrapper in find_wrappers(with_wrappers()):
             wrapped.update(map(id, wrapper.buffers()))
             if isinstance(wrapper, FSDPModule):
                 wrapped.update(id(one) for one in wrapper.parameters() if isinstance(one, DTensor))

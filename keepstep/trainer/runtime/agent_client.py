@@ -22,7 +22,7 @@ from keepstep.trainer.runtime.liveness import LivenessSockets
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
-    TOLD_AGAIN,
+    RESENT_EVENTS,
     ExitReasonReceived,
     Fenced,
     Fetch,
@@ -38,7 +38,7 @@ LAST_BACKOFF_S = 1.0
 EXIT_ACK_TIMEOUT_S = 10.0
 # The latest message of each of these types is resent after a reconnect, because the previous agent may not
 # have forwarded it. All are safe to receive twice. Nothing else is kept, so the buffer is bounded.
-_RESENT_MESSAGES = (ReplayLogStored, *TOLD_AGAIN)
+_RESENT_MESSAGES = (ReplayLogStored, *RESENT_EVENTS)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

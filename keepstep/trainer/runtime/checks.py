@@ -12,23 +12,23 @@ from keepstep.core.recovery.protection import SCRIPT
 from keepstep.errors import UsageError
 
 # Consecutive successes after which a failed check counts as passed again.
-HELD_BEFORE_PASSED = 10
+SUCCESSES_TO_PASS = 10
 # Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
 LAST_REJECTED_STEP = 3
 
 
 class Checks:
-    """Tracks the failing checks. `send` takes an event for the controller, and `say` a log line."""
+    """Tracks the failing checks. `send` takes an event for the controller, and `log` a log line."""
 
     def __init__(
         self,
         worker: int,
         send: Callable[[SelfCheckFailed | SelfCheckPassed], object],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
         self._worker = worker
         self._send = send
-        self._log = say
+        self._log = log
         self._successes: dict[str, int] = {}  # failing check -> consecutive successes since
         self.on_disabled: Callable[[], None] = lambda: None
 
@@ -68,7 +68,7 @@ class Checks:
         if check not in self._successes:
             return
         self._successes[check] += 1
-        if self._successes[check] >= HELD_BEFORE_PASSED:
+        if self._successes[check] >= SUCCESSES_TO_PASS:
             self._log(f"the {check} check passes again")
             self.passed(check)
 

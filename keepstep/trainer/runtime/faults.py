@@ -134,9 +134,9 @@ class Faults:
         if not session.live:
             return []
         rank, step = session.rank, session.machine.step_count
-        verdict = session.machine.verdict
-        if at_target and verdict is not None and verdict.target is not None:
-            step = verdict.target
+        recovery_plan = session.machine.recovery_plan
+        if at_target and recovery_plan is not None and recovery_plan.target is not None:
+            step = recovery_plan.target
         return [(n, f) for n, f in self._faults if f.rank == rank and f.step == step]
 
     def _marker(self, number: int) -> Path:

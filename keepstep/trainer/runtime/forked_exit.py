@@ -33,7 +33,7 @@ def keep_inherited() -> frozenset[str]:
     return frozenset(sys.modules)
 
 
-def work_and_end(work: Callable[[], None], inherited: Collection[str]) -> NoReturn:
+def run_and_exit(work: Callable[[], None], inherited: Collection[str]) -> NoReturn:
     """Run `work`, then exit the process with its exit code.
 
     Exceptions other than SystemExit propagate, and end the process through Python's normal shutdown.

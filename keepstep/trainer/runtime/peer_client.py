@@ -23,8 +23,8 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelc
 
 CONNECT_TIMEOUT_S = 10.0
 
-Own = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
-Dial = Callable[[Own], socket.socket]
+SocketCallback = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
+Dial = Callable[[SocketCallback], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class Route:
     address: str
 
 
-class Directory:
+class PeerDirectory:
     """The other nodes, according to the latest announcement. Safe to use from any thread."""
 
     def __init__(self, identity: Identity, tls: ssl.SSLContext | None = None) -> None:
@@ -54,7 +54,7 @@ class Directory:
             self._peers, self._backup_nodes = announce.peers, announce.keepers
 
     @property
-    def keeper(self) -> Route | None:
+    def backup(self) -> Route | None:
         """The backup node for this worker's per-rank state, or None if there is none."""
         node = self._backup_nodes.get(self._identity.node, "")
         address = self._peers.get(node, "")
@@ -76,7 +76,7 @@ class Directory:
         self,
         route: Route,
         role: Literal["store", "keep"],
-        on_socket: Own,
+        on_socket: SocketCallback,
         timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> socket.socket:
         """Open an authenticated connection to another node's agent. Raises OSError, ProtectionError,
@@ -123,14 +123,14 @@ def _handshake(sock: socket.socket, token: str, hello: PeerHello) -> None:
     answer = framing.recv_frame(sock)
     if answer is None:
         raise WireError("the agent closed the connection: does it have this job's token?")
-    message = codec.decode(auth.message_of(token, banner, greeting, answer))
+    message = codec.decode(auth.verify_reply(token, banner, greeting, answer))
     if isinstance(message, Fenced):
         raise ProtectionError(f"the agent rejected worker {hello.worker}: {message.reason}")
     if not isinstance(message, PeerWelcome):
         raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
 
 
-def _dial_own_agent(identity: Identity, on_socket: Own) -> socket.socket:
+def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         on_socket(sock)

@@ -20,5 +20,5 @@ class Progress:
     resumption_due: bool = False
     rewind_due: bool = False
     final_step: int = 0
-    closed_gates: int = 0
+    final_barriers: int = 0
     script_reads_live: bool = False

@@ -158,7 +158,9 @@ def _assigned_rank(session: Session) -> int | None:
 
 
 def _exit_as_spare(session: Session, name: str) -> NoReturn:
-    session.leave(f"the script reads {name}, and this spare's rank may still change", status=EXIT_RANK_READ)
+    session.terminate(
+        f"the script reads {name}, and this spare's rank may still change", status=EXIT_RANK_READ
+    )
 
 
 def _ranks_per_node() -> int:

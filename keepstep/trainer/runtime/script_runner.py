@@ -32,7 +32,7 @@ class _MemoryMap(ctypes.Structure):
     )
 
 
-def show_as(command: Sequence[str], environment: Mapping[str, str]) -> None:
+def set_proc_cmdline(command: Sequence[str], environment: Mapping[str, str]) -> None:
     """Set /proc/self/cmdline and /proc/self/environ, as an exec would. Raises OSError."""
     global _cmdline_buffer
     with open("/proc/self/stat", encoding="utf-8", errors="replace") as file:

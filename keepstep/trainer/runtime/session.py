@@ -27,16 +27,16 @@ from keepstep.core.actions import (
 from keepstep.core.events import FailureReported
 from keepstep.core.types import Generation, Lineage
 from keepstep.core.worker.events import (
+    AbortGroups,
     ApplyUpdate,
     CollectiveFailed,
-    Complain,
     Connect,
-    CutGroups,
-    EnterGate,
+    EnterBarrier,
     Interrupted,
     Leave,
     PlanAnnounced,
     Publish,
+    ReportFailure,
     ServeState,
     WorkerAction,
     WorkerEvent,
@@ -48,20 +48,20 @@ from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.interrupt import EarlyExit
 from keepstep.trainer.distributed.process_group import ElasticGroup
-from keepstep.trainer.distributed.registry import Groups
+from keepstep.trainer.distributed.registry import GroupRegistry
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
-from keepstep.trainer.rank_state.backup_client import Keeper
+from keepstep.trainer.rank_state.backup_client import BackupClient
 from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
 from keepstep.trainer.runtime.error_classifier import shorten_error
 from keepstep.trainer.runtime.error_origin import caller_location
-from keepstep.trainer.runtime.peer_client import Directory
+from keepstep.trainer.runtime.peer_client import PeerDirectory
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.shard import shard_identity
-from keepstep.wire.flight_recorder import Ring, ring_path
+from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
 from keepstep.wire.messages import Fenced
-from keepstep.wire.shared_memory import Page, Phase
+from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
 Message = TypeVar("Message")
@@ -76,10 +76,10 @@ IN_OPTIMIZER = (
 )
 
 
-def _make_flight_recorder(identity: Identity) -> Ring | None:
+def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
     """Create the flight recorder, or return None: full shared memory must not stop training."""
     try:
-        return Ring.create(ring_path(identity.page_path), identity.worker)
+        return FlightRecorder.create(flight_recorder_path(identity.page_path), identity.worker)
     except OSError:
         return None
 
@@ -106,7 +106,7 @@ class Session:
         self.released = False
         self._abort_requested = False
         self._past_barriers = False
-        self.rehearsing = False
+        self.warming_up = False
         self.device_type = "cpu"
         self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
         self._subscribers: dict[type, Callable[[Any], None]] = {}
@@ -116,25 +116,25 @@ class Session:
         self.retired_stores: list[AgentStore] = []
         self.copying = threading.Event()  # set to cancel state transfers
         self.protected = Protected()
-        self.page = Page.open(identity.page_path)
+        self.segment = WorkerSegment.open(identity.page_path)
         tls = TlsFiles.from_environment()
-        self.directory = Directory(identity, None if tls is None else tls.client())
+        self.directory = PeerDirectory(identity, None if tls is None else tls.client())
         self.link = AgentClient(identity, self._on_message, self._orphaned)
-        self.keeper = Keeper(
+        self.backup = BackupClient(
             self,
-            self.page,
+            self.segment,
             self.link.welcome.record_ack_s,
             lambda route, own: self.directory.dial(route, "keep", own),
             self.link.send,
         )
-        self.groups: Groups[ElasticGroup] = Groups(self.link.welcome.world_size)
+        self.groups: GroupRegistry[ElasticGroup] = GroupRegistry(self.link.welcome.world_size)
         self.groups.on_failure = self._on_collective_failure
         self.groups.on_setup_failure = self.await_restart
         self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
-        self.groups.page = self.page
+        self.groups.segment = self.segment
         self.groups.flight_recorder = _make_flight_recorder(identity)
         self.groups.observing = self.link.welcome.mode == "observe"
-        self.checks = Checks(identity.worker, self.link.send, self.say)
+        self.checks = Checks(identity.worker, self.link.send, self.log)
         self.checks.on_disabled = self._stop_masking_failures
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
@@ -172,7 +172,7 @@ class Session:
     @property
     def live(self) -> bool:
         """Whether this process runs a rank. False during a warm-up."""
-        return self.joined and not self.rehearsing
+        return self.joined and not self.warming_up
 
     @property
     def next_lineage(self) -> Lineage:
@@ -196,7 +196,7 @@ class Session:
             f"generation {self.generation_number}, step {self.machine.step_count}"
         )
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         """Write one line to this worker's log."""
         sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
         sys.stderr.flush()
@@ -242,7 +242,7 @@ class Session:
         with self._mutex:  # faster than the condition's `with`; this runs three times per step
             actions = self.machine.step(event)
             for action in actions:
-                if type(action) is not EnterGate:  # the commit barrier reads it from the return value
+                if type(action) is not EnterBarrier:  # the commit barrier reads it from the return value
                     self._handle_action(action)
             if self.todo:
                 self.lock.notify_all()
@@ -253,16 +253,16 @@ class Session:
             case ApplyUpdate(roll=False):
                 pass  # the commit barrier reads it from the return value
             case Publish(step=step):
-                self.page.published = step
-            case CutGroups() | Connect() if self.checks.disabled and self._is_recovering():
+                self.segment.published = step
+            case AbortGroups() | Connect() if self.checks.disabled and self._is_recovering():
                 # The controller started this recovery before it learned that protection is off.
-                self.leave("protection is off: this rank cannot recover", status=EXIT_PEER_LOST)
-            case CutGroups():
-                self.cut(f"generation {self._newest_number()} was announced")
-            case Complain(generation=generation, reason=reason):
+                self.terminate("protection is off: this rank cannot recover", status=EXIT_PEER_LOST)
+            case AbortGroups():
+                self.abort(f"generation {self._newest_number()} was announced")
+            case ReportFailure(generation=generation, reason=reason):
                 self._report_failure(generation, reason)
             case Leave(reason=reason):
-                self.leave(reason)
+                self.terminate(reason)
             case ServeState() if self.machine.phase is WorkerPhase.DONOR:
                 self.todo.append(action)  # a donor runs no steps, so it offers its state at once
             case ServeState():
@@ -281,7 +281,7 @@ class Session:
                 generation=generation,
                 reason=reason,
                 step=self.machine.step_count,
-                published=self.page.published,
+                published=self.segment.published,
             )
         )
 
@@ -296,15 +296,15 @@ class Session:
         newest = self.machine.next_generation or self.machine.generation
         return -1 if newest is None else newest.number
 
-    def cut(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
         self.groups.poison(reason, report=False)
         self.copying.set()
         if self.fabric is not None:
-            self.fabric.cut()
+            self.fabric.abort()
         if self.store is not None:
-            self.store.cut()
-        self.keeper.interrupt()
+            self.store.abort()
+        self.backup.interrupt()
 
     def next_action(self) -> WorkerAction:
         """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
@@ -331,7 +331,7 @@ class Session:
         match message:
             case Announce(generation=generation, ahead=ahead):
                 self.directory.note(message)
-                self.keeper.turn(self.directory.keeper)
+                self.backup.set_route(self.directory.backup)
                 self._on_plan(generation) if ahead else self._on_announce(generation)
             case SetProtected(protected=protected):
                 self.job_protected = protected
@@ -350,11 +350,11 @@ class Session:
                     self._abort_if_released()
                     self.lock.notify_all()
             case Fenced(reason=reason):
-                self.leave(reason)
+                self.terminate(reason)
             case _ if type(message) in self._subscribers:
                 self._subscribers[type(message)](message)
             case _:
-                self.say(f"ignoring an unexpected message: {type(message).__name__}")
+                self.log(f"ignoring an unexpected message: {type(message).__name__}")
 
     def _on_announce(self, generation: Generation) -> None:
         with self.lock:
@@ -369,7 +369,7 @@ class Session:
                 self.copying.set()  # cancel any pre-copy, which is now obsolete
                 self.lock.notify_all()
             elif older is not None:
-                self.leave(f"generation {generation.number} no longer includes this spare")
+                self.terminate(f"generation {generation.number} no longer includes this spare")
 
     def _on_plan(self, generation: Generation) -> None:
         with self.lock:
@@ -392,7 +392,7 @@ class Session:
                 and not (symmetric and self.standby is not None)
             ):
                 if self.released:
-                    self.leave("the job has finished", status=0)
+                    self.terminate("the job has finished", status=0)
                 self.lock.wait(1.0)
             return self.announced
 
@@ -424,24 +424,24 @@ class Session:
     def _abort_if_released(self) -> None:
         """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
         if self._abort_requested and not self._past_barriers:
-            self.cut("every rank has finished")
+            self.abort("every rank has finished")
 
-    def leave(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
+    def terminate(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
         """Log `reason` and exit the process immediately. Its worker id is never reused."""
         try:
-            self.say(f"exiting: {reason}")
+            self.log(f"exiting: {reason}")
             sys.stdout.flush()
         finally:
             self.exit_now(status)
 
     def exit_now(self, status: int) -> NoReturn:
         """Exit without logging. The status is saved in shared memory in case the agent is down."""
-        self.page.exit_status = status
+        self.segment.exit_status = status
         os._exit(status)
 
     def _orphaned(self, alone_s: float) -> None:
         reason = f"job {self.identity.job} has had no agent on this node for {alone_s:.0f} s"
-        self.leave(reason, status=EXIT_ORPHANED)
+        self.terminate(reason, status=EXIT_ORPHANED)
 
     def await_restart(self) -> None:
         """Handle a failure during setup: wait to be killed, since all ranks restart.
@@ -450,7 +450,7 @@ class Session:
         """
         if self.groups.observing:
             raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
-        self.page.enter(Phase.WAITING)
-        self.say("a peer failed during setup; all ranks will restart")
+        self.segment.enter(Phase.WAITING)
+        self.log("a peer failed during setup; all ranks will restart")
         threading.Event().wait(RESTART_TIMEOUT_S)
-        self.leave(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)
+        self.terminate(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

@@ -17,8 +17,7 @@ from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.runtime import error_classifier
-from keepstep.trainer.runtime.error_origin import is_internal
-from keepstep.trainer.runtime.error_origin import script_location as own_line
+from keepstep.trainer.runtime.error_origin import is_internal, script_location
 from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
@@ -103,21 +102,21 @@ class ExitHooks:
         hardware = error_classifier.is_hardware(error)
         internal = not hardware and not session.groups.failed and is_internal(error)
         if internal and not isinstance(error, ProtectionError):
-            session.say(INTERNAL)
+            session.log(INTERNAL)
         sys.stderr.flush()
         sys.stdout.flush()
-        if session.rehearsing or session.rank is None:
+        if session.warming_up or session.rank is None:
             # A failed spare is replaced without affecting training.
-            session.leave("the warm-up failed", status=EXIT_WARMUP_FAILED)
+            session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
-            session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
+            session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
         if session.groups.poisoned or self._progress.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
                 else "user code outside a step raised an exception after a poisoned step"
             )
-            session.leave(reason, status=EXIT_PEER_LOST)
+            session.terminate(reason, status=EXIT_PEER_LOST)
         self._report(error, hardware=hardware, internal=internal)
 
     def device_failed(self, error: Exception) -> NoReturn:
@@ -125,9 +124,9 @@ class ExitHooks:
         session = self._session
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
         if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
-            session.leave(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
+            session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
         self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
-        session.leave(reason, status=1)
+        session.terminate(reason, status=1)
 
     def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
         session = self._session
@@ -138,15 +137,15 @@ class ExitHooks:
                 traceback="".join(traceback.format_exception(error))[-60_000:],
                 hardware=hardware,
                 internal=internal,
-                step=session.page.step,
-                published=session.page.published,
+                step=session.segment.step,
+                published=session.segment.published,
             )
         )
         if hardware:
             session.exit_now(EXIT_HARDWARE)
 
     def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
-        text = f"{own_line(trace)}: {error}"
+        text = f"{script_location(trace)}: {error}"
         sys.stderr.write(f"{REFUSED}{text}\n")
         sys.stderr.flush()
         sys.stdout.flush()
@@ -159,23 +158,23 @@ class ExitHooks:
         """
         session = self._session
         if has_invalid_results(session, self._progress):
-            session.leave("the script exited based on an aborted step", status=EXIT_PEER_LOST)
+            session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
-            session.say(NO_LOOP)
+            session.log(NO_LOOP)
         session.link.deliver(
             ScriptEnded(
                 worker=session.worker,
-                step=session.page.step,
-                published=session.page.published,
+                step=session.segment.step,
+                published=session.segment.published,
             )
         )
 
     def _on_exit(self) -> None:
         session = self._session
-        if not (self._failed or self._progress.closed_gates or session.released) and session.live:
+        if not (self._failed or self._progress.final_barriers or session.released) and session.live:
             self._ended_early()
-        if not self._failed and self._progress.closed_gates:
-            session.page.finished_step = self._progress.final_step
+        if not self._failed and self._progress.final_barriers:
+            session.segment.finished_step = self._progress.final_step
             session.link.send(
                 WorkerFinished(
                     worker=session.worker,
@@ -186,11 +185,11 @@ class ExitHooks:
         # gloo's threads must not outlive the interpreter's teardown.
         with session.lock:
             fabric = session.fabric
-        if isinstance(fabric, NcclFabric) and self._progress.closed_gates and session.store is not None:
+        if isinstance(fabric, NcclFabric) and self._progress.final_barriers and session.store is not None:
             limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
             fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
         if fabric is not None:
-            fabric.cut()
+            fabric.abort()
             fabric.wait_aborted()
         session.groups.drain()
         session.groups.detach()

@@ -25,7 +25,7 @@ from keepstep.trainer.runtime.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, set_rank_environment
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fenced, Welcome
-from keepstep.wire.shared_memory import Page, Phase
+from keepstep.wire.shared_memory import Phase, WorkerSegment
 
 RECONNECT_S = 0.2
 
@@ -35,7 +35,7 @@ class _RankWaiter:
 
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
-        self._segment = Page.open(self._identity.page_path)
+        self._segment = WorkerSegment.open(self._identity.page_path)
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
 
@@ -106,7 +106,7 @@ def main() -> None:
     command = sys.argv[1:]
     if (arguments := _python_arguments(command)) is not None:
         with contextlib.suppress(OSError):  # only affects what `ps` shows
-            script_runner.show_as(command, os.environ)
+            script_runner.set_proc_cmdline(command, os.environ)
         guard_rank_variables(wait_for_rank)
         script_runner.run([command[0], "-u", *arguments])
         return

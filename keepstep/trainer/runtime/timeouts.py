@@ -21,14 +21,14 @@ _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
 def timeout_s(session: Session, name: str) -> float:
     """Return the current value of a timeout in `RULES`."""
-    return session.link.welcome.timeouts.get(name) or RULES[name].timeout_s(session.page.workload)
+    return session.link.welcome.timeouts.get(name) or RULES[name].timeout_s(session.segment.workload)
 
 
 def measure(session: Session, state_bytes: int, *, started_now: bool) -> None:
     """Record the state size, and the start-up time if this worker has just finished the job's first steps."""
-    known = session.page.workload
+    known = session.segment.workload
     startup_s = known.startup_s or (_process_age_s() if started_now else 0.0)
-    session.page.workload = dataclasses.replace(known, state_bytes=state_bytes, startup_s=startup_s)
+    session.segment.workload = dataclasses.replace(known, state_bytes=state_bytes, startup_s=startup_s)
 
 
 def gather_members(session: Session, store: AgentStore, count: int) -> tuple[bytes, ...]:
@@ -52,13 +52,13 @@ def gather_members(session: Session, store: AgentStore, count: int) -> tuple[byt
 
 def publish(session: Session, store: AgentStore) -> None:
     """Share this worker's measurements. Call before it announces itself as a member."""
-    if (workload := session.page.workload).state_bytes:
+    if (workload := session.segment.workload).state_bytes:
         store.set(_KEY, json.dumps(dataclasses.asdict(workload)))
 
 
 def _inherit(session: Session, store: AgentStore) -> None:
-    if not session.page.workload.state_bytes and store.check([_KEY]):
-        session.page.workload = Workload(**json.loads(store.get(_KEY)))
+    if not session.segment.workload.state_bytes and store.check([_KEY]):
+        session.segment.workload = Workload(**json.loads(store.get(_KEY)))
 
 
 def _process_age_s() -> float:

@@ -57,7 +57,7 @@ def digests(tensors: Mapping[str, Tensor]) -> dict[str, str]:
         return {name: _digest(part, sums.get(name)) for name, part in parts.items()}
 
 
-def combined(digests_: Mapping[str, str]) -> str:
+def combine_digests(digests_: Mapping[str, str]) -> str:
     """Combine named digests into one that does not depend on their order."""
     hasher = hashlib.blake2b(digest_size=_DIGEST_BYTES)
     for name in sorted(digests_):

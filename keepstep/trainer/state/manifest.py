@@ -16,7 +16,7 @@ from torch import Tensor
 from keepstep.core.replicas.table import BUFFERS, OPTIMIZER, PARAMETERS, PER_RANK, VALUES
 from keepstep.core.types import StatePart
 from keepstep.trainer.state import serialization, stateful
-from keepstep.trainer.state.fingerprint import combined, digest, digests
+from keepstep.trainer.state.fingerprint import combine_digests, digest, digests
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.shard import shard_signature
 from keepstep.trainer.state.tensors import in_memory_order, local_part
@@ -135,7 +135,7 @@ class Manifest:
         for name, tensor in self._protected.parameters().items():
             if name not in self._protected.diverged.names:
                 sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
-        return combined(digests(sampled))
+        return combine_digests(digests(sampled))
 
     def digests(self) -> dict[str, str]:
         """Return a digest of each replicated part. Large tensors are sampled at both ends."""
@@ -145,11 +145,11 @@ class Manifest:
                 sampled: dict[str, Tensor] = {}
                 for name, tensor in tensors.items():
                     sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
-                found[part] = combined(digests(sampled))
+                found[part] = combine_digests(digests(sampled))
         packed = self._packed_values()
         if packed:
             data = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
-            found[VALUES] = combined({"values": digest(data), "tensors": found.get(VALUES, "")})
+            found[VALUES] = combine_digests({"values": digest(data), "tensors": found.get(VALUES, "")})
         return found
 
 

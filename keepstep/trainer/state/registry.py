@@ -15,7 +15,7 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
-from keepstep.trainer.parallel.wrappers import find_wrappers, reshard, with_built
+from keepstep.trainer.parallel.wrappers import find_wrappers, reshard, with_wrappers
 from keepstep.trainer.rank_state.buffers import Buffers
 from keepstep.trainer.rank_state.diverged import DIVERGED, Diverged
 from keepstep.trainer.rank_state.modes import Modes, extra_states
@@ -113,7 +113,7 @@ class Protected:
         reshard()
         self._shards = {name: one for name, one in self._watched_parameters() if isinstance(one, DTensor)}
         unsupported.check_optimizers_registered(self.modules, self.optimizers)
-        wrappers = find_wrappers(with_built())
+        wrappers = find_wrappers(with_wrappers())
         registered = self.whole_tensors().values()
         unsupported.check_buffers_registered(wrappers, self.optimizers, registered)
         if symmetric:

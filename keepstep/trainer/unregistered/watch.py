@@ -33,13 +33,13 @@ def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> 
         if enabled and (due or generation != session.generation_number):
             try:
                 detector = detector or Detector(sys._getframe(1), session.protected, loader, restored)
-                if not session.rehearsing:
+                if not session.warming_up:
                     generation = session.generation_number
                     _report(session, detector.check(sys._getframe(1)))
             except Exception as error:  # a diagnostic that inspects arbitrary objects must not stop training
                 enabled = False
-                session.say(f"cannot check the loop for unregistered state: {type(error).__name__}: {error}")
-        iteration += not session.rehearsing
+                session.log(f"cannot check the loop for unregistered state: {type(error).__name__}: {error}")
+        iteration += not session.warming_up
         yield step
 
 
@@ -49,7 +49,7 @@ def _report(session: Session, suspects: list[Suspect]) -> None:
         if suspect.affects_training:
             effect = "a recovery can change the training result"
             session.protected.mark_inexact(f"unregistered state: {suspect.name}")
-        session.say(
+        session.log(
             f"warning: `{suspect.name}` carries state across iterations of the loop at {suspect.location} "
             f"but is not registered, so {effect}. {suspect.fix}"
         )

@@ -19,7 +19,7 @@ LATE_BACKWARD_MESSAGE = (
 )
 
 
-def refuse_later_backward(
+def reject_late_backward(
     optimizers: Collection[torch.optim.Optimizer],
     committed: Callable[[], bool],
     unsupported: Callable[[str], None] = reject,

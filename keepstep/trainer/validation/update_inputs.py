@@ -19,7 +19,7 @@ from keepstep.errors import UsageError
 from keepstep.trainer.state.optimizers import optimizer_parts
 from keepstep.trainer.state.registry import Protected
 
-REFUSAL = (
+UNREGISTERED_MESSAGE = (
     "{what} is not protected: its state would be lost if its rank failed. Register it: "
     "run.protect({name}=...)."
 )
@@ -27,7 +27,7 @@ REFUSAL = (
 _schedulers: weakref.WeakSet[LRScheduler] = weakref.WeakSet()  # those created since `track_schedulers()`
 
 
-def notice_schedulers() -> None:
+def track_schedulers() -> None:
     """Track schedulers as they are constructed. Scanning the heap instead would take 50 ms.
 
     PyTorch's mark on the optimizer is not enough: ReduceLROnPlateau sets none, and one mark may stand for
@@ -43,7 +43,7 @@ def notice_schedulers() -> None:
         LRScheduler.__new__ = staticmethod(make)  # type: ignore[method-assign, assignment]
 
 
-class Unnamed:
+class RegistrationChecker:
     """Checks that the script's optimizers and schedulers are registered. Create it when training starts."""
 
     def __init__(self, protected: Protected) -> None:
@@ -58,23 +58,23 @@ class Unnamed:
         self._schedulers = weakref.WeakSet(one for one in _schedulers if id(one) not in covered)
         self._unregistered: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
-    def meet(self, optimizer: Optimizer) -> None:
+    def check_optimizer(self, optimizer: Optimizer) -> None:
         """Raise UsageError if `optimizer` or its scheduler is not registered. Call before its first update."""
         if not any(optimizer is one for one in self._registered.values()):
             registered = {
                 id(parameter) for one in self._registered.values() for parameter in _parameters(one)
             }
             if not all(id(parameter) in registered for parameter in _parameters(optimizer)):
-                raise UsageError(REFUSAL.format(what=type(optimizer).__name__, name="optimizer"))
+                raise UsageError(UNREGISTERED_MESSAGE.format(what=type(optimizer).__name__, name="optimizer"))
             self._unregistered.add(optimizer)  # nested in a registered one, or shares its parameters
         self._check_schedulers(optimizer)
 
-    def refuse_states(self) -> None:
+    def check_states(self) -> None:
         """Raise UsageError if an unregistered optimizer has acquired its own state. Call before every update."""
         for optimizer in list(self._unregistered):
             if self._has_own_state(optimizer):
                 raise UsageError(
-                    REFUSAL.format(what=type(optimizer).__name__, name=self._name_for(optimizer))
+                    UNREGISTERED_MESSAGE.format(what=type(optimizer).__name__, name=self._name_for(optimizer))
                 )
 
     def _has_own_state(self, optimizer: Optimizer) -> bool:
@@ -103,12 +103,14 @@ class Unnamed:
             gc.collect()
             for one in self._schedulers:
                 if _controls(one, optimizer):
-                    raise UsageError(REFUSAL.format(what=type(one).__name__, name="scheduler"))
+                    raise UsageError(UNREGISTERED_MESSAGE.format(what=type(one).__name__, name="scheduler"))
         # PyTorch sets this mark in order to warn about calls in the wrong order.
         if getattr(optimizer.step, "_wrapped_by_lr_sched", False) and not any(
             getattr(one, "optimizer", None) is optimizer for one in (*self._others, *self._covered_schedulers)
         ):
-            raise UsageError(REFUSAL.format(what="the learning rate scheduler", name="scheduler"))
+            raise UsageError(
+                UNREGISTERED_MESSAGE.format(what="the learning rate scheduler", name="scheduler")
+            )
 
 
 def _parameters(optimizer: Optimizer) -> Iterable[Any]:

@@ -37,7 +37,7 @@ CHANGED_BEFORE_RETRY = (
 )
 
 
-class Strays:
+class WeightMutationChecker:
     """Raises UsageError during the first steps. Later, a worker with modified weights exits and is replaced."""
 
     def __init__(self, session: Session) -> None:
@@ -59,17 +59,17 @@ class Strays:
             raise UsageError(CHANGED_AFTER_BLOCK.format(name=name))
         self._save_samples()
 
-    def before_gate(self) -> None:
+    def before_barrier(self) -> None:
         """Raise UsageError if the weights changed. Step 0 is exempt: it may initialize them and is never
         retried.
         """
         if 0 < self._step <= STRICT_STEPS and (name := self._changed()) is not None:
             raise UsageError(CHANGED_EARLY.format(name=name, size="a parameter"))
 
-    def before_redo(self) -> None:
+    def before_retry(self) -> None:
         """Exit the worker if the weights changed since the step started."""
         if (name := self._changed()) is not None:
-            self._session.leave(CHANGED_BEFORE_RETRY.format(name=name), status=EXIT_PEER_LOST)
+            self._session.terminate(CHANGED_BEFORE_RETRY.format(name=name), status=EXIT_PEER_LOST)
 
     def forget(self) -> None:
         """Discard the samples after a state transfer."""

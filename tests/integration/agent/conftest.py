@@ -21,7 +21,7 @@ from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec
-from keepstep.wire.times import placed
+from keepstep.wire.times import to_local_time
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent.parent
@@ -66,17 +66,7 @@ class Node:
     # ---- the controller ----
 
     async def listen(self, port: int = 0) -> None:
-        heartbeats_s = self.heartbeats_s
-
-        class Connection(ServerConnection):
-            def acknowledge_pings(self, data: bytes) -> None:
-                if not data:  # an unsolicited pong is a heartbeat
-                    heartbeats_s.append(time.monotonic())
-                super().acknowledge_pings(data)
-
-        self._server = await serve(
-            self._serve, "127.0.0.1", port, compression=None, max_size=None, create_connection=Connection
-        )
+        self._server = await serve(self._serve, "127.0.0.1", port, compression=None, max_size=None)
         self.url = f"ws://127.0.0.1:{self._server.sockets[0].getsockname()[1]}/agent"
 
     async def stop_controller(self) -> int:
@@ -104,7 +94,10 @@ class Node:
         self._connections[hello.node] = socket
         self._connected.set()
         async for data in socket:
-            message = placed(decode(data), time.monotonic())
+            if not data:
+                self.heartbeats_s.append(time.monotonic())
+                continue
+            message = to_local_time(decode(data), time.monotonic())
             async with self._changed:
                 self.events.append(message)
                 self._changed.notify_all()

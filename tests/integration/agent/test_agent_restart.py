@@ -18,7 +18,7 @@ import pytest
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.workers import cleanup
-from keepstep.controller.agents.connection import LATER
+from keepstep.controller.agents.connection import CLOSE_TRY_LATER
 from keepstep.core.actions import KillWorker, StartWorker
 from keepstep.core.events import Resumed, WorkerExited, WorkerIdle
 from keepstep.errors import ProtectionError, UsageError
@@ -264,7 +264,7 @@ def test_temporary_rejection_does_not_stop_workers(node: Any) -> None:
         async with node(IDLE_WORKER) as n:
             await n.start(0)
             port = await n.stop_controller()
-            n.rejection_reason = LATER
+            n.rejection_reason = CLOSE_TRY_LATER
             await n.listen(port)
             await n.until(lambda: n.rejected >= 2, "the agent did not retry")
             assert not n.running.done() and not gone(n.pid(0))

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from keepstep.core.actions import KillWorker
-from keepstep.core.detection.hangs import Suspicion, VitalsConfig
+from keepstep.core.detection.hangs import HangConfig, Suspicion
 from keepstep.core.events import NodeProgressed, WorkerExited, WorkerSuspected
 
 pytestmark = pytest.mark.integration
@@ -307,7 +307,7 @@ time.sleep(60)
     )
 
     async def scenario() -> None:
-        async with node(code, config={"vitals": VitalsConfig(hang_timeout_s=1.0)}) as n:
+        async with node(code, config={"vitals": HangConfig(hang_timeout_s=1.0)}) as n:
             await n.start(0, 1)
             await n.announce(3, 0, 1)
             suspected = await n.event(WorkerSuspected)

@@ -59,7 +59,7 @@ atexit.register(print, "at exit")
 threading.Thread(target=later).start()
 sys.exit("told at the end" if "text" in sys.argv else int(sys.argv[1]))
 """
-IGNORED_VARS = ("LC_CTYPE", "TEST_NURSERY")  # each interpreter coerces a C locale itself
+IGNORED_VARS = ("LC_CTYPE", "TEST_PREFORK_SOCKET")  # each interpreter coerces a C locale itself
 
 
 def async_test(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

@@ -9,7 +9,7 @@ from typing import Any
 from keepstep.core.events import WorkerIdle
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Hello, StoreReply, StoreRequest, Welcome
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 WORKER = int(os.environ["KEEPSTEP_WORKER"])
 
@@ -56,5 +56,5 @@ def connect_idle(readiness: str = "warm") -> Connection:
     return connection
 
 
-def segment() -> Page:
-    return Page.open(os.environ["KEEPSTEP_PAGE"])
+def segment() -> WorkerSegment:
+    return WorkerSegment.open(os.environ["KEEPSTEP_PAGE"])

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.client.job import NoAnswer, status_of
+from keepstep.client.job import RequestFailed, status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from tests.integration.cluster.test_backfill import fill_command
@@ -41,7 +41,7 @@ def stages(job: Cluster) -> list[str]:
         return []
     try:
         return [fill["stage"] for fill in job.status()["fill"]]
-    except NoAnswer:
+    except RequestFailed:
         return []
 
 
@@ -105,7 +105,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         time.sleep(5.0)  # the guaranteed duration, far longer than any heartbeat timeout
         job.signal_controller(signal.SIGCONT)
         advance_steps(job)
-        assert job.status()["incidents"] == 0 and "silent" not in job.controller.said
+        assert job.status()["incidents"] == 0 and "silent" not in job.controller.output
         assert state_of(job, "node0") == "connected"
 
         another = subprocess.run(
@@ -129,7 +129,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         assert later is not None
         later.process.send_signal(signal.SIGSTOP)
         job.controller = job._start(job._command)
-        job.wait_until(lambda: "rank 2: worker 2 was ended" in job.controller.said, 30.0, "the death")
+        job.wait_until(lambda: "rank 2: worker 2 was ended" in job.controller.output, 30.0, "the death")
         later.process.send_signal(signal.SIGCONT)
         job.wait_until(lambda: stages(job) == ["running"], 60.0, "the backfill job to start", poll_s=0.1)
         live = {
@@ -160,7 +160,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         assert [victim["rank"] for victim in incident["victims"]] == [1, 2], (
             "the next controller must recover both ranks"
         )
-        assert "it goes on from entry" in job.controller.said
+        assert "it goes on from entry" in job.controller.output
         assert [note["incident"] for note in seen] == [1] and seen[0]["stands"]
 
         with LedgerReader(job.run.ledger) as ledger:
@@ -182,8 +182,8 @@ def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Pa
         job.wait_for_step(1)  # its agent now knows that it runs ranks
         assert node.agent is not None
         node.agent.process.send_signal(signal.SIGUSR1)
-        assert node.agent.process.wait(30) == 128 + signal.SIGUSR1, node.agent.said
-        assert "this node's ranks have 0.3 s to move away, then it leaves" in node.agent.said
+        assert node.agent.process.wait(30) == 128 + signal.SIGUSR1, node.agent.output
+        assert "this node's ranks have 0.3 s to move away, then it leaves" in node.agent.output
         node.start("--isolation-timeout", "2")
         job.wait_until(
             lambda: (
@@ -197,8 +197,8 @@ def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Pa
         os.kill(one_of_two.pid, signal.SIGSTOP)
         kill(job.controller.process)
         assert node.agent is not None
-        assert node.agent.process.wait(60) == 75, node.agent.said
-        assert node.workers() == {} and "the controller was gone for 2 s" in node.agent.said
+        assert node.agent.process.wait(60) == 75, node.agent.output
+        assert node.workers() == {} and "the controller was gone for 2 s" in node.agent.output
     assert list(Path("/dev/shm").glob(f"keepstep-{job.job}*")) == []
 
 
@@ -213,7 +213,7 @@ def test_printed_restart_command_includes_settings_from_the_environment(
     run = RunDirectory(tmp_path / "run")
     first = Process(["keepstep", "controller", "t.py"], tmp_path, "first", {**plain, **given, **secret})
     try:
-        wait_for(lambda: run.again() is not None, first)
+        wait_for(lambda: run.restart_command() is not None, first)
     finally:
         kill(first.process)
     shown = str(status_of(run)["again"])
@@ -221,8 +221,8 @@ def test_printed_restart_command_includes_settings_from_the_environment(
     cd, _, command = shown.partition(" && ")
     second = Process(["sh", "-c", f"{cd} && exec env {command}"], tmp_path / "else", "second", plain)
     try:
-        wait_for(lambda: "it goes on from entry" in second.said, second)
-        assert "8 ranks" in second.said
+        wait_for(lambda: "it goes on from entry" in second.output, second)
+        assert "8 ranks" in second.output
     finally:
         kill(second.process)
 
@@ -230,5 +230,5 @@ def test_printed_restart_command_includes_settings_from_the_environment(
 def wait_for(condition: Callable[[], bool], process: Process) -> None:
     until_s = time.monotonic() + 60
     while not condition():
-        assert time.monotonic() < until_s and process.exit_code is None, process.said
+        assert time.monotonic() < until_s and process.exit_code is None, process.output
         time.sleep(0.02)

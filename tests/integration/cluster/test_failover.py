@@ -157,7 +157,7 @@ def test_job_survives_two_consecutive_failovers(references: Path, tmp_path: Path
     layout = {"ranks_per_node": 1, "spare_nodes": 2, "spares": 2}
     with cluster(tmp_path, arguments, **layout, permitted=6, options=FAST_FAILOVER) as job:
         job.wait_for_spares(["hot", "hot"])
-        job.wait_until(lambda: "goes on with the job" in job.controller.said, 30, "followers")
+        job.wait_until(lambda: "goes on with the job" in job.controller.output, 30, "followers")
         job.signal_controller(signal.SIGKILL)
         job.wait_until(lambda: controller_dir(tmp_path), 60, "another controller")
         permit(tmp_path, 20)

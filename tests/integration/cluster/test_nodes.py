@@ -64,7 +64,7 @@ def test_node_with_all_processes_stopped_is_replaced(references: Path, tmp_path:
         job.wait_for_step(10)
         job.nodes["node0"].stop()
         job.wait_until(lambda: job.ledger("incident_closed"), 55, "the recovery", poll_s=0.5)
-        job.nodes["node0"].go_on()
+        job.nodes["node0"].resume()
         permit(tmp_path, 1000)
         assert_matches_baseline(job, baseline)
         assert "has said nothing, and no step was finished" in job.ledger("incident_closed")[0]["reason"]
@@ -135,8 +135,8 @@ def test_replace_unit_node_moves_all_ranks_of_a_node_together(references: Path, 
         assert agent is not None
         agent.process.send_signal(signal.SIGTERM)
         job.wait_until(lambda: agent.exit_code is not None, 60.0, "the agent to leave")
-        assert agent.exit_code == 0, agent.said
-        assert "has left the job after SIGTERM, its ranks play elsewhere" in agent.said
+        assert agent.exit_code == 0, agent.output
+        assert "has left the job after SIGTERM, its ranks play elsewhere" in agent.output
         assert_matches_baseline(job, baseline, incidents=3)
         died, *moves = job.ledger("incident_closed")
         ranks = [body["ranks"] for body in job.ledger("generation")]
@@ -172,7 +172,7 @@ def test_no_false_alarm_from_cpu_load_slow_checkpoint_or_stopped_controller(
         assert_matches_baseline(job, baseline, incidents=0)
         # A spare that is declared lost is replaced without an incident, so count the workers too.
         assert workers_started(job) == started and len(started) == 6
-        assert "is lost" not in job.controller.said and "is suspected" not in job.controller.said
+        assert "is lost" not in job.controller.output and "is suspected" not in job.controller.output
         steps = job.reports().lines[0]
     saved_s = next(b.time_s - a.time_s for a, b in pairwise(steps) if b.step == 80)
     assert saved_s > 30.0
@@ -231,9 +231,11 @@ def test_controller_waits_for_the_last_replica_when_all_ranks_are_stopped(
         workers = job.nodes["node0"].workers()
         for worker in (0, 1):
             workers[worker].suspend()
-        job.wait_until(lambda: "nobody else has its state" in job.controller.said, 30, "the last copy")
-        output = re.search(r"rank \d: worker (\d) is stopped.*kill -CONT (\d+) on node0", job.controller.said)
-        assert output is not None, job.controller.said
+        job.wait_until(lambda: "nobody else has its state" in job.controller.output, 30, "the last copy")
+        output = re.search(
+            r"rank \d: worker (\d) is stopped.*kill -CONT (\d+) on node0", job.controller.output
+        )
+        assert output is not None, job.controller.output
         assert workers[int(output.group(1))].pid == int(output.group(2))
         os.kill(int(output.group(2)), signal.SIGCONT)
         assert_matches_baseline(job, baseline)

@@ -13,7 +13,7 @@ import pytest
 
 from tests.integration.jobs import environment
 from tests.integration.nodes import NETWORK, Network, cluster, network
-from tests.support.needs import lacking
+from tests.support.needs import skip_or_fail
 from tests.support.network import CONTROLLER, PORT, SUBNET
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -75,7 +75,7 @@ def test_agent_tries_each_address_of_the_controllers_host_name(tmp_path: Path) -
             job.url = f"http://meeting:{PORT}"
             node = job.add("named", slots=1, address=address, prefix=net.inside("named"))
             job.wait_until(
-                lambda: node.agent is not None and "named takes part in job" in node.agent.said,
+                lambda: node.agent is not None and "named takes part in job" in node.agent.output,
                 30,
                 "the agent",
             )
@@ -83,7 +83,7 @@ def test_agent_tries_each_address_of_the_controllers_host_name(tmp_path: Path) -
 
 def test_node_behind_nat_is_rejected_with_an_explanation(tmp_path: Path) -> None:
     if (nft := shutil.which("nft")) is None:
-        lacking("nftables", "NAT needs the `nft` command (nftables)")
+        skip_or_fail("nftables", "NAT needs the `nft` command (nftables)")
     (script := tmp_path / "idle.py").write_text(IDLE)
     with (
         network() as net,
@@ -102,7 +102,7 @@ def test_node_behind_nat_is_rejected_with_an_explanation(tmp_path: Path) -> None
         code, output = join("--node", "behind")
         assert code == 1
         assert f"no connection from here to {INSIDE}:" in output and f"(you come from {outside})" in output
-        assert f"it says that others reach it at {INSIDE}:" in job.controller.said
+        assert f"it says that others reach it at {INSIDE}:" in job.controller.output
         code, output = join("--advertise", outside)
         assert code == 2 and "outside address of a translating router (NAT) cannot serve" in output
 

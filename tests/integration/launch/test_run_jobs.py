@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
 # Like `python -m keepstep`, but logs the ledger head every 50 ms instead of every hour.
 FREQUENT_HEADS = (
-    "from keepstep.ledger.signing import Heads; Heads.run.__defaults__ = (0.05,); "
+    "from keepstep.ledger.signing import HeadRecorder; HeadRecorder.run.__defaults__ = (0.05,); "
     "from keepstep.__main__ import main; main()"
 )
 LOGGED_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")

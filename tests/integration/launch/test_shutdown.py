@@ -58,14 +58,14 @@ def test_death_after_the_loop_is_reported_and_fails_the_job(
 EARLY = """
 import os, pathlib, signal, sys, torch, keepstep
 from keepstep.errors import UsageError
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 run = keepstep.init()
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 seen = {"last": -1}
 run.protect(model=model, optimizer=optimizer, seen=seen)
 def print_phase(work):
-    print(work, "in phase", Page.open(os.environ["KEEPSTEP_PAGE"]).phase.name, flush=True)
+    print(work, "in phase", WorkerSegment.open(os.environ["KEEPSTEP_PAGE"]).phase.name, flush=True)
 run.on_promote(lambda rank: print_phase("promoted"))
 for step in run.steps(until=1000):
     with step:

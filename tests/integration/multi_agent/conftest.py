@@ -24,7 +24,7 @@ from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent.parent
@@ -144,10 +144,10 @@ class Nodes:
             assert not late, f"{what}: {self.events} {self.logs()}\n{self.stacks()}"
             await asyncio.sleep(0.01)
 
-    def segment(self, worker: int) -> Page:
+    def segment(self, worker: int) -> WorkerSegment:
         """Open a worker's shared-memory segment for reading. The caller must close it."""
         folder = Path("/dev/shm") / f"keepstep-{self.job}" / self.worker_nodes[worker]
-        return Page.open(str(folder / f"worker-{worker}.page"))
+        return WorkerSegment.open(str(folder / f"worker-{worker}.page"))
 
     def pids(self, node: str) -> list[int]:
         """Return the pids of a node's agent, its workers and their descendants."""

@@ -72,7 +72,7 @@ def test_terminated_command_leaves_no_job_processes(
             **os.environ,
             "TMPDIR": str(tmp_path),
             "KEEPSTEP_PRELOAD": "",
-            "TEST_NURSERY": "",
+            "TEST_PREFORK_SOCKET": "",
         },  # keep the real process tree
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,

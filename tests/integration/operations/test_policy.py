@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.cli.main import run
-from keepstep.client.job import ask, request
+from keepstep.client.job import get_json, request
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from tests.integration.jobs import DDP, HOT, reference
@@ -19,7 +19,7 @@ from tests.integration.paused_job import HELD, paused_job
 from tests.unit.monitor.sources import test_nvml
 
 library = test_nvml.library  # fixture that builds a fake libnvidia-ml.so.1
-HOT_GPU = test_nvml.WELL | {"temperature": 91}
+HOT_GPU = test_nvml.HEALTHY | {"temperature": 91}
 POLICY = """
 [[rule]]  # the built-in rule with a shorter window
 name = "temperature"
@@ -45,7 +45,7 @@ class Gpus:
         )
         for node in nodes:
             (folder / node).mkdir()
-            self.set_state(node, test_nvml.WELL, test_nvml.WELL)
+            self.set_state(node, test_nvml.HEALTHY, test_nvml.HEALTHY)
             (folder / node / "kern.log").write_text(
                 "[1.0] NVRM: Xid (PCI:0000:3b:00): 79, pid=7, of an earlier day\n"
             )
@@ -106,13 +106,13 @@ def test_faulty_gpus_trigger_their_policy_actions_without_losing_steps(
         agent_options=("--sources", "kernel,nvml"),
     ) as job:
         job.wait_for_step(5)
-        gpus.set_state("node0", test_nvml.WELL, HOT_GPU)
+        gpus.set_state("node0", test_nvml.HEALTHY, HOT_GPU)
         job.wait_for_spares(["hot"] * 4)
         gpus.xid("node0", "0000:1a:00", 13)
         job.wait_until(lambda: job.status()["moves"], 60.0, "the policy's move")
         train_until(job, tmp_path, lambda: on_spare0(job) == {1}, "rank 1 to move")
         train_until(job, tmp_path, lambda: 1 not in job.nodes["node0"].workers(), "its worker to have ended")
-        gpus.set_state("node0", test_nvml.WELL, {"lost": 1})  # no rank uses this GPU any more
+        gpus.set_state("node0", test_nvml.HEALTHY, {"lost": 1})  # no rank uses this GPU any more
 
         gpus.xid("node1", "0000:3b:00", 79)
         train_until(job, tmp_path, lambda: on_spare0(job) == {1, 2, 3}, "ranks 2 and 3 to move")
@@ -172,7 +172,7 @@ def test_straggler_is_migrated_once_and_only_alerts_if_it_stays_slow(tmp_path: P
         address = RunDirectory(job.run_dir).address()
 
         def seen(_: object) -> bool:
-            node = ask(address, "/api/health")["nodes"]["node0"]
+            node = get_json(address, "/api/health")["nodes"]["node0"]
             advance = [r for r in node["readings"] if r["kind"] == "slow_rank" and r["slot"] > 3]
             recovered = any(r["device"] == "rank1" and r["value"] < 1.06 for r in advance)
             return recovered and any("is no better" in slot["verdict"] for slot in node["slots"].values())
@@ -207,7 +207,7 @@ def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
         address = RunDirectory(job.run_dir).address()
         expected = "would rebuild rank 1 (xid-suspect)"
         job.wait_for(
-            lambda s: ask(address, "/api/health")["nodes"]["node0"]["slots"]["1"]["verdict"] == expected,
+            lambda s: get_json(address, "/api/health")["nodes"]["node0"]["slots"]["1"]["verdict"] == expected,
             expected,
         )
         words = ("--node", "node0", "--gpu", "0", "--kind", "my-check", "--severity", "critical")

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from keepstep.tools.local_job import LaunchedJob
-from keepstep.wire.shared_memory import Page, Phase
+from keepstep.wire.shared_memory import Phase, WorkerSegment
 from tests.integration.fault_injection import JobResult, Scenario, run_scenarios
 from tests.integration.jobs import DDP, HSDP, Job, with_steps
 
@@ -69,7 +69,7 @@ def wake_when_replaced(job: LaunchedJob) -> None:
     before = len(ended.ledger("generation"))
     line = job.newest(0)
     assert line is not None
-    other = Page.open(workers[line.worker].environ()["KEEPSTEP_PAGE"])
+    other = WorkerSegment.open(workers[line.worker].environ()["KEEPSTEP_PAGE"])
     own = other.generation
 
     def is_replaced() -> bool:

@@ -82,7 +82,7 @@ def test_protection_is_off_while_shared_memory_is_full(tmp_path: Path) -> None:
         ["unshare", "-m", "sh", "-c", inside, "sh", *line],
         env=environment(
             KEEPSTEP_FAULTS=json.dumps(["rank=1,step=25,at=forward"]),
-            TEST_NURSERY="",  # the shared fork server's children would see another /dev/shm
+            TEST_PREFORK_SOCKET="",  # the shared fork server's children would see another /dev/shm
         ),
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

@@ -20,7 +20,7 @@ for step in run.steps(until=4):
         optimizer.step()
 session = step.loop.session
 assert timeout_s(session, "members") == 1800
-workload = session.page.workload
+workload = session.segment.workload
 assert workload.state_bytes == 400 and workload.step_s > 0 and workload.startup_s > 0, workload
 """
 

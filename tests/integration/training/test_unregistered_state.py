@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.ledger.incidents import incidents_of
+from keepstep.ledger.incidents import read_incidents
 from tests.integration.jobs import assert_identical, run_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -91,7 +91,7 @@ def test_warning_names_each_value_and_the_incident_is_inexact(tmp_path: Path) ->
     assert job.status == 0, job.output
     named = set(re.findall(r"`(\S+)` carries state", job.output))
     assert named == {"batches", "upcoming", "noise", "curriculum.level"}, job.output
-    assert [incident["bit_exact"] for incident in incidents_of(job.run_dir)] == [False]
+    assert [incident["bit_exact"] for incident in read_incidents(job.run_dir)] == [False]
 
 
 def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, faults=KILL)
     assert_identical(run_job(tmp_path / "baseline", [str(script)], ranks=2), job)
     assert not re.search("carries state|cannot check", job.worker_log())
-    assert [incident["bit_exact"] for incident in incidents_of(job.run_dir)] == [True]
+    assert [incident["bit_exact"] for incident in read_incidents(job.run_dir)] == [True]
 
 
 @pytest.mark.parametrize(

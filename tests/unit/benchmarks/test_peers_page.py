@@ -8,7 +8,8 @@ import pytest
 sys.path.append(str(Path(__file__).resolve().parents[3] / "benchmarks"))
 
 import peers_page
-from peers_figures import Result, percentile
+
+from benchmarks.comparison.figures import Result, percentile
 
 STEPS = 100
 PLAN = {

@@ -367,5 +367,5 @@ def test_simulate_uses_the_guarantee_classification(
 ) -> None:
     trace = tmp_path / "trace.csv"
     trace.write_text("time_h,kind,rank\n1,process,0\n")
-    monkeypatch.setattr(classify, "KEPT", ())
+    monkeypatch.setattr(classify, "LOSSLESS_OUTCOMES", ())
     assert run_json(capsys, "simulate", str(trace), "--gpus", "16", "--json")["rate_of_all"] == 0

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.config.policy_file import check_policy, read_policy, write_policy
-from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction
 from keepstep.errors import UsageError
 from keepstep.tools.policy_lint import unreachable_rules
 
@@ -39,7 +39,7 @@ kind = "xid"
     policy, errors = check_policy(text)
     assert policy is not None and not errors and policy.dry_run
     assert [rule.name for rule in policy.rules[:2]] == ["mine", "xid-lost"]
-    assert policy.rules[1].action is Act.ALERT and len(policy.rules) == len(DEFAULT_RULES) + 1
+    assert policy.rules[1].action is PolicyAction.ALERT and len(policy.rules) == len(DEFAULT_RULES) + 1
     alone, _ = check_policy("defaults = false\n" + text)
     assert alone is not None and len(alone.rules) == 2
 

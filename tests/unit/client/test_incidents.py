@@ -26,7 +26,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger
 from tests.unit.core.harness import training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
@@ -113,7 +113,7 @@ def test_planned_migration_is_not_shown_as_a_failure() -> None:
     ready(job, prepare(job, 1))
     for worker in (0, 1, 2, 3):
         vote(job, worker)
-    job.tell(StateReceived(worker=3, generation=1, transfer_s=0.5, bytes=17_400, sources=(1,)))
+    job.send(StateReceived(worker=3, generation=1, transfer_s=0.5, bytes=17_400, sources=(1,)))
     job.resume_all(7)
     [body] = job.persisted("incident_closed")
     text = format_incident({**body, "state": "closed", "time_s": 0.0})
@@ -243,7 +243,7 @@ def test_newer_ledger_is_rejected_in_one_line(run_dir: Path, capsys: pytest.Capt
 
 
 def test_later_entries_are_merged_into_the_incident() -> None:
-    book = IncidentBook()
+    book = IncidentIndex()
     book.add("incident", {"number": 1, "reason": "r", "phases_s": {"detect": 0.5}}, 10.0)
     book.add("incident_phase", {"number": 1, "phases_s": {"decide": 0.25}}, 11.0)
     assert book.newest() == {

@@ -12,7 +12,7 @@ from keepstep.agent.logs.reader import Batch, Line
 from keepstep.cli.commands.logs import format_line
 from keepstep.cli.main import run
 from keepstep.client import log_follower
-from keepstep.client.job import NoAnswer
+from keepstep.client.job import RequestFailed
 from keepstep.client.log_query import parse_since
 from keepstep.client.logs import MergedLog, Stream
 from keepstep.errors import UsageError
@@ -65,7 +65,7 @@ def source(worker: int, *batches: list[int] | None) -> Stream:
 
     def read(cursors: dict[str, int]) -> Batch:
         if (times := next(answers)) is None:
-            raise NoAnswer("it is gone")
+            raise RequestFailed("it is gone")
         lines = [Line(time, worker, "stdout", str(time)) for time in times]
         return Batch(lines, {f"{worker}.stdout": max(times, default=0)}, False)
 
@@ -126,7 +126,7 @@ def test_saved_last_lines_of_remote_nodes_are_shown_with_warning(
         for worker in (2, 3):
             ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
     lines = [Line(int(at * 1e9), 2, "stdout", f"at {at}", 1, 0, "n2").to_list() for at in (NOW_S, NOW_S + 60)]
-    RunDirectory(run_dir).last_lines_of("n2").write_text(json.dumps(lines))
+    RunDirectory(run_dir).log_tail_path("n2").write_text(json.dumps(lines))
     for follow in ([], ["-f"]):
         assert run(["logs", *follow, "--run", str(run_dir)]) == 0
         output = capsys.readouterr()

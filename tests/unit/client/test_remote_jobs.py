@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.agent.control.failover import MOVED
+from keepstep.agent.control.failover import MOVED_FILE
 from keepstep.cli.job_options import find_job, job_flags
 from keepstep.cli.main import run
 from keepstep.cli.progress import follow_migrations
-from keepstep.client.job import NoAnswer, RemoteJob, ask
+from keepstep.client.job import RemoteJob, RequestFailed, get_json
 from keepstep.config.addresses import Endpoint
 from keepstep.controller.api.app import build_app
 from keepstep.controller.api.server import Server, bind
@@ -112,7 +112,7 @@ def test_run_directory_resolves_to_newest_controller_after_failover(
     assert str(find_job(str(place), None, None, None)) == str(place)
     dead_run.ledger.unlink()
     assert newest_run(dead_run.path.parent).path.samefile(place)
-    assert str(find_job(None, str(dead_run), None, None, nodes_do=True)) == str(dead_run), (
+    assert str(find_job(None, str(dead_run), None, None, include_agent_only=True)) == str(dead_run), (
         "this node's own logs"
     )
 
@@ -132,15 +132,17 @@ def test_replacement_controller_certificate_is_not_checked_by_name(
             address = place.address()
             assert address is not None
             if named:
-                with pytest.raises(NoAnswer, match="not valid for"):
-                    await asyncio.to_thread(ask, address, "/api/status")
+                with pytest.raises(RequestFailed, match="not valid for"):
+                    await asyncio.to_thread(get_json, address, "/api/status")
             else:
-                assert (await asyncio.to_thread(ask, address, "/api/status"))["job"] == "j"
+                assert (await asyncio.to_thread(get_json, address, "/api/status"))["job"] == "j"
         await server.stop()
         job.controller.request_stop("SIGTERM", hard=True)
 
-    scripted.play(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
-    (tmp_path / MOVED).write_bytes(encode(ControllerMoved(job="j", term=2, url="wss://10.0.0.2:7/agent")))
+    scripted.run_scenario(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
+    (tmp_path / MOVED_FILE).write_bytes(
+        encode(ControllerMoved(job="j", term=2, url="wss://10.0.0.2:7/agent"))
+    )
     assert moved_to(tmp_path) == Endpoint("10.0.0.2", 7, named=False)
 
 
@@ -258,9 +260,9 @@ def test_remote_changes_require_the_full_token(
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
     def asked(job: scripted.Job) -> list[object]:
-        return [event for event in job.machine.told if type(event) in map(type, CHANGES.values())]
+        return [event for event in job.machine.received if type(event) in map(type, CHANGES.values())]
 
-    job, _ = scripted.play(tmp_path, AcceptingMachine({StopRequested: scripted.END}), scenario)
+    job, _ = scripted.run_scenario(tmp_path, AcceptingMachine({StopRequested: scripted.END}), scenario)
     assert asked(job) == list(CHANGES.values())
 
 

@@ -18,7 +18,7 @@ from keepstep.config.addresses import Endpoint, node_name, own_address, parse_en
 from keepstep.controller.api.server import bind
 from keepstep.core.events import StopRequested
 from keepstep.errors import UsageError
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, play
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, run_scenario
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_agent_connects_when_first_address_of_name_is_unresponsive(
         connection.leave("the test is over")
         await speaking
 
-    play(tmp_path, ScriptedMachine({StopRequested: END}), scenario)
+    run_scenario(tmp_path, ScriptedMachine({StopRequested: END}), scenario)
 
 
 def test_default_node_name_derives_from_address() -> None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.agent.control.failover import ENTRIES, ESTATE
+from keepstep.agent.control.failover import ENTRIES_FILE, FAILOVER_STATE_FILE
 from keepstep.config.failover_state import read_failover_state
 from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
@@ -102,7 +102,9 @@ def test_every_job_option_survives_failover(tmp_path: Path) -> None:
         "term": 2,
         "seats": ["(controller)", "a", "b"],
     }
-    (place / ESTATE).write_text(json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0}))
+    (place / FAILOVER_STATE_FILE).write_text(
+        json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0})
+    )
     found = successor._options(read_failover_state(place), place)
     for field in dataclasses.fields(RunOptions):
         if field.name not in MACHINE_SPECIFIC:
@@ -113,7 +115,7 @@ def test_every_job_option_survives_failover(tmp_path: Path) -> None:
 def test_missing_or_invalid_failover_state_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="has no usable failover state"):
         read_failover_state(tmp_path)
-    (tmp_path / ESTATE).write_text('{"kit": 3}')
+    (tmp_path / FAILOVER_STATE_FILE).write_text('{"kit": 3}')
     with pytest.raises(UsageError, match="has no usable failover state"):
         read_failover_state(tmp_path)
 
@@ -129,7 +131,7 @@ def test_ledger_restored_from_entries_has_the_same_head(tmp_path: Path) -> None:
         assert other.head == head and other.verify().flaw is None
         other.append("note", {"n": 3})
         assert other.verify().entries == 4
-    assert ENTRIES.endswith("jsonl")
+    assert ENTRIES_FILE.endswith("jsonl")
 
 
 def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:

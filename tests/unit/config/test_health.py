@@ -10,7 +10,7 @@ import pytest
 from keepstep.config.health import resolve_sources
 from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
-from keepstep.launcher.health_sources import CLASSES, build_source_runner
+from keepstep.launcher.health_sources import SOURCE_CLASSES, build_source_runner
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
 
@@ -25,7 +25,7 @@ def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch:
     watch = build_source_runner(options, "n0", 2, tmp_path, lambda text, level: None)
     assert watch is not None
     sources = {runner.source.name: vars(runner.source) for runner in watch._runners}
-    assert tuple(sources) == SOURCES == tuple(CLASSES)
+    assert tuple(sources) == SOURCES == tuple(SOURCE_CLASSES)
     assert {found["_place"].visible for found in sources.values()} == {("4", "5")}
     assert str(sources["kernel"]["_path"]) == "/var/log/kern.log"
     assert sources["prometheus"]["_where"] == "http://localhost:9400/metrics"

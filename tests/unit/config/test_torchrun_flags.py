@@ -11,7 +11,7 @@ from keepstep.config.node_rank import find_node_rank
 from keepstep.config.numa import cpus_by_slot
 from keepstep.config.settings import resolve
 from keepstep.config.torchrun_flags import with_environment
-from keepstep.core.devices import Card
+from keepstep.core.devices import GpuIdentity
 from keepstep.errors import UsageError
 
 
@@ -60,7 +60,7 @@ def test_node_rank_comes_from_the_scheduler(environ: dict[str, str], rank: int) 
     ],
 )
 def test_numa_binding_follows_each_slots_gpu(tmp_path: Path, mode: str, expected: list[range]) -> None:
-    cards = [Card(index=index, bus=f"0000:0{index}:00") for index in range(3)]
+    cards = [GpuIdentity(index=index, bus=f"0000:0{index}:00") for index in range(3)]
     files = {f"bus/pci/devices/{card.bus}.0/numa_node": str(card.index // 2) for card in cards}
     files |= {"devices/system/node/node0/cpulist": "0-7\n", "devices/system/node/node1/cpulist": "8-15\n"}
     for cpu in range(16):

@@ -34,12 +34,12 @@ class ScriptedMachine:
         self, answers: dict[type, Sequence[act.Action] | Callable[[Any], Sequence[act.Action]]]
     ) -> None:
         self.answers = answers
-        self.told: list[evt.Event] = []
+        self.received: list[evt.Event] = []
         self.deadline_s: float | None = None
         self.nodes_away: frozenset[str] = frozenset()
 
     def step(self, event: evt.Event, now_s: float) -> list[act.Action]:
-        self.told.append(event)
+        self.received.append(event)
         answer = self.answers.get(type(event), ())
         return list(answer(event) if callable(answer) else answer)
 
@@ -65,7 +65,7 @@ class Job:
             spec=SPEC,
             token=TOKEN,
             ledger=self.ledger,
-            say=lambda text, level: self.logs.append((text, level)),
+            log_line=lambda text, level: self.logs.append((text, level)),
             **options,
         )
         self.server = Server(build_app(self.controller), bind("127.0.0.1", 0))
@@ -113,7 +113,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-def play(
+def run_scenario(
     folder: Path,
     machine: ScriptedMachine,
     scenario: Callable[[Job, asyncio.Task[int]], Awaitable[None]],

@@ -24,8 +24,8 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    play,
     receive,
+    run_scenario,
     until,
 )
 
@@ -49,10 +49,10 @@ def test_entries_are_durable_before_later_actions_run(tmp_path: Path) -> None:
             with LedgerReader(tmp_path / "ledger.sqlite") as reader:
                 on_disk_when_logged.append(len(reader.entries()))
 
-        job.controller._say = count_entries
+        job.controller._log_line = count_entries
         job.controller.request_stop("SIGTERM")
 
-    _, code = play(tmp_path, machine, scenario)
+    _, code = run_scenario(tmp_path, machine, scenario)
     assert code == 5 and on_disk_when_logged == [2]
     with LedgerReader(tmp_path / "ledger.sqlite") as reader:
         assert [entry.kind for entry in reader.entries()] == ["incident", "generation", "end"]
@@ -87,8 +87,8 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
             job.controller.request_stop("SIGTERM")
             assert isinstance(await receive(socket), Stop)
 
-    job, _ = play(tmp_path, machine, scenario)
-    assert sum(isinstance(event, evt.PersistFailed) for event in machine.told) == 1
+    job, _ = run_scenario(tmp_path, machine, scenario)
+    assert sum(isinstance(event, evt.PersistFailed) for event in machine.received) == 1
     assert [text for text, level in job.logs if level == "error"] == [
         f"cannot write {tmp_path}/ledger.sqlite: disk full"
     ]
@@ -107,8 +107,8 @@ def test_deadline_fires_without_other_events(tmp_path: Path) -> None:
         await running
 
     begun = time.monotonic()
-    _, code = play(tmp_path, machine, scenario)
-    assert code == 5 and [type(event) for event in machine.told] == [evt.Ticked]
+    _, code = run_scenario(tmp_path, machine, scenario)
+    assert code == 5 and [type(event) for event in machine.received] == [evt.Ticked]
     assert time.monotonic() - begun >= 0.2
 
 
@@ -125,7 +125,7 @@ def test_state_machine_crash_ends_the_job_with_a_hard_stop(tmp_path: Path) -> No
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
             assert await receive(socket) == Stop(hard=True, exit_code=70, reason="internal error")
 
-    job, code = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario)
+    job, code = run_scenario(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario)
     assert code == INTERNAL_ERROR_END.exit_code and job.logs[-1][1] == "error"
     assert changes == [("job.ended", {"exit_code": 70, "reason": "internal error"})]
 
@@ -145,7 +145,7 @@ def test_crashed_controller_tells_reconnecting_agents_to_retry(
                 pass
         assert rejected.value.rcvd is not None and rejected.value.rcvd.code == 1013
 
-    job, _ = play(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, outlived=True)
+    job, _ = run_scenario(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, outlived=True)
     assert "the nodes continue without a controller" in job.logs[-1][0] and not changes, (
         "the job has not ended"
     )

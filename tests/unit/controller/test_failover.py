@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from keepstep.controller import failover as module
-from keepstep.controller.failover import Replicator, Succession, SupersededError, join_with_or
-from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy
+from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError, join_with_or
+from keepstep.core.failover.election import FIRST_SEAT, Follower, Quorum
 from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
 from keepstep.ledger.store import Ledger
@@ -35,7 +35,7 @@ class Node:
         return self.name not in self.job.away
 
     @property
-    def heard_s(self) -> float:
+    def last_seen_s(self) -> float:
         return time.monotonic() - (60.0 if self.name in self.job.silent else 0.0)
 
 
@@ -44,7 +44,7 @@ class Job:
 
     def __init__(self, folder: Path) -> None:
         self.ledger = Ledger(folder / "ledger.sqlite")
-        self.nodes = {name: Deputy(name) for name in "abc"}
+        self.nodes = {name: Follower(name) for name in "abc"}
         self.away: set[str] = set()
         self.silent: set[str] = set()
         self.full: set[str] = set()
@@ -52,10 +52,10 @@ class Job:
         self.deputies = Replicator(
             self.ledger,
             self.ask,
-            Succession(council=Council(), kit={}, after_s=1.0),
+            FailoverConfig(council=Quorum(), kit={}, after_s=1.0),
             links={name: Node(self, name) for name in self.nodes},
             note=lambda body: self.write("note", body),
-            say=lambda text, level: self.logs.append(text),
+            log_line=lambda text, level: self.logs.append(text),
         )
         self.write("job", {})
         for number, name in enumerate(self.nodes, 1):

@@ -11,8 +11,8 @@ from rich.console import Console
 from keepstep.cli.health_view import health_table
 from keepstep.controller.health import MAX_READINGS, HealthMonitor
 from keepstep.core.events import OTHERS, ComputeTimed, HealthSeen, SignalSeen
-from keepstep.core.policy.engine import PolicyBook, Whereabouts
-from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy, Rule
+from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 
@@ -68,7 +68,7 @@ def test_other_jobs_device_is_ignored_and_unknown_slot_is_rejected() -> None:
 def test_readings_matching_a_rule_are_evaluated_but_source_status_is_not() -> None:
     coded = signal(source="kernel", kind="xid", code=13)
     assert make_monitor().record("n1", [signal(), coded, signal(kind="source", severity="warn")]) == [coded]
-    mine = Rule(name="mine", action=Act.ALERT, kind="memory_used", above=0.4)
+    mine = Rule(name="mine", action=PolicyAction.ALERT, kind="memory_used", above=0.4)
     assert make_monitor(Policy(rules=(mine, *DEFAULT_RULES))).record("n1", [signal()]) == [signal()]
 
 
@@ -79,8 +79,8 @@ def test_first_healthy_reading_resets_the_policy_window() -> None:
     for item in (healthy, HOT, healthy, healthy, HOT):
         counted += monitor.record("n1", [item])
     assert counted == [HOT, healthy, HOT]
-    judge = PolicyBook(Policy())
-    where = Whereabouts(ranks=(1,), node_ranks=(1,))
+    judge = PolicyEngine(Policy())
+    where = AffectedRanks(ranks=(1,), node_ranks=(1,))
     assert [judge.judge(item, where, at_s) for at_s, item in zip((0.0, 5.0, 12.0), counted, strict=True)] == [
         None
     ] * 3

@@ -30,7 +30,7 @@ def run(tmp_path: Path) -> RunDirectory:
     run_dir = RunDirectory(tmp_path / "run")
     run_dir.make()
     run_dir.publish_address("http://127.0.0.1:7", "j-1", "secret")
-    resume.keep(run_dir, SPEC, "127.0.0.1", 7)
+    resume.save_job_file(run_dir, SPEC, "127.0.0.1", 7)
     machine = JobMachine(CONFIG)
     actions = machine.step(AgentJoined(node="n", slots=2), 1.0)
     actions += machine.step(WorkerIdle(worker=0, readiness="warm"), 2.0)
@@ -46,7 +46,7 @@ def test_resume_restores_ranks_token_address_and_spec(run: RunDirectory) -> None
     described = dataclasses.replace(
         SPEC, job="another-name-by-default", working_dir="/elsewhere", spares=3, env={}
     )
-    resumed = resume.take_up(run, described)
+    resumed = resume.open_run(run, described)
     assert (resumed.host, resumed.port, resumed.token) == ("127.0.0.1", 7, "secret")
     assert resumed.spec == dataclasses.replace(SPEC, spares=3), "only the adjustable settings change"
     machine = resumed.machine(dataclasses.replace(CONFIG, spares=3))
@@ -67,25 +67,25 @@ def test_resume_restores_ranks_token_address_and_spec(run: RunDirectory) -> None
 )
 def test_different_job_is_rejected(run: RunDirectory, changed: dict[str, object], reason: str) -> None:
     with pytest.raises(UsageError, match=reason):
-        resume.take_up(run, dataclasses.replace(SPEC, **changed))  # type: ignore[arg-type]
+        resume.open_run(run, dataclasses.replace(SPEC, **changed))  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="its job is 'j-1', not 'j-2'"):
-        resume.take_up(run, SPEC, job="j-2")
-    resume.take_up(run, SPEC, job="j-1").ledger.close()  # the failed attempts released the lock
+        resume.open_run(run, SPEC, job="j-2")
+    resume.open_run(run, SPEC, job="j-1").ledger.close()  # the failed attempts released the lock
 
 
 def test_ended_job_is_not_resumed(run: RunDirectory) -> None:
     with Ledger(run.ledger) as ledger:
         ledger.append("end", {"exit_code": 3, "reason": "over"})
         ledger.append("note", {"text": "late diagnostics"})
-        assert resume.is_over(ledger)
+        assert resume.has_ended(ledger)
     with pytest.raises(UsageError, match=r"that has ended \(exit code 3\): choose another --log-dir"):
-        resume.take_up(run, SPEC)
+        resume.open_run(run, SPEC)
 
 
 def test_two_controllers_never_write_one_ledger(run: RunDirectory) -> None:
-    first = resume.take_up(run, SPEC)
+    first = resume.open_run(run, SPEC)
     with pytest.raises(UsageError, match="is being written by another controller"):
-        resume.take_up(run, SPEC)
+        resume.open_run(run, SPEC)
     first.ledger.close()
 
 
@@ -94,7 +94,7 @@ def test_altered_ledger_is_not_resumed(run: RunDirectory) -> None:
         db.execute("DROP TRIGGER entries_are_never_changed")
         db.execute("UPDATE entries SET body = '{}' WHERE sequence = 2")
     with pytest.raises(UsageError, match="is damaged and cannot be resumed: entry 2"):
-        resume.take_up(run, SPEC)
+        resume.open_run(run, SPEC)
 
 
 def test_resume_requires_the_token_and_the_job_file(run: RunDirectory) -> None:
@@ -102,11 +102,11 @@ def test_resume_requires_the_token_and_the_job_file(run: RunDirectory) -> None:
     with pytest.raises(
         UsageError, match=r"cannot read the token of the run in .*: pass it with --token-file"
     ):
-        resume.take_up(run, SPEC)
-    resume.take_up(run, SPEC, token="given").ledger.close()
+        resume.open_run(run, SPEC)
+    resume.open_run(run, SPEC, token="given").ledger.close()
     run.job_file.write_text("{}")
     with pytest.raises(UsageError, match=r"already holds a run that cannot be resumed \(job.json"):
-        resume.take_up(run, SPEC, token="given")
+        resume.open_run(run, SPEC, token="given")
 
 
 def test_job_file_is_private(run: RunDirectory) -> None:

@@ -15,7 +15,16 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Stop
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, play, receive, until
+from tests.unit.controller.scripted import (
+    END,
+    HELLO,
+    Job,
+    ScriptedMachine,
+    agent,
+    receive,
+    run_scenario,
+    until,
+)
 
 
 def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path) -> None:
@@ -33,7 +42,7 @@ def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path) -> None:
             await running
             assert 2.0 + UNRESPONSIVE_S - 0.5 < time.monotonic() - began_s < STOP_TIMEOUT_S - 2
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_dropped_agent_can_rejoin(tmp_path: Path) -> None:
@@ -45,10 +54,10 @@ def test_dropped_agent_can_rejoin(tmp_path: Path) -> None:
             await socket.send(encode(evt.NodeProgressed(node="n", generation=0, published=1, steps={1: 1})))
             await asyncio.wait_for(socket.wait_closed(), 10)
         async with agent(job):
-            await until(lambda: sum(isinstance(event, evt.AgentJoined) for event in machine.told) == 2)
+            await until(lambda: sum(isinstance(event, evt.AgentJoined) for event in machine.received) == 2)
             job.controller.request_stop("SIGTERM", hard=True)
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_agent_being_admitted_when_the_job_ends_is_rejected(tmp_path: Path) -> None:
@@ -67,7 +76,7 @@ def test_agent_being_admitted_when_the_job_ends_is_rejected(tmp_path: Path) -> N
             await asyncio.wait_for(socket.wait_closed(), 5)
             assert (socket.close_code, socket.close_reason) == CLOSE_JOB_ENDED
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_agent_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) -> None:
@@ -77,7 +86,7 @@ def test_agent_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) 
         async with agent(job) as socket:
             assert isinstance(await receive(socket), Stop)
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> None:
@@ -98,4 +107,4 @@ def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> 
         await running
         assert time.monotonic() - began_s < RECONNECT_WAIT_S + 1
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)

@@ -86,7 +86,7 @@ def is_tracked(thing: object) -> bool:
 
 
 def test_full_collection_freezes_survivors():
-    with tuning.short_pauses():
+    with tuning.short_gc_pauses():
         cyclic = Cyclic()
         gc.collect()
         assert not is_tracked(cyclic)
@@ -96,7 +96,7 @@ def test_full_collection_freezes_survivors():
 
 def test_frozen_garbage_is_collected_after_the_unfreeze_interval(monkeypatch):
     monkeypatch.setattr(tuning, "UNFREEZE_INTERVAL_S", 0.0)
-    with tuning.short_pauses():
+    with tuning.short_gc_pauses():
         cyclic = Cyclic()
         gc.collect()
         gone = weakref.ref(cyclic)

@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from keepstep.controller.webhook import MAX_WAITING, Webhook
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from tests.support.needs import needs
 
 SECRET = "a secret of the receiver"
@@ -105,15 +105,15 @@ class Harness:
 def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     async def run() -> None:
         harness = Harness(receiver.url)
-        index = IncidentBook()
-        index.on_change = harness.hook.tell
+        index = IncidentIndex()
+        index.on_change = harness.hook.notify
         harness.hook.start()
         index.add("incident", incident(), 1.0)
         index.add("incident_phase", incident(generations=[1]), 2.0)
         index.add("incident_closed", incident(resolution="rebuilt", total_s=0.2), 3.0)
         await harness.until(lambda: len(receiver.seen) == 2)
         await harness.hook.close()
-        assert harness.hook.numbers() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
+        assert harness.hook.stats() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
         assert harness.logs == []
 
     asyncio.run(run())
@@ -137,7 +137,7 @@ def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
     async def run() -> None:
         harness = Harness(receiver.url)
         harness.hook.start()
-        harness.hook.tell("incident.opened", incident(reason="x" * 10_000, victims=victims))
+        harness.hook.notify("incident.opened", incident(reason="x" * 10_000, victims=victims))
         await harness.until(lambda: harness.hook.counts["delivered"] == 1)
         await harness.hook.close()
 
@@ -156,8 +156,8 @@ def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> No
     async def run() -> None:
         harness = Harness(receiver.url, request_timeout_s=0.5)
         harness.hook.start()
-        harness.hook.tell("incident.opened", incident(1))
-        harness.hook.tell("incident.closed", incident(1))
+        harness.hook.notify("incident.opened", incident(1))
+        harness.hook.notify("incident.closed", incident(1))
         assert not receiver.seen, "queuing does not wait for the receiver"
         await harness.until(lambda: harness.hook.counts["delivered"] == 2)
         await harness.hook.close()
@@ -166,8 +166,8 @@ def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> No
         assert "delivery failed" in harness.logs[0] and "succeeding again" in harness.logs[1]
 
     asyncio.run(run())
-    numbers = [headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen]
-    assert len(set(numbers[:4])) == 1, "retries keep the delivery id"
+    stats = [headers["Keepstep-Delivery"] for _, headers, _ in receiver.seen]
+    assert len(set(stats[:4])) == 1, "retries keep the delivery id"
 
 
 def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: Receiver) -> None:
@@ -176,7 +176,7 @@ def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: R
     async def run() -> None:
         harness = Harness(receiver.url, secret=None, max_age_s=0.3)
         harness.hook.start()
-        harness.hook.tell("incident.opened", incident())
+        harness.hook.notify("incident.opened", incident())
         await harness.until(lambda: harness.hook.counts["dropped"] == 1)
         await harness.hook.close()
         assert "HTTP status 302" in harness.logs[0] and "dropped a webhook message" in harness.logs[1]
@@ -191,13 +191,13 @@ def test_queue_and_close_are_bounded_when_the_receiver_is_down(closed_url: str) 
         harness = Harness(closed_url, first_pause_s=60.0)
         harness.hook.start()
         for number in range(MAX_WAITING + 50):
-            harness.hook.tell("incident.opened", incident(number, reason="x" * 10_000))
-        assert harness.hook.numbers()["waiting"] == MAX_WAITING
+            harness.hook.notify("incident.opened", incident(number, reason="x" * 10_000))
+        assert harness.hook.stats()["waiting"] == MAX_WAITING
         # One line for the dropped messages and one for the failed delivery.
         await harness.until(lambda: len(harness.logs) == 2)
         async with asyncio.timeout(20):  # the next retry is at least 30 s away
             await harness.hook.close(timeout_s=0.2)
-        assert harness.hook.numbers()["waiting"] == 0 and harness.hook.counts["dropped"] == MAX_WAITING + 50
+        assert harness.hook.stats()["waiting"] == 0 and harness.hook.counts["dropped"] == MAX_WAITING + 50
         assert len(harness.logs) == 2, "each failure is logged once"
 
     asyncio.run(run())
@@ -208,14 +208,14 @@ def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
 
     async def run() -> None:
         harness = Harness(receiver.url, first_pause_s=60.0)
-        index = IncidentBook()
-        index.on_change = harness.hook.tell
+        index = IncidentIndex()
+        index.on_change = harness.hook.notify
         harness.hook.start()
         index.add("incident", incident(), 1.0)
         await harness.until(lambda: harness.hook.counts["retried"] == 1)
         index.add("end", {"exit_code": 137, "reason": "rank 1 died", "steps": 12, "by": ""}, 2.0)
         await harness.hook.close(timeout_s=15.0)  # the next retry is at least 30 s away
-        assert harness.hook.numbers() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
+        assert harness.hook.stats() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
 
     asyncio.run(run())
     last = json.loads(receiver.seen[-1][2])
@@ -251,7 +251,7 @@ def test_untrusted_certificate_prevents_delivery(tmp_path: Path) -> None:
     async def run() -> None:
         harness = Harness(receiver.url)
         harness.hook.start()
-        harness.hook.tell("incident.opened", incident())
+        harness.hook.notify("incident.opened", incident())
         await harness.until(lambda: bool(harness.logs))
         await harness.hook.close(timeout_s=0.1)
         assert (

@@ -27,6 +27,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.types import Attempt, Generation, Lineage, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
+    BarrierPassed,
     BlockEnded,
     CastVote,
     CollectiveFailed,
@@ -34,7 +35,6 @@ from keepstep.core.worker.events import (
     Connected,
     CopyCompleted,
     CopyStarted,
-    GatePassed,
     GradientsCompleted,
     Interrupted,
     Leave,
@@ -63,9 +63,9 @@ class AnyJob(RuleBasedStateMachine):
     @initialize(size=st.integers(1, 3), spares=st.integers(0, 2), observe=st.booleans())
     def begin(self, size: int, spares: int, observe: bool) -> None:
         self.machine = JobMachine(JobConfig(world_size=size, spares=spares, observe=observe))
-        self.tell(AgentJoined(node="n", slots=size + spares))
+        self.send(AgentJoined(node="n", slots=size + spares))
 
-    def tell(self, event) -> None:
+    def send(self, event) -> None:
         self.now_s += 0.01
         for action in self.machine.step(event, self.now_s):
             assert not self.ended, "nothing follows the end of the job"
@@ -92,32 +92,32 @@ class AnyJob(RuleBasedStateMachine):
 
     @rule(worker=any_worker, hot=st.booleans())
     def became_idle(self, worker: int, hot: bool) -> None:
-        self.tell(WorkerIdle(worker=worker, readiness="hot" if hot else "warm"))
+        self.send(WorkerIdle(worker=worker, readiness="hot" if hot else "warm"))
 
     @rule(count=st.integers(1, 5))
     def all_become_idle(self, count: int) -> None:
         for worker in sorted(self.started)[-count:]:
-            self.tell(WorkerIdle(worker=worker, readiness="warm"))
+            self.send(WorkerIdle(worker=worker, readiness="warm"))
 
     @rule(worker=any_worker, status=st.sampled_from([0, 1, -9, -11]), published=st.integers(0, 5))
     def exited(self, worker: int, status: int, published: int) -> None:
-        self.tell(WorkerExited(worker=worker, status=status, step=published, published=published))
+        self.send(WorkerExited(worker=worker, status=status, step=published, published=published))
 
     @rule(worker=any_worker)
     def suspected(self, worker: int) -> None:
-        self.tell(WorkerSuspected(worker=worker, reason="stopped"))
+        self.send(WorkerSuspected(worker=worker, reason="stopped"))
 
     @rule(worker=any_worker, generation=st.integers(0, 5))
     def failure_reported(self, worker: int, generation: int) -> None:
-        self.tell(FailureReported(worker=worker, generation=generation, reason="closed"))
+        self.send(FailureReported(worker=worker, generation=generation, reason="closed"))
 
     @rule(worker=any_worker, generation=st.integers(0, 5), step=st.integers(0, 5))
     def progressed(self, worker: int, generation: int, step: int) -> None:
-        self.tell(Progressed(worker=worker, generation=generation, step=step, published=step))
+        self.send(Progressed(worker=worker, generation=generation, step=step, published=step))
 
     @rule(worker=any_worker, generation=st.integers(0, 5), goal=st.none() | st.integers(0, 5))
     def recovery_planned(self, worker: int, generation: int, goal: int | None) -> None:
-        self.tell(
+        self.send(
             RecoveryPlanned(
                 worker=worker,
                 generation=generation,
@@ -132,19 +132,19 @@ class AnyJob(RuleBasedStateMachine):
     @rule(generation=st.integers(0, 5))
     def all_resume(self, generation: int) -> None:
         for worker in sorted(self.members):
-            self.tell(Resumed(worker=worker, generation=generation, step=3))
+            self.send(Resumed(worker=worker, generation=generation, step=3))
 
     @rule(worker=any_worker, hardware=st.booleans())
     def failed(self, worker: int, hardware: bool) -> None:
-        self.tell(ScriptFailed(worker=worker, summary="s", traceback="t", hardware=hardware))
+        self.send(ScriptFailed(worker=worker, summary="s", traceback="t", hardware=hardware))
 
     @rule(worker=any_worker, refusal=st.sampled_from(["", "no loop"]))
     def script_ends(self, worker: int, refusal: str) -> None:
-        self.tell(ScriptEnded(worker=worker, refusal=refusal))
+        self.send(ScriptEnded(worker=worker, refusal=refusal))
 
     @rule(worker=any_worker)
     def finished(self, worker: int) -> None:
-        self.tell(WorkerFinished(worker=worker, step=9))
+        self.send(WorkerFinished(worker=worker, step=9))
 
     @rule(seconds=st.sampled_from([0.1, 3.0, 40.0]))
     def time_passes(self, seconds: float) -> None:
@@ -154,7 +154,7 @@ class AnyJob(RuleBasedStateMachine):
             if due_s is None or due_s > until_s:
                 break
             self.now_s = due_s
-            self.tell(Ticked())
+            self.send(Ticked())
         else:
             raise AssertionError("the machine requests ticks forever")
         self.now_s = max(self.now_s, until_s)
@@ -164,7 +164,7 @@ class AnyJob(RuleBasedStateMachine):
     def controller_restarts(self) -> None:
         self.machine = JobMachine.resume(self.machine.config, self.ledger)
         alive = tuple(sorted(self.started))
-        self.tell(AgentJoined(node="n", slots=5, workers=alive))
+        self.send(AgentJoined(node="n", slots=5, workers=alive))
 
     @invariant()
     def snapshot_is_json(self) -> None:
@@ -219,7 +219,7 @@ class AnyWorker(RuleBasedStateMachine):
     @precondition(lambda self: self.on(WorkerPhase.GATE))
     @rule()
     def barrier_passes(self) -> None:
-        self.take(GatePassed())
+        self.take(BarrierPassed())
 
     @precondition(lambda self: self.on(WorkerPhase.UPDATE, WorkerPhase.ROLL))
     @rule()
@@ -261,10 +261,10 @@ class AnyWorker(RuleBasedStateMachine):
     def receives(self, whole: bool) -> None:
         self.take(CopyStarted())
         assert not self.machine.has_state
-        verdict = self.machine.verdict
-        assert verdict is not None and verdict.lineage is not None
+        recovery_plan = self.machine.recovery_plan
+        assert recovery_plan is not None and recovery_plan.lineage is not None
         if whole:
-            self.applied = [*verdict.lineage.tail]
+            self.applied = [*recovery_plan.lineage.tail]
             self.take(CopyCompleted())
         else:
             self.take(CollectiveFailed(reason="the source is gone"))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent.draining import Draining
+from keepstep.agent.draining import NodeDrainer
 from keepstep.config.settings import resolve
 from keepstep.core.actions import Announce
 from keepstep.core.events import Progressed
@@ -17,7 +17,7 @@ from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
 from keepstep.errors import UsageError
 from keepstep.trainer.runtime import timeouts
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 from tests.unit.core.harness import of, training
 from tests.unit.core.scheduling.test_migration import prepare, ready
 
@@ -27,16 +27,16 @@ LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0)
 
 @pytest.fixture
 def session(tmp_path: Path) -> Iterator[Any]:
-    with Page.create(str(tmp_path / "page"), 0) as page:
-        yield SimpleNamespace(page=page, link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})))
+    with WorkerSegment.create(str(tmp_path / "page"), 0) as segment:
+        yield SimpleNamespace(segment=segment, link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})))
 
 
 @pytest.mark.parametrize("name", ["members", "vote", "offer", "copy", "proof"])
 def test_worker_timeouts_scale_unless_set(session: Any, name: str) -> None:
     assert timeouts.timeout_s(session, name) == RULES[name].minimum_s
-    session.page.count_step(30 * 10**9, 0)
+    session.segment.count_step(30 * 10**9, 0)
     timeouts.measure(session, 40 * GB, started_now=True)
-    assert session.page.workload.startup_s > 0
+    assert session.segment.workload.startup_s > 0
     assert timeouts.timeout_s(session, name) > RULES[name].minimum_s
     session.link.welcome.timeouts[name] = 7.0
     assert timeouts.timeout_s(session, name) == 7.0
@@ -48,20 +48,20 @@ def test_replacement_extends_its_wait_by_the_survivors_measurements(session: Any
 
     def gather(prefix: str, count: int, limit_s: float) -> None:
         waits_s.append(limit_s)
-        timeouts.publish(SimpleNamespace(page=SimpleNamespace(workload=LARGE)), store)
+        timeouts.publish(SimpleNamespace(segment=SimpleNamespace(workload=LARGE)), store)
         raise TimeoutError
 
     store = SimpleNamespace(gather=gather, set=keys.__setitem__, get=keys.get, check=lambda _: bool(keys))
     with pytest.raises(TimeoutError):
         timeouts.gather_members(session, store, 3)
     assert waits_s == [600, pytest.approx(1780, abs=60)]
-    assert session.page.workload == LARGE
+    assert session.segment.workload == LARGE
 
 
 def test_drain_grace_scales(session: Any) -> None:
-    draining = Draining(SimpleNamespace(living=lambda: [session]), None, print, print)
+    draining = NodeDrainer(SimpleNamespace(living=lambda: [session]), None, print, print)
     assert draining.default_grace_s() == 20
-    session.page.workload = LARGE
+    session.segment.workload = LARGE
     assert draining.default_grace_s() == 1390
 
 
@@ -69,11 +69,11 @@ def test_drain_grace_scales(session: Any) -> None:
 def test_switch_timeout_follows_the_step_time(scale: bool, limit_s: float) -> None:
     job = training(spares=1, scale_switch_timeout=scale)
     for step in range(10, 15):
-        job.let_time_pass(30.0)
-        job.tell(Progressed(worker=0, generation=0, step=step, published=step))
+        job.advance_time(30.0)
+        job.send(Progressed(worker=0, generation=0, step=step, published=step))
     ready(job, prepare(job, 1))
-    assert not of(Announce, job.let_time_pass(limit_s - 5))
-    assert of(Announce, job.let_time_pass(10))
+    assert not of(Announce, job.advance_time(limit_s - 5))
+    assert of(Announce, job.advance_time(10))
 
 
 def test_step_timer_ignores_a_stall_and_a_restart() -> None:

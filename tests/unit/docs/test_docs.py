@@ -34,18 +34,18 @@ def test_the_guarantees_written_rules_are_those_that_decide() -> None:
     for rule in (
         f"at least {terms.target:.0%} of the failures that Keepstep has to resolve",
         f"a credit of {terms.credit:.0%} of the next renewal",
-        f"all of it within the last {classify.TORN_DOWN_S:g} s",
+        f"all of it within the last {classify.TEARDOWN_S:g} s",
         "a running controller writes an entry every hour, so one that has written none for a day and names no end was lost",
         f"Keepstep refused what it does, before its {PLACES[classify.SETUP_STEPS + 1]} step",
         f"at the same step, {WORDS[classify.SAME_FAILURES]} times, in new processes on more than one slot, and not by SIGKILL",
-        f"at most the {WORDS[classify.MOST_RECOMPUTED]} step that was under way was begun again",
+        f"at most the {WORDS[classify.MAX_RECOMPUTED]} step that was under way was begun again",
         f"named an Xid (not {xids}) or a machine check within the last {WORDS[int(RECENT_S / 60)]} minutes",
         "prints the head of the chain every hour",
     ):
         assert rule in text, rule
     kept = next(line for line in text.split(" | ") if "live migration;" in line)
     named = {outcome for outcome in classify.Outcome if outcome.value in kept.split("; ")}
-    assert named == set(classify.KEPT), "the outcomes that the table calls resolved"
+    assert named == set(classify.LOSSLESS_OUTCOMES), "the outcomes that the table calls resolved"
 
 
 def options(command: Any) -> set[str]:

@@ -16,13 +16,13 @@ import pytest
 from prometheus_client.core import Metric
 
 from keepstep.agent.metrics import NodeMetrics
-from keepstep.controller.metrics import JobMetrics, Meter
+from keepstep.controller.metrics import EventCounters, JobMetrics
 from keepstep.core.actions import Announce
 from keepstep.core.events import AgentJoined, NodeProgressed, Ticked
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.types import Generation
 from keepstep.ledger.store import Ledger
-from keepstep.wire.shared_memory import _WORD_PHASE, Page
+from keepstep.wire.shared_memory import _WORD_PHASE, WorkerSegment
 from tests.support.needs import needs
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -47,9 +47,9 @@ def job_families(tmp_path: Path, world_size: int = 2) -> list[Metric]:
         metrics = JobMetrics(
             job="j",
             mode="run",
-            meter=Meter(),
+            counters=EventCounters(),
             ledger=ledger,
-            picture=machine.snapshot,
+            snapshot=machine.snapshot,
             incidents=list,
             agents=lambda: (1, 0),
         )
@@ -64,9 +64,11 @@ def node_families() -> list[Metric]:
 
 
 def test_a_page_with_an_unknown_phase_does_not_end_the_metrics(tmp_path: Path) -> None:
-    with Page.create(str(tmp_path / "page"), 7) as page:
-        page._words[_WORD_PHASE] = 99
-        workers = SimpleNamespace(living=lambda: [SimpleNamespace(number=7, page=page, pid=os.getpid())])
+    with WorkerSegment.create(str(tmp_path / "page"), 7) as segment:
+        segment._words[_WORD_PHASE] = 99
+        workers = SimpleNamespace(
+            living=lambda: [SimpleNamespace(number=7, segment=segment, pid=os.getpid())]
+        )
         ranks, controller = SimpleNamespace(rank_of=lambda worker: 0), SimpleNamespace(lost_since_s=None)
         text = NodeMetrics("n", 2, workers, ranks, controller).text()  # type: ignore[arg-type]
         assert b'phase="unknown"' in text
@@ -111,20 +113,20 @@ def test_a_job_of_2000_ranks_has_as_many_series_as_a_small_one(tmp_path: Path) -
 
 
 def test_steps_are_counted_once_whoever_tells_of_them_and_across_a_new_world() -> None:
-    meter = Meter()
+    counters = EventCounters()
 
     def progress(published: int, now_s: float) -> None:
         event = NodeProgressed(node="n", generation=0, published=published, steps={})
-        meter.saw(event, [], now_s)
+        counters.on_event(event, [], now_s)
 
     for published, now_s in ((0, 0.0), (10, 1.0), (10, 1.1), (8, 1.2), (30, 3.0)):
         progress(published, now_s)
-    assert meter.steps_committed == 30 and meter.step_seconds == pytest.approx(2.0)
-    assert sum(meter.step_counts) == 20, "a span whose start was not seen has no step time"
+    assert counters.steps_committed == 30 and counters.step_seconds == pytest.approx(2.0)
+    assert sum(counters.step_counts) == 20, "a span whose start was not seen has no step time"
     fresh = Generation(number=1, ranks=(4, 5), fresh=True, store="n")
-    meter.saw(Ticked(), [Announce(generation=fresh, reason="again")], 4.0)
+    counters.on_event(Ticked(), [Announce(generation=fresh, reason="again")], 4.0)
     progress(5, 60.0)
-    assert meter.steps_committed == 35 and sum(meter.step_counts) == 20
+    assert counters.steps_committed == 35 and sum(counters.step_counts) == 20
 
 
 # ---- alerts -------------------------------------------------------------------------------------

@@ -21,10 +21,10 @@ def opened(path: Path) -> TextIO:
 def test_lines_go_to_the_right_stream_in_order(tmp_path: Path) -> None:
     with opened(tmp_path / "out") as out, opened(tmp_path / "err") as err:
         terminal = Terminal(out=out, err=err)
-        terminal.say("one\ntwo")
+        terminal.log_line("one\ntwo")
         terminal.line("a worker's")
-        terminal.say("bad", "error")
-        terminal.say("odd", "warning")
+        terminal.log_line("bad", "error")
+        terminal.log_line("odd", "warning")
         terminal.line("its stderr", error=True)
         terminal.close()
     assert (tmp_path / "out").read_text() == (
@@ -107,7 +107,7 @@ def test_terminal_shows_the_live_table_below_the_lines() -> None:
     leader, follower = os.openpty()
     with os.fdopen(follower, "w") as out:
         terminal = Terminal(out=out, err=out, draw=lambda: Text("THE TABLE"))
-        terminal.say("started")
+        terminal.log_line("started")
         terminal.line("\x1b[31mred\x1b[0m of a worker")
         time.sleep(0.6)
         terminal.close()

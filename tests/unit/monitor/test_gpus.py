@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.core.devices import Card, slot_of, visible_devices
+from keepstep.core.devices import GpuIdentity, slot_of, visible_devices
 from keepstep.core.events import OTHERS, UNKNOWN
 from keepstep.monitor.gpus import cards
 
@@ -24,16 +24,16 @@ def test_visible_devices_stop_at_the_first_invalid_entry(
 @pytest.mark.parametrize(
     ("card", "visible", "found"),
     [
-        (Card(index=1), None, (1, "")),
-        (Card(index=2), None, (None, OTHERS)),  # the node has two slots
-        (Card(index=5), ("4", "5", "6"), (1, "")),
-        (Card(index=6), ("4", "5", "6"), (None, OTHERS)),  # visible, and no slot uses it
-        (Card(index=0), ("4", "5"), (None, OTHERS)),
-        (Card(index=3, uuid="GPU-abcd"), ("1", "GPU-ab"), (1, "")),
-        (Card(index=3, uuid="GPU-ffff"), ("1", "GPU-ab"), (None, OTHERS)),
-        (Card(index=3), ("1", "GPU-ab"), (None, UNKNOWN)),
+        (GpuIdentity(index=1), None, (1, "")),
+        (GpuIdentity(index=2), None, (None, OTHERS)),  # the node has two slots
+        (GpuIdentity(index=5), ("4", "5", "6"), (1, "")),
+        (GpuIdentity(index=6), ("4", "5", "6"), (None, OTHERS)),  # visible, and no slot uses it
+        (GpuIdentity(index=0), ("4", "5"), (None, OTHERS)),
+        (GpuIdentity(index=3, uuid="GPU-abcd"), ("1", "GPU-ab"), (1, "")),
+        (GpuIdentity(index=3, uuid="GPU-ffff"), ("1", "GPU-ab"), (None, OTHERS)),
+        (GpuIdentity(index=3), ("1", "GPU-ab"), (None, UNKNOWN)),
         (
-            Card(index=3, uuid="GPU-ffff"),
+            GpuIdentity(index=3, uuid="GPU-ffff"),
             ("MIG-1",),
             (None, UNKNOWN),
         ),  # only the driver knows a MIG instance's parent GPU
@@ -41,7 +41,7 @@ def test_visible_devices_stop_at_the_first_invalid_entry(
     ],
 )
 def test_slot_n_has_the_nth_visible_device(
-    card: Card | None, visible: tuple[str, ...] | None, found: tuple[int | None, str]
+    card: GpuIdentity | None, visible: tuple[str, ...] | None, found: tuple[int | None, str]
 ) -> None:
     assert slot_of(card, 2, visible) == found
 
@@ -53,7 +53,7 @@ def test_gpus_are_sorted_by_pci_address_without_a_driver(tmp_path: Path) -> None
             f"Model: \t H100\nGPU UUID: \t {uuid}\nDevice Minor: \t 1\n"
         )
     assert cards(tmp_path) == (
-        Card(index=0, bus="0000:18:00", uuid="GPU-a"),
-        Card(index=1, bus="0000:3b:00", uuid="GPU-b"),
+        GpuIdentity(index=0, bus="0000:18:00", uuid="GPU-a"),
+        GpuIdentity(index=1, bus="0000:3b:00", uuid="GPU-b"),
     )
     assert cards(tmp_path / "none") == ()

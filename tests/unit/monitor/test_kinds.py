@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from keepstep.config.settings import SOURCES
-from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Act, Rule
-from keepstep.launcher.health_sources import CLASSES
+from keepstep.core.policy.rules import ANY, DEFAULT_RULES, PolicyAction, Rule
+from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 NODE_LEVEL_SOURCES = ("host", "infiniband")  # their signals apply to the node, not to a slot
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
@@ -32,18 +32,18 @@ def default_action(source: str, kind: str, what: str) -> str:
     if not rules:
         return "alert (`others`)"
     [rule] = rules
-    drains = rule.action is Act.MIGRATE and source in NODE_LEVEL_SOURCES
+    drains = rule.action is PolicyAction.MIGRATE and source in NODE_LEVEL_SOURCES
     words = f"{'drain' if drains else rule.action.value} (`{rule.name}`)"
     return f"warn: alert (`others`); critical: {words}" if rule.severity == "critical" else words
 
 
 def test_every_configurable_source_is_registered_under_its_name() -> None:
-    assert tuple(CLASSES) == SOURCES
-    assert [source.name for source in CLASSES.values()] == list(SOURCES)
+    assert tuple(SOURCE_CLASSES) == SOURCES
+    assert [source.name for source in SOURCE_CLASSES.values()] == list(SOURCES)
 
 
 def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
-    sent = {(source.name, kind) for source in CLASSES.values() for kind in source.kinds}
+    sent = {(source.name, kind) for source in SOURCE_CLASSES.values() for kind in source.kinds}
     for rule in DEFAULT_RULES:
         if rule.source == "straggler":
             continue  # the controller compares the ranks itself
@@ -54,7 +54,7 @@ def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
 
 def test_docs_list_every_signal_with_its_default_action() -> None:
     page = PAGE.read_text(encoding="utf-8")
-    for source in CLASSES.values():
+    for source in SOURCE_CLASSES.values():
         for kind, what in source.kinds.items():
             shown = "any" if kind == "*" else f"`{kind}`"
             row = f"| {source.name} | {shown} | {what} | {default_action(source.name, kind, what)} |"

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 from keepstep.core.events import HealthSeen, SignalSeen
-from keepstep.monitor.runner import MAX_SIGNALS, MAX_SIGNALS_PER_POLL, Watch
+from keepstep.monitor.runner import MAX_SIGNALS, MAX_SIGNALS_PER_POLL, SourceRunner
 from keepstep.monitor.source import NotHereError
 
 LIMIT_S = 30.0
@@ -40,7 +40,7 @@ def signal(source: str, kind: str = "k") -> SignalSeen:
 
 
 def run_until(
-    watch: Watch, until: Callable[[list[SignalSeen]], bool]
+    watch: SourceRunner, until: Callable[[list[SignalSeen]], bool]
 ) -> tuple[list[SignalSeen], list[HealthSeen]]:
     """Run until the signals satisfy `until`."""
     signals: list[SignalSeen] = []
@@ -77,7 +77,7 @@ def test_hung_source_is_reported_and_others_continue() -> None:
 
     good = ScriptedSource("good", lambda: [signal("good")])
     bad = ScriptedSource("bad", hang, list)
-    watch = Watch("n", [bad, good], deadline_s=0.1)
+    watch = SourceRunner("n", [bad, good], deadline_s=0.1)
     after: list[int] = []
 
     def until(signals: list[SignalSeen]) -> bool:
@@ -97,7 +97,7 @@ def test_failing_source_is_reported_once_per_error_and_recovers() -> None:
         raise RuntimeError("no such register")
 
     source = ScriptedSource("s", fail, fail, fail, lambda: [signal("s")])
-    signals, _ = run_until(Watch("n", [source]), lambda found: any(s.kind == "k" for s in found))
+    signals, _ = run_until(SourceRunner("n", [source]), lambda found: any(s.kind == "k" for s in found))
     assert states(signals, "s")[:2] == ["running", "failed: RuntimeError: no such register"]
     assert len(states(signals, "s")) <= 3
 
@@ -105,7 +105,7 @@ def test_failing_source_is_reported_once_per_error_and_recovers() -> None:
 def test_missing_requirement_is_logged_only_for_requested_sources() -> None:
     logs: list[str] = []
     quiet, named = ScriptedSource("quiet", missing="a driver"), ScriptedSource("named", missing="a command")
-    watch = Watch("n", [quiet, named], asked=["named"], say=lambda text, level: logs.append(text))
+    watch = SourceRunner("n", [quiet, named], asked=["named"], log_line=lambda text, level: logs.append(text))
     signals, _ = run_until(watch, lambda found: len(found) >= 2)
     assert logs == ["health source named: requires a command"]
     assert states(signals, "quiet") == ["requires a driver"]
@@ -113,6 +113,8 @@ def test_missing_requirement_is_logged_only_for_requested_sources() -> None:
 
 def test_signals_per_poll_and_per_message_are_limited() -> None:
     source = ScriptedSource("s", lambda: [signal("s", str(i)) for i in range(3 * MAX_SIGNALS_PER_POLL)], list)
-    signals, messages = run_until(Watch("n", [source]), lambda found: len(found) >= MAX_SIGNALS_PER_POLL)
+    signals, messages = run_until(
+        SourceRunner("n", [source]), lambda found: len(found) >= MAX_SIGNALS_PER_POLL
+    )
     assert sum(s.kind != "source" for s in signals) == MAX_SIGNALS_PER_POLL
     assert max(len(m.signals) for m in messages) <= MAX_SIGNALS

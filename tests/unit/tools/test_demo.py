@@ -19,7 +19,7 @@ from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView, trend
-from keepstep.tools.local_job import Harm, JobFailed
+from keepstep.tools.local_job import JobFailed, SentSignal
 
 
 def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
@@ -45,7 +45,7 @@ def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
     return found
 
 
-SENT = Harm(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
+SENT = SentSignal(rank=1, worker=1, pid=4242, signal=signal.SIGKILL, at_s=4.5)
 INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "steps_recomputed": 1}
 
 

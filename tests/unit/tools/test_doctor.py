@@ -190,7 +190,7 @@ def test_read_only_token_skips_network_measurement_with_warning(
         found.extend(await asyncio.to_thread(lambda: list(reader.checks())))
         job.controller.request_stop("SIGTERM", hard=True)
 
-    scripted.play(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
+    scripted.run_scenario(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
     assert "failed" not in [check.outcome for check in found]
     assert found[-1].outcome == "warning" and "may only read" in found[-1].found
 
@@ -256,7 +256,9 @@ def test_unsupported_pytorch_warns_with_version_to_install(monkeypatch: pytest.M
     assert (check.outcome, check.found) == ("warning", "PyTorch 2.15.1, without CUDA")
     assert "torch==2.13.*" in check.fix
     monkeypatch.setattr(torch, "__version__", "2.15.1")
-    line = torch_compat.explain([torch_compat.Missing("torch.thing", torch_compat.COMMIT_BARRIER, "is missing")])
+    line = torch_compat.explain(
+        [torch_compat.Missing("torch.thing", torch_compat.COMMIT_BARRIER, "is missing")]
+    )
     assert line.startswith("PyTorch 2.15.1: torch.thing is missing") and line.endswith(
         "requires PyTorch 2.11 to 2.14"
     )

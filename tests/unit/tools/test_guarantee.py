@@ -20,7 +20,7 @@ from keepstep.cli.main import run
 from keepstep.controller import verify_ledger
 from keepstep.core.actions import Persist
 from keepstep.errors import UsageError
-from keepstep.ledger.signing import Heads, Signer
+from keepstep.ledger.signing import HeadRecorder, Signer
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.tools.guarantee.view import percent
 from tests.support.disks import tiny_disk
@@ -399,7 +399,7 @@ def test_head_is_recorded_periodically(tmp_path: Path) -> None:
     notes: list[dict[str, Any]] = []
     lines: list[str] = []
 
-    async def a_while(heads: Heads) -> None:
+    async def a_while(heads: HeadRecorder) -> None:
         task = asyncio.create_task(heads.run(interval_s=0.001))
         while len(lines) < 2:
             await asyncio.sleep(0.001)
@@ -408,7 +408,9 @@ def test_head_is_recorded_periodically(tmp_path: Path) -> None:
     with Ledger(tmp_path / "ledger.sqlite") as ledger:
         entry = ledger.append("job", {})
         asyncio.run(
-            asyncio.wait_for(a_while(Heads(ledger, None, notes.append, lambda t, _: lines.append(t))), 30)
+            asyncio.wait_for(
+                a_while(HeadRecorder(ledger, None, notes.append, lambda t, _: lines.append(t))), 30
+            )
         )
     assert notes[0] == {"about": "head", "sequence": 1, "hash": entry.hash}
     assert lines[0] == f"ledger: 1 entries, head {entry.hash}"
@@ -434,7 +436,7 @@ def test_signed_heads_are_verified_with_the_public_key(
     assert "no head in it is signed" in guarantee(capsys, "verify", place, "--public-key", public[0], code=1)
     with Ledger(place / "ledger.sqlite") as ledger:
         last = ledger.tip[0]
-        Heads(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
+        HeadRecorder(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
     assert f"vouches for entries 1 to {last}" in guarantee(capsys, "verify", place, "--public-key", public[0])
     assert "not of this key" in guarantee(capsys, "verify", place, "--public-key", public[1], code=1)
     # A forger can copy a signature into a rewritten chain, but it signs a different hash.

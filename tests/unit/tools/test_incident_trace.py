@@ -14,7 +14,7 @@ from keepstep.core.actions import Persist
 from keepstep.core.events import StateReceived
 from keepstep.ledger.store import Ledger
 from keepstep.tools.report.incident_trace import trace
-from tests.unit.core.harness import Job, learn, training
+from tests.unit.core.harness import Job, report_plan, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
 
@@ -22,16 +22,16 @@ def killed() -> Job:
     """Return a job in which rank 1 of three dies, and worker 3 receives its state from both survivors."""
     job = training()
     job.die(1, step=7, published=6, first_evidence_s=job.now_s - 0.004)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     job.now_s += 0.05
     for worker in (0, 2, 3):
-        learn(job, worker, 7, course="receive" if worker == 3 else "keep")
-    job.tell(StateReceived(worker=3, generation=1, transfer_s=0.05, bytes=1000, sources=(0, 2)), 0.1)
+        report_plan(job, worker, 7, course="receive" if worker == 3 else "keep")
+    job.send(StateReceived(worker=3, generation=1, transfer_s=0.05, bytes=1000, sources=(0, 2)), 0.1)
     job.resume_all(step=8)
     return job
 
 
-def told(job: Job, **more: Any) -> dict[str, Any]:
+def closed_incident(job: Job, **more: Any) -> dict[str, Any]:
     [body] = job.persisted("incident_closed")
     return {**body, "state": "closed", "time_s": 1000.0, **more}
 
@@ -85,7 +85,7 @@ def test_rows_show_victim_survivor_and_replacement_at_ledger_times() -> None:
     states = [
         {"rank": 2, "alive": True, "waited_s": 0.25, "step": 7, "phase": "STEP", "at": "train.py:3 in f"}
     ]
-    incident = told(killed(), gathered={"stands": states})
+    incident = closed_incident(killed(), gathered={"stands": states})
     file = trace(incident)
     check_format(file)
     rows = spans(file["traceEvents"])
@@ -109,7 +109,7 @@ def test_rows_show_victim_survivor_and_replacement_at_ledger_times() -> None:
 
 
 def test_arrows_start_at_the_source_ranks() -> None:
-    events = trace(told(killed()))["traceEvents"]
+    events = trace(closed_incident(killed()))["traceEvents"]
     names = {event["tid"]: event["args"]["name"] for event in events if event["name"] == "thread_name"}
     assert [names[event["tid"]] for event in events if event["ph"] == "s"] == ["rank 0", "rank 2"]
     assert {names[event["tid"]] for event in events if event["ph"] == "f"} == {"rank 1"}
@@ -122,9 +122,9 @@ def test_migration_shows_preparation_and_source_worker() -> None:
     ready(job, prepare(job, 1))
     for worker in (0, 1, 2, 3):
         vote(job, worker)
-    job.tell(StateReceived(worker=3, generation=1, transfer_s=0.0005, bytes=17_400, sources=(1,)))
+    job.send(StateReceived(worker=3, generation=1, transfer_s=0.0005, bytes=17_400, sources=(1,)))
     job.resume_all(7)
-    file = trace(told(job))
+    file = trace(closed_incident(job))
     check_format(file)
     rows = spans(file["traceEvents"])
     assert rows["rank 1"][-1][0] == "worker 3 prepares, worker 1 trains" and "worker 1, which left" in rows

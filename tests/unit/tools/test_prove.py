@@ -15,7 +15,7 @@ from keepstep.core.faults import parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove import runs
 from keepstep.tools.prove.compare import Death, Difference, first_difference, usual_cause
-from keepstep.tools.prove.faults import Strike, beyond_the_end, deaths, read_faults, strikes
+from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections, read_faults
 from keepstep.tools.prove.record import RunRecord
 from keepstep.tools.prove.runs import Inconclusive, Proof, Request, Run, describe_result, run_proof
 from keepstep.tools.prove.view import ProveView
@@ -219,7 +219,7 @@ def test_fault_is_injected_when_its_worker_is_a_victim(tmp_path: Path) -> None:
     (tmp_path / "faults" / "1.done").write_text("2.0 worker 5\n")
     faults = read_faults(["rank=0,step=1", "rank=1,step=2"], ["rank=1,step=3"], 2)
     incidents = [{"number": 1, "victims": [{"worker": 4, "rank": 0, "step": 1}]}]
-    struck, marked_only, never = strikes(faults, tmp_path, incidents)
+    struck, marked_only, never = find_injections(faults, tmp_path, incidents)
     assert (struck.worker, struck.incident, struck.why_not(STEPS)) == (4, 1, "")
     assert not marked_only.struck and "worker 5 had already finished" in marked_only.why_not(STEPS)
     assert not never.struck and "rank 1 never reached at=random" in never.why_not(STEPS)
@@ -428,7 +428,7 @@ def test_fault_kind_of_the_other_option_is_rejected() -> None:
 
 
 def test_injection_json_includes_the_fault() -> None:
-    body = Strike(fault=parse_fault("rank=0,step=1,at=gate")).as_json()
+    body = Injection(fault=parse_fault("rank=0,step=1,at=gate")).as_json()
     assert body == {
         "rank": 0,
         "step": 1,

@@ -12,7 +12,7 @@ from keepstep.errors import WireError
 from keepstep.transfer.buffers import view
 from keepstep.transfer.checksum import BLOCK_BYTES, checksum
 from keepstep.transfer.manifest import Manifest, TensorSpec
-from keepstep.transfer.staging import Landing, outgoing
+from keepstep.transfer.staging import ReceiveBuffers, outgoing
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.bool, torch.int64, torch.complex64])
@@ -49,13 +49,13 @@ def test_view_rejects_unviewable_tensors_by_name() -> None:
 
 def test_only_noncontiguous_tensors_are_staged() -> None:
     plain, turned = torch.zeros(4), torch.zeros(3, 4).t()
-    landing = Landing([plain, turned, torch.zeros(2, requires_grad=True)])
+    landing = ReceiveBuffers([plain, turned, torch.zeros(2, requires_grad=True)])
     assert landing.staged_bytes == turned.nbytes
     source = torch.arange(12.0).reshape(3, 4).t()
     landing.views[0][:] = outgoing(torch.ones(4))
     landing.views[1][:] = outgoing(source)
     assert not turned.any()
-    landing.land()
+    landing.commit()
     assert torch.equal(turned, source) and torch.equal(plain, torch.ones(4)) and landing.staged_bytes == 0
 
 

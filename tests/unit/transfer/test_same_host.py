@@ -14,7 +14,7 @@ from keepstep.transfer import TransferError, same_host
 from keepstep.transfer.buffers import view
 from tests.unit.transfer.helpers import KEY, SIZES, copy, matches_source, serving, source_process
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("nursery")]
+pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("prefork")]
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from tests.unit.transfer.helpers import (
     source_process,
 )
 
-pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("nursery")]
+pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("prefork")]
 
 
 def test_live_source_takes_over_from_one_killed_mid_transfer() -> None:

@@ -10,7 +10,7 @@ from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
-from keepstep.wire.deltas import change_between, changed
+from keepstep.wire.deltas import apply_change, change_between
 from keepstep.wire.messages import AnnounceChange
 
 NAMES = st.sampled_from(["a", "b", "c", "d"])
@@ -38,7 +38,7 @@ def test_encoded_delta_reproduces_the_announcement(pair: tuple[Announce, Announc
     old, new = pair
     change = change_between(old, new)
     assert change is not None
-    assert changed(old, decode(encode(change))) == new
+    assert apply_change(old, decode(encode(change))) == new
 
 
 def test_full_restart_or_resize_has_no_delta() -> None:
@@ -55,11 +55,11 @@ def test_delta_against_an_unknown_generation_is_rejected(known: int | None) -> N
     change = AnnounceChange(base=5, number=6, ranks={}, donors={}, planned=False, store="", reason="")
     old = None if known is None else Announce(generation=Generation(number=known, ranks=(1,)), reason="")
     with pytest.raises(WireError, match="does not apply"):
-        changed(old, change)
+        apply_change(old, change)
 
 
 def test_delta_with_an_unknown_rank_is_rejected() -> None:
     old = Announce(generation=Generation(number=5, ranks=(1,)), reason="")
     change = AnnounceChange(base=5, number=6, ranks={1: 9}, donors={}, planned=False, store="", reason="")
     with pytest.raises(WireError, match="rank 1, but there are 1 ranks"):
-        changed(old, change)
+        apply_change(old, change)

@@ -14,19 +14,27 @@ import pytest
 from keepstep.errors import WireError
 from keepstep.trainer.distributed import fake_collectives
 from keepstep.wire import flight_recorder
-from keepstep.wire.flight_recorder import CODES, KEPT_CALLS, MAX_GROUPS, Ring, group_label, read, waited_ns
+from keepstep.wire.flight_recorder import (
+    CODES,
+    KEPT_CALLS,
+    MAX_GROUPS,
+    FlightRecorder,
+    group_label,
+    read,
+    waited_ns,
+)
 
 
 @pytest.fixture
-def recorder(tmp_path: Path) -> Ring:
-    return Ring.create(str(tmp_path / "worker-3.ring"), 3)
+def recorder(tmp_path: Path) -> FlightRecorder:
+    return FlightRecorder.create(str(tmp_path / "worker-3.ring"), 3)
 
 
 def test_every_supported_collective_has_a_code() -> None:
-    assert set(fake_collectives.ANSWERS) <= set(CODES)
+    assert set(fake_collectives.FAKES) <= set(CODES)
 
 
-def test_calls_are_numbered_and_marked_when_they_end(recorder: Ring) -> None:
+def test_calls_are_numbered_and_marked_when_they_end(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(2, "0-1#0", "0-1", 2, 1)
@@ -42,7 +50,7 @@ def test_calls_are_numbered_and_marked_when_they_end(recorder: Ring) -> None:
     assert read(recorder.copy())[0].calls[1].failed
 
 
-def test_last_hundred_calls_are_kept_and_numbering_continues(recorder: Ring) -> None:
+def test_last_hundred_calls_are_kept_and_numbering_continues(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -53,7 +61,7 @@ def test_last_hundred_calls_are_kept_and_numbering_continues(recorder: Ring) -> 
     assert [call.sequence for call in log.calls] == list(range(901, 1001))
 
 
-def test_late_completion_does_not_mark_a_newer_call(recorder: Ring) -> None:
+def test_late_completion_does_not_mark_a_newer_call(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -64,7 +72,7 @@ def test_late_completion_does_not_mark_a_newer_call(recorder: Ring) -> None:
     assert all(call.ended_ns == 0 for call in read(recorder.copy())[0].calls)
 
 
-def test_new_generation_restarts_numbering_and_keeps_older_calls(recorder: Ring) -> None:
+def test_new_generation_restarts_numbering_and_keeps_older_calls(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -77,7 +85,7 @@ def test_new_generation_restarts_numbering_and_keeps_older_calls(recorder: Ring)
     assert log.entered(0) == 2 and log.entered(1) == 1 and log.entered(7) == 0
 
 
-def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(recorder: Ring) -> None:
+def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -92,16 +100,16 @@ def test_point_to_point_calls_record_the_peer_and_keep_the_sequence(recorder: Ri
     ]
 
 
-def test_groups_beyond_the_limit_are_not_recorded(recorder: Ring) -> None:
+def test_groups_beyond_the_limit_are_not_recorded(recorder: FlightRecorder) -> None:
     assert all(recorder.add_group() for _ in range(MAX_GROUPS))
     assert recorder.add_group() is None
 
 
-def waited(recorder: Ring) -> int:
+def waited(recorder: FlightRecorder) -> int:
     return waited_ns(recorder.copy(), time.monotonic_ns())
 
 
-def test_wait_time_depends_only_on_the_latest_call(recorder: Ring) -> None:
+def test_wait_time_depends_only_on_the_latest_call(recorder: FlightRecorder) -> None:
     assert waited(recorder) == 0
     group = recorder.add_group()
     assert group is not None
@@ -114,7 +122,7 @@ def test_wait_time_depends_only_on_the_latest_call(recorder: Ring) -> None:
     group.ended(forgotten)
 
 
-def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: Ring) -> None:
+def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
@@ -125,7 +133,7 @@ def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: Ring) -> None:
     assert waited(recorder) == 0
 
 
-def test_recording_a_call_takes_microseconds(recorder: Ring) -> None:
+def test_recording_a_call_takes_microseconds(recorder: FlightRecorder) -> None:
     """It typically takes 1-2 us. The bound leaves room for a slow machine."""
     group = recorder.add_group()
     assert group is not None
@@ -139,14 +147,14 @@ def test_recording_a_call_takes_microseconds(recorder: Ring) -> None:
 def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:
     path = tmp_path / "worker-1.ring"
     code = (
-        "import os, signal, sys; from keepstep.wire.flight_recorder import Ring, CODES\n"
-        "g = Ring.create(sys.argv[1], 1).add_group(); g.begin(0, 'k', '0-1', 2, 0)\n"
+        "import os, signal, sys; from keepstep.wire.flight_recorder import FlightRecorder, CODES\n"
+        "g = FlightRecorder.create(sys.argv[1], 1).add_group(); g.begin(0, 'k', '0-1', 2, 0)\n"
         "for n in range(7): g.enter(CODES['allreduce'], n)\n"
         "os.kill(os.getpid(), signal.SIGKILL)\n"
     )
     ended = subprocess.run([sys.executable, "-c", code, str(path)], check=False, timeout=60)
     assert ended.returncode == -signal.SIGKILL
-    opened = Ring.open(str(path))
+    opened = FlightRecorder.open(str(path))
     assert [call.bytes for call in read(opened.copy())[0].calls] == list(range(7))
     opened.close()
     assert os.stat(path).st_mode & 0o777 == 0o600
@@ -155,7 +163,7 @@ def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:
 def test_file_in_another_format_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "x.ring").write_bytes(b"\0" * 100)
     with pytest.raises(WireError, match="not a flight recorder"):
-        Ring.open(str(tmp_path / "x.ring"))
+        FlightRecorder.open(str(tmp_path / "x.ring"))
 
 
 def test_corrupt_snapshot_is_read_without_error() -> None:

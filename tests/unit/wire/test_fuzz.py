@@ -23,18 +23,18 @@ from hypothesis import strategies as st
 
 from keepstep.core.actions import Announce
 from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, WorkerSuspected
-from keepstep.core.job.validation import doubt
+from keepstep.core.job.validation import validate_report
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.transfer import StateServer
 from keepstep.transfer import server as transfer_server
-from keepstep.transfer.protocol import REQUEST, answer
+from keepstep.transfer.protocol import REQUEST, recv_json
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import frame
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
 from keepstep.wire.registry import MESSAGE_TYPES, TAGS
-from tests.unit.transfer.copies import KEY, make_state, manifest_of, serving
+from tests.unit.transfer.helpers import KEY, make_state, manifest_of, serving
 
 EXAMPLES = int(os.environ.get("KEEPSTEP_FUZZ", "10000"))
 TIMEOUT_S = 0 if EXAMPLES > 10_000 else 300
@@ -216,7 +216,7 @@ def test_state_server_handles_arbitrary_requests(
         ours.sendall(frame(text) + b"".join(REQUEST.pack(*request) for request in requests))
         ours.shutdown(socket.SHUT_WR)
         with contextlib.suppress(OSError, WireError):
-            request = answer(theirs)
+            request = recv_json(theirs)
             assert request is not None
             source._reply(theirs, request)
 
@@ -227,4 +227,4 @@ def test_minimal_bodies_are_valid_messages() -> None:
     """
     for body in BODIES.values():
         message = decode(json.dumps(body).encode())
-        assert encode(message) and doubt(message, world_size=2, newest=1) is None
+        assert encode(message) and validate_report(message, world_size=2, newest=1) is None

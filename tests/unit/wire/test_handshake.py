@@ -16,7 +16,7 @@ def test_handshake_authenticates_both_sides() -> None:
     greeting = auth.greet(TOKEN, banner, b"hello")
     assert auth.verify_greeting(TOKEN, banner, greeting) == b"hello"
     answer = auth.reply(TOKEN, banner, greeting, b"welcome")
-    assert auth.message_of(TOKEN, banner, greeting, answer) == b"welcome"
+    assert auth.verify_reply(TOKEN, banner, greeting, answer) == b"welcome"
     assert TOKEN.encode() not in banner + greeting + answer
 
 
@@ -32,7 +32,7 @@ def test_listener_without_the_token_is_rejected() -> None:
     greeting = auth.greet(TOKEN, banner, b"hello")
     for answer in (b"", bytes(40), auth.reply("wrong", banner, greeting, b"welcome"), greeting):
         with pytest.raises(WireError, match="token"):
-            auth.message_of(TOKEN, banner, greeting, answer)
+            auth.verify_reply(TOKEN, banner, greeting, answer)
 
 
 def test_replayed_or_modified_greeting_is_rejected() -> None:
@@ -49,7 +49,7 @@ def test_reply_is_bound_to_its_greeting() -> None:
     banner = auth.make_banner()
     first, second = (auth.greet(TOKEN, banner, b"hello") for _ in range(2))
     with pytest.raises(WireError):
-        auth.message_of(TOKEN, banner, second, auth.reply(TOKEN, banner, first, b"welcome"))
+        auth.verify_reply(TOKEN, banner, second, auth.reply(TOKEN, banner, first, b"welcome"))
 
 
 def test_banner_of_another_service_is_rejected() -> None:

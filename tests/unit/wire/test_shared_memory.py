@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import WireError
-from keepstep.wire.shared_memory import KEPT_RECORDS, Page, Phase
+from keepstep.wire.shared_memory import KEPT_RECORDS, Phase, WorkerSegment
 
 LINEAGE = "0123456789abcdef" * 2
 OTHER = "f" * 32
@@ -44,7 +44,7 @@ def child(code: str, *args: str) -> Iterator[subprocess.Popen[str]]:
 
 
 def test_compute_times_of_the_latest_steps_are_kept(path: str) -> None:
-    with Page.create(path, worker=7) as mine, Page.open(path) as theirs:
+    with WorkerSegment.create(path, worker=7) as mine, WorkerSegment.open(path) as theirs:
         assert theirs.computed_ns(100) == []
         for step in range(300):
             mine.count_step(spent_ns=1000, computed_ns=step)
@@ -53,7 +53,7 @@ def test_compute_times_of_the_latest_steps_are_kept(path: str) -> None:
 
 
 def test_counters_written_by_one_mapping_are_read_by_another(path: str) -> None:
-    with Page.create(path, worker=7) as mine, Page.open(path) as theirs:
+    with WorkerSegment.create(path, worker=7) as mine, WorkerSegment.open(path) as theirs:
         assert theirs.worker == 7
         for number, name in enumerate(("step", "published", "generation", "collectives", "phase_since_ns")):
             setattr(mine, name, 2**63 + number)
@@ -68,7 +68,7 @@ def test_counters_written_by_one_mapping_are_read_by_another(path: str) -> None:
 
 
 def test_records_are_newest_first_and_start_is_preferred(path: str) -> None:
-    with Page.create(path, worker=0) as mine, Page.open(path) as theirs:
+    with WorkerSegment.create(path, worker=0) as mine, WorkerSegment.open(path) as theirs:
         mine.write_record("gate", 3, LINEAGE, b"gate three")
         mine.write_record("start", 3, LINEAGE, b"start three")
         mine.write_record("gate", 4, OTHER, b"")
@@ -86,7 +86,7 @@ def test_records_are_newest_first_and_start_is_preferred(path: str) -> None:
 
 
 def test_empty_lineage_differs_from_all_zeros(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         segment.write_record("start", 0, "", b"first")
         segment.write_record("start", 0, "0" * 32, b"zeros")
         first, zeros = segment.find("", 0), segment.find("0" * 32, 0)
@@ -95,7 +95,7 @@ def test_empty_lineage_differs_from_all_zeros(path: str) -> None:
 
 
 def test_retried_step_evicts_none_of_the_four_records(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         for step in range(5):
             segment.write_record("start", step, LINEAGE, b"start %d" % step)
             segment.write_record("gate", step, LINEAGE, b"gate %d" % step)
@@ -112,10 +112,10 @@ def test_retried_step_evicts_none_of_the_four_records(path: str) -> None:
 
 
 def test_second_writer_continues_the_sequence(path: str) -> None:
-    with Page.create(path, worker=0) as first:
+    with WorkerSegment.create(path, worker=0) as first:
         for step in range(3):
             first.write_record("start", step, LINEAGE, b"%d" % step)
-    with Page.open(path) as second:
+    with WorkerSegment.open(path) as second:
         for step in range(3, 6):
             second.write_record("start", step, LINEAGE, b"%d" % step)
         assert [record.step for record in second.records()] == [5, 4, 3, 2]
@@ -123,7 +123,7 @@ def test_second_writer_continues_the_sequence(path: str) -> None:
 
 
 def test_corrupt_byte_invalidates_only_its_record(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         segment.write_record("start", 1, LINEAGE, b"one " * 100)
         segment.write_record("start", 2, LINEAGE, b"two " * 100)
         data = Path(path).read_bytes()
@@ -139,7 +139,7 @@ def test_corrupt_byte_invalidates_only_its_record(path: str) -> None:
 
 
 def test_oversized_payload_error_names_both_sizes(path: str) -> None:
-    with Page.create(path, worker=0, record_bytes=1000) as segment:
+    with WorkerSegment.create(path, worker=0, record_bytes=1000) as segment:
         segment.write_record("start", 0, "", b"x" * 1000)
         with pytest.raises(ValueError, match=r"1001 bytes .* 1000 bytes"):
             segment.write_record("start", 1, "", b"x" * 1001)
@@ -147,25 +147,25 @@ def test_oversized_payload_error_names_both_sizes(path: str) -> None:
 
 
 def test_invalid_arguments_and_files_are_rejected(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         with pytest.raises(ValueError, match="'start' or 'gate'"):
             segment.write_record("end", 0, "", b"")
         with pytest.raises(ValueError, match="32 hex digits"):
             segment.write_record("start", 0, "abc", b"")
     with pytest.raises(FileExistsError):
-        Page.create(path, worker=0)
+        WorkerSegment.create(path, worker=0)
     with open(path, "r+b") as file:
         file.truncate(8192)
     with pytest.raises(WireError, match="8192 bytes"):
-        Page.open(path)
+        WorkerSegment.open(path)
     for content, error_text in ((b"", "too few"), (b"x" * 8192, "not a shared-memory segment")):
         Path(path).write_bytes(content)
         with pytest.raises(WireError, match=error_text):
-            Page.open(path)
+            WorkerSegment.open(path)
 
 
 def test_the_file_is_private_and_sparse(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         segment.write_record("start", 0, "", b"x" * 16384)
         status = os.stat(path)
         assert status.st_mode & 0o777 == 0o600
@@ -181,8 +181,8 @@ def test_module_imports_neither_torch_nor_numpy() -> None:
 
 WRITE_FOR_EVER = """
 import hashlib, sys
-from keepstep.wire.shared_memory import Page
-segment = Page.open(sys.argv[1])
+from keepstep.wire.shared_memory import WorkerSegment
+segment = WorkerSegment.open(sys.argv[1])
 step = max((record.step for record in segment.records()), default=-1) + 1
 print("writing", flush=True)
 while True:
@@ -193,7 +193,7 @@ while True:
 """
 
 
-def check_records(segment: Page) -> list[int]:
+def check_records(segment: WorkerSegment) -> list[int]:
     steps = []
     for record in segment.records():
         digest, body = record.payload[:32], record.payload[32:]
@@ -205,7 +205,7 @@ def check_records(segment: Page) -> list[int]:
 
 @pytest.mark.timeout(60)
 def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         seen: set[int] = set()
         with child(WRITE_FOR_EVER, path):
             until = time.monotonic() + 1.5
@@ -218,7 +218,7 @@ def test_concurrent_reader_never_sees_a_torn_record(path: str) -> None:
 def test_latest_four_records_survive_sigkill_during_a_write(path: str) -> None:
     rng = random.Random(1)
     last = -1
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         for _ in range(12):
             with child(WRITE_FOR_EVER, path):
                 time.sleep(rng.uniform(0.01, 0.06))  # kill at a random point
@@ -240,7 +240,7 @@ def test_writes_take_microseconds(path: str, capsys: pytest.CaptureFixture[str])
             best = min(best, (time.perf_counter() - begin) / times)
         return best * 1e6
 
-    with Page.create(path, worker=0) as segment:
+    with WorkerSegment.create(path, worker=0) as segment:
         payload = os.urandom(16384)
         write = best_us(lambda: segment.write_record("gate", 1, LINEAGE, payload), 500)
         enter = best_us(lambda: segment.enter(Phase.GATE), 5000)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import UsageError
-from keepstep.wire.tls import TlsFiles, await_objection, check_files, explain
+from keepstep.wire.tls import TlsFiles, check_files, explain, wait_for_rejection
 from tests.support.certificates import Authority
 
 
@@ -52,7 +52,7 @@ def echo(
                 try:
                     context = client.client(by_name=by_name) if client else ssl._create_unverified_context()
                     with context.wrap_socket(plain, server_hostname=host) as sock:
-                        await_objection(sock)
+                        wait_for_rejection(sock)
                         sock.sendall(b"hello")
                         answer = sock.recv(100)
                         return "ok" if answer == b"hello" else f"closed: {answer!r}"

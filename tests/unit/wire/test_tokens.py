@@ -18,7 +18,7 @@ import keepstep
 from keepstep.agent.peers import bandwidth
 from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers import cleanup, state_file
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
 from keepstep.transfer import protocol
@@ -51,7 +51,7 @@ def peer_reply(token: str, _: Path) -> bool:
     banner = auth.make_banner()
     greeting = auth.greet(TOKEN, banner, b"hello")
     try:
-        auth.message_of(TOKEN, banner, greeting, auth.reply(token, banner, greeting, b"welcome"))
+        auth.verify_reply(TOKEN, banner, greeting, auth.reply(token, banner, greeting, b"welcome"))
     except WireError:
         return False
     return True
@@ -98,7 +98,7 @@ def agent_state_file(token: str, directory: Path) -> bool:
             token=TOKEN,
             spec=JobSpec(job="job", script="train.py", args=(), world_size=1),
             socket=directory / "sock",
-            describe=lambda: {"workers": [], "announcements": Announcements().to_state(), "peer": ""},
+            describe=lambda: {"workers": [], "announcements": Membership().to_state(), "peer": ""},
         ).write_now()
         saved = state_file.load_state("node", directory, token)
         cleanup.remove(segments)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.failover import ENTRIES, ESTATE, RaftFollower
+from keepstep.agent.control.failover import ENTRIES_FILE, FAILOVER_STATE_FILE, RaftFollower
 from keepstep.core.failover.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -70,7 +70,7 @@ class Follower(RaftFollower):
 
     @property
     def written(self) -> list[str]:
-        lines = (self._folder / ENTRIES).read_text().splitlines()
+        lines = (self._folder / ENTRIES_FILE).read_text().splitlines()
         return [json.loads(line)[-1] for line in lines]
 
 
@@ -104,7 +104,7 @@ def test_conflicting_entries_are_removed_from_the_file(tmp_path: Path) -> None:
 def test_partially_written_entry_is_requested_again(tmp_path: Path) -> None:
     follower = Follower(tmp_path)
     follower.append("1", "2")
-    file = tmp_path / "deputy-a" / ENTRIES
+    file = tmp_path / "deputy-a" / ENTRIES_FILE
     file.write_text(file.read_text()[:-5])
     follower = Follower(tmp_path)
     assert follower.append("3", after=2, before="2") == AppendEntriesReply(
@@ -212,7 +212,7 @@ def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
     follower._request_vote = granted  # type: ignore[method-assign]
     asyncio.run(asyncio.wait_for(elect(follower), 20))
     (folder,) = follower.hosted
-    state = json.loads((folder / ESTATE).read_text())
+    state = json.loads((folder / FAILOVER_STATE_FILE).read_text())
     assert (state["seat"], state["term"], tuple(state["seats"])) == ("a", 2, SEATS)
-    assert len((folder / ENTRIES).read_text().splitlines()) == 2
+    assert len((folder / ENTRIES_FILE).read_text().splitlines()) == 2
     assert not follower.votes(term=9), "the replica now belongs to the controller"

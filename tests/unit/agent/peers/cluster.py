@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.peers.service import Peers
+from keepstep.agent.peers.service import PeerService
 from keepstep.agent.peers.store import GenerationStore
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.wire import auth
@@ -25,7 +25,7 @@ from keepstep.wire.messages import (
     Fetched,
     PeerHello,
 )
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
 TOKEN = "t" * 32
@@ -38,8 +38,8 @@ class Node:
 
     def __init__(self, name: str, host: str, folder: Path, tls: TlsFiles | None = None) -> None:
         self.name = name
-        self.segments: dict[int, Page] = {}
-        self.membership = Announcements()
+        self.segments: dict[int, WorkerSegment] = {}
+        self.membership = Membership()
         self.store = GenerationStore()
         config = AgentConfig(
             controller_url="ws://127.0.0.1:1/agent",
@@ -50,12 +50,12 @@ class Node:
             advertise=host,
             tls=tls,
         )
-        self.peers = Peers(config, self.membership, self.store, self.segments.get, lambda: 0)
+        self.peers = PeerService(config, self.membership, self.store, self.segments.get, lambda: 0)
         self.peers.world_size = 2
         self._folder = folder
 
-    def segment(self, worker: int) -> Page:
-        segment = self.segments[worker] = Page.create(
+    def segment(self, worker: int) -> WorkerSegment:
+        segment = self.segments[worker] = WorkerSegment.create(
             str(self._folder / f"segment-{worker}"), worker, 1 << 16
         )
         return segment
@@ -140,7 +140,7 @@ class Caller:
         greeting = auth.greet(token, banner, encode(PeerHello(**hello)))
         await write_frame(writer, greeting)
         data = await asyncio.wait_for(read_frame(reader), 10)
-        answer = None if data is None else decode(auth.message_of(token, banner, greeting, data))
+        answer = None if data is None else decode(auth.verify_reply(token, banner, greeting, data))
         return cls(reader, writer, answer)
 
     async def ask(self, data: bytes) -> bytes | None:

@@ -10,20 +10,20 @@ import pytest
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.messages import PeerFetch
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 A, B = "a" * 32, "b" * 32
 
 
 class LocalNode:
     def __init__(self, folder: Path) -> None:
-        self.membership = Announcements()
-        self.segments: dict[int, Page] = {}
+        self.membership = Membership()
+        self.segments: dict[int, WorkerSegment] = {}
         self.backups = BackupStore()
         self.records = LocalRecords(self.membership, self.segments.get, self.backups)
         self._folder = folder
@@ -34,7 +34,7 @@ class LocalNode:
         )
         for worker in ranks:
             if worker not in self.segments:
-                self.segments[worker] = Page.create(str(self._folder / f"{worker}"), worker, 1 << 16)
+                self.segments[worker] = WorkerSegment.create(str(self._folder / f"{worker}"), worker, 1 << 16)
 
     def find(self, rank: int, lineage: str) -> RecordMatch:
         found = self.records.find(rank, lineage)

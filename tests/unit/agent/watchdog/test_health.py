@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from keepstep.agent.watchdog import health
-from keepstep.agent.watchdog.health import REPEATED_ONCE_IN, HealthFilter
+from keepstep.agent.watchdog.health import REPEAT_EVERY_REPORTS, HealthFilter
 from keepstep.core.events import HealthSeen, SignalSeen
-from keepstep.core.policy.explain import judged_above
-from keepstep.core.policy.rules import Act, Policy, Rule
+from keepstep.core.policy.explain import value_thresholds
+from keepstep.core.policy.rules import Policy, PolicyAction, Rule
 
 FINE = SignalSeen(
     node="n",
@@ -57,7 +57,7 @@ def test_large_fleet_sends_changes_immediately_and_repeats_periodically(
     assert fleet.sends(value=80.0), "a return to normal is a change"
     assert not fleet.sends(value=80.0)
     assert fleet.sends(device="gpu1")
-    fleet.now_s += REPEATED_ONCE_IN * 5.0
+    fleet.now_s += REPEAT_EVERY_REPORTS * 5.0
     assert fleet.sends(value=80.0) and not fleet.sends(value=80.0)
 
 
@@ -71,8 +71,8 @@ def test_events_and_counter_increases_are_always_sent(monkeypatch: pytest.Monkey
 
 def test_readings_above_a_policy_threshold_are_always_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     fleet = Fleet(monkeypatch, progress_s=5.0)
-    hot = Rule(name="mine", action=Act.ALERT, kind="temperature", above=75.0)
-    fleet.filter.judged_above = judged_above(Policy(rules=(hot, replace(hot, name="later", above=80.0))))
+    hot = Rule(name="mine", action=PolicyAction.ALERT, kind="temperature", above=75.0)
+    fleet.filter.judged_above = value_thresholds(Policy(rules=(hot, replace(hot, name="later", above=80.0))))
     assert fleet.filter.judged_above == {"temperature": 75.0}
     assert all(fleet.sends(value=76.0) for _ in range(3))
     assert fleet.sends(value=70.0) and not fleet.sends(value=70.0)

@@ -8,13 +8,13 @@ from typing import Any
 
 from keepstep.agent.watchdog.timings import INTERVAL_S, TimingReporter
 from keepstep.core.events import ComputeTimed
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 
 def test_window_grows_with_the_step_count_up_to_a_hundred(
     tmp_path: Path,
 ) -> None:
-    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
+    with WorkerSegment.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
         worker: Any = SimpleNamespace(number=5, slot=1, segment=segment)
         timings, reported = TimingReporter("n0", {5: 3}.get), []
         for number in range(1, 11):
@@ -33,7 +33,7 @@ def test_window_grows_with_the_step_count_up_to_a_hundred(
 
 
 def test_spares_and_ranks_without_gpu_timings_are_not_reported(tmp_path: Path) -> None:
-    with Page.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
+    with WorkerSegment.create(str(tmp_path / "page"), worker=5, record_bytes=4096) as segment:
         worker: Any = SimpleNamespace(number=5, slot=1, segment=segment)
         for _ in range(30):
             segment.count_step(spent_ns=60_000_000, computed_ns=0)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keepstep.agent.workers import cleanup
-from keepstep.trainer.data.loader_workers import keep_belongings
+from keepstep.trainer.data.loader_workers import configure_multiprocessing
 
 
 @pytest.fixture
@@ -55,12 +55,12 @@ def test_remove_stale_ignores_a_folder_that_vanishes_during_the_scan(
 
 
 def test_loader_semaphores_are_removed_with_their_nodes_segments(tmp_dirs: Path) -> None:
-    """Python names a semaphore with the prefix from `keep_belongings` and eight random characters."""
+    """Python names a semaphore with the prefix from `configure_multiprocessing` and eight random characters."""
     segments = cleanup.make_segment_dir("job-1", "node0")
     settings = multiprocessing.current_process()._config  # type: ignore[attr-defined]
     before = dict(settings)
     try:
-        keep_belongings("/tmp", str(segments / "worker-0"))
+        configure_multiprocessing("/tmp", str(segments / "worker-0"))
         lock = multiprocessing.get_context("spawn").Lock()
         name = lock._semlock.name  # type: ignore[attr-defined]
     finally:

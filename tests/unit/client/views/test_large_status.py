@@ -12,7 +12,7 @@ from keepstep.client.views import status as status_view
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
 
@@ -24,18 +24,18 @@ def trained(nodes: int) -> Job:
     ranks = nodes * SLOTS - SPARES
     job = Job(JobMachine(JobConfig(world_size=ranks, spares=SPARES, job="j", gather_s=0.0)))
     for number in range(nodes):
-        job.tell(AgentJoined(node=f"n{number}", slots=SLOTS), after_s=0.0)
+        job.send(AgentJoined(node=f"n{number}", slots=SLOTS), after_s=0.0)
     for order in of(StartWorker, list(job.past)):
-        job.tell(WorkerIdle(worker=order.worker, readiness="warm"), after_s=0.0)
+        job.send(WorkerIdle(worker=order.worker, readiness="warm"), after_s=0.0)
     steps = dict.fromkeys(job.generation.ranks, 50) | {job.generation.ranks[-1]: 49}
-    job.tell(NodeProgressed(node="n0", generation=0, published=49, steps=steps))
+    job.send(NodeProgressed(node="n0", generation=0, published=49, steps=steps))
     return job
 
 
 def statuses(job: Job) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the full status and the truncated one that the terminal uses."""
     whole, small = (
-        live_status(job.machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
+        live_status(job.machine.snapshot(most), IncidentIndex(), mode="run", started_s=0.0)
         for most in (None, status_view.MAX_ROWS)
     )
     return whole, small
@@ -49,8 +49,8 @@ def render(status: dict[str, Any]) -> str:
 
 def test_truncated_status_renders_like_full_status() -> None:
     job = trained(nodes=80)
-    job.tell(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
-    job.tell(AgentDisconnected(node="n70", reason="gone"))
+    job.send(NodeProgressed(node="n0", generation=0, published=49, steps={job.generation.ranks[5]: 60}))
+    job.send(AgentDisconnected(node="n70", reason="gone"))
     whole, small = statuses(job)
     assert len(small["workers"]) < 2 * status_view.MAX_ROWS < len(whole["workers"])
     assert len(small["workers"]) + small["workers_not_shown"] == len(whole["workers"])
@@ -65,7 +65,7 @@ def test_truncated_status_renders_like_full_status() -> None:
 def test_truncated_status_counts_every_disconnected_agent() -> None:
     job = trained(nodes=100)
     for number in range(90):
-        job.tell(AgentDisconnected(node=f"n{number}", reason="cut"))
+        job.send(AgentDisconnected(node=f"n{number}", reason="cut"))
     whole, small = (status_view.summary_lines(job_status) for job_status in statuses(job))
     assert small == whole and "... and 86 more" in small
 
@@ -78,9 +78,9 @@ def test_small_job_status_is_not_truncated() -> None:
 def test_truncated_status_includes_dead_ranks() -> None:
     job = trained(nodes=40)
     for spare in job.machine.snapshot()["spares"]:
-        job.tell(WorkerExited(worker=spare["worker"], status=-9))
+        job.send(WorkerExited(worker=spare["worker"], status=-9))
     victim = job.generation.ranks[123]
-    job.tell(WorkerExited(worker=victim, status=-9, step=50))
+    job.send(WorkerExited(worker=victim, status=-9, step=50))
     _, small = statuses(job)
     assert [row["rank"] for row in small["workers"] if row["state"] == "dead"] == [123]
 
@@ -96,7 +96,7 @@ def test_truncated_status_is_much_cheaper_than_full_status() -> None:
 
     def spent_s(most: int | None) -> float:
         began_s = time.process_time()
-        live_status(machine.snapshot(most), IncidentBook(), mode="run", started_s=0.0)
+        live_status(machine.snapshot(most), IncidentIndex(), mode="run", started_s=0.0)
         return time.process_time() - began_s
 
     small_s, whole_s = (min(spent_s(most) for _ in range(7)) for most in (status_view.MAX_ROWS, None))

@@ -12,7 +12,7 @@ from keepstep.client.views import status as status_view
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentJoined, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.ledger.incidents import IncidentBook
+from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
 
@@ -21,15 +21,15 @@ def status(nodes: int = 2, **changes: Any) -> dict[str, Any]:
     """Return the status that `JobMachine` gives for a job that has just started."""
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j", nodes=nodes, ranks_per_node=2 // nodes)))
     for number in range(nodes):
-        job.tell(
+        job.send(
             AgentJoined(node=f"n{number}", slots=2, labels={"rack": f"r{number}", "node_rank": str(number)})
         )
     for action in of(StartWorker, list(job.past)):
-        job.tell(WorkerIdle(worker=action.worker, readiness="warm", pid=4000 + action.worker))
+        job.send(WorkerIdle(worker=action.worker, readiness="warm", pid=4000 + action.worker))
     for spare in job.machine.snapshot()["spares"]:
-        job.tell(WorkerIdle(worker=spare["worker"], readiness="hot"))
+        job.send(WorkerIdle(worker=spare["worker"], readiness="hot"))
     machine = job.machine
-    return {**live_status({**machine.snapshot(), **changes}, IncidentBook(), mode="run", started_s=0.0)}
+    return {**live_status({**machine.snapshot(), **changes}, IncidentIndex(), mode="run", started_s=0.0)}
 
 
 def render(value: dict[str, Any]) -> str:
@@ -61,14 +61,14 @@ def test_single_healthy_node_has_no_node_table() -> None:
 def test_snapshot_without_nodes_is_rendered() -> None:
     machine = JobMachine(JobConfig(world_size=1, job="j"))
     old = {name: value for name, value in machine.snapshot().items() if name != "nodes"}
-    shown = live_status(old, IncidentBook(), mode="run", started_s=0.0)
+    shown = live_status(old, IncidentIndex(), mode="run", started_s=0.0)
     assert shown["nodes"] == [] and "setup" in render(shown)
 
 
 def test_no_worker_is_a_spare_before_ranks_are_assigned() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, job="j")))
-    job.tell(AgentJoined(node="a", slots=3))
-    shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
+    job.send(AgentJoined(node="a", slots=3))
+    shown = live_status(job.machine.snapshot(), IncidentIndex(), mode="run", started_s=0.0)
     text = render(shown)
     assert text.count("starting") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
 
@@ -172,13 +172,13 @@ def test_waiting_line_shows_cause_and_deadline() -> None:
     )
     job = Job(JobMachine(JobConfig(world_size=2, spares=0, spare_timeout_s=600.0)))
     job.now_s = time.monotonic()
-    job.tell(AgentJoined(node="a", slots=2))
+    job.send(AgentJoined(node="a", slots=2))
     for worker in (0, 1):
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
-    job.tell(Progressed(worker=0, generation=0, step=5, published=5))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.send(Progressed(worker=0, generation=0, step=5, published=5))
     job.die(0)
-    job.let_time_pass(1.0)
-    shown = live_status(job.machine.snapshot(), IncidentBook(), mode="run", started_s=0.0)
+    job.advance_time(1.0)
+    shown = live_status(job.machine.snapshot(), IncidentIndex(), mode="run", started_s=0.0)
     assert shown["waiting_for"] and abs(shown["gives_up_s"] - time.time() - 600) < 5
 
 
@@ -218,7 +218,7 @@ def test_status_time_scales_linearly_with_nodes() -> None:
         )
         started_s = time.process_time()
         job_status = live_status(
-            {**fields, "exit_code": None, **facts}, IncidentBook(), mode="run", started_s=0.0
+            {**fields, "exit_code": None, **facts}, IncidentIndex(), mode="run", started_s=0.0
         )
         spent_s = time.process_time() - started_s
         assert (

@@ -23,7 +23,7 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.auth import read_token
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello
-from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, play, until
+from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario, until
 
 BEGIN = (
     act.StartWorker(worker=4, node="n", slot=0, reason="first"),
@@ -56,7 +56,7 @@ def run_with_stop(tmp_path: Path, scenario: Any) -> Job:
         await scenario(job)
         job.controller.request_stop("SIGTERM")
 
-    job, _ = play(tmp_path, machine(), wrapper)
+    job, _ = run_scenario(tmp_path, machine(), wrapper)
     return job
 
 
@@ -87,7 +87,7 @@ def test_invalid_hello_is_rejected(tmp_path: Path, changed: dict[str, Any], expe
         code, reason = await rejection(job, replace(HELLO, **changed))
         assert 4400 <= code < 4500 and expected in reason
 
-    events = run_with_stop(tmp_path, scenario).machine.told
+    events = run_with_stop(tmp_path, scenario).machine.received
     assert not any(isinstance(event, evt.AgentJoined) for event in events)
 
 
@@ -110,7 +110,9 @@ def test_reachable_agent_is_admitted(tmp_path: Path, listener: socket.socket) ->
         async with agent(job, replace(HELLO, peer=f"127.0.0.1:{listener.getsockname()[1]}")):
             pass
 
-    assert any(isinstance(event, evt.AgentJoined) for event in run_with_stop(tmp_path, scenario).machine.told)
+    assert any(
+        isinstance(event, evt.AgentJoined) for event in run_with_stop(tmp_path, scenario).machine.received
+    )
 
 
 def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
@@ -148,7 +150,7 @@ def test_invalid_report_is_logged_and_closes_the_connection(
 
     async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as sender:
-            await until(lambda: len(job.machine.told) == 2)
+            await until(lambda: len(job.machine.received) == 2)
             await sender.send(encode(report))
             with pytest.raises(ConnectionClosed) as closed:
                 await drain(sender)
@@ -156,7 +158,7 @@ def test_invalid_report_is_logged_and_closes_the_connection(
 
     job = run_with_stop(tmp_path, scenario)
     assert sum(expected in text for text, level in job.logs if level == "error") == 1
-    assert not any(type(event) is type(report) for event in job.machine.told)
+    assert not any(type(event) is type(report) for event in job.machine.received)
 
 
 def test_agent_cannot_claim_another_nodes_workers(tmp_path: Path) -> None:
@@ -177,7 +179,7 @@ def test_read_only_token_cannot_stop_the_job(tmp_path: Path) -> None:
             assert status == 200
         status, body = await job.request("POST", "/api/stop", token=reader)
         assert status == 403 and "is read-only" in body["error"]
-        assert not any(isinstance(event, evt.StopRequested) for event in job.machine.told)
+        assert not any(isinstance(event, evt.StopRequested) for event in job.machine.received)
 
     run_with_stop(tmp_path, scenario)
 

@@ -7,7 +7,7 @@ from keepstep.controller.agents.connection import AgentLink
 from keepstep.core.actions import Announce, AnnounceTo
 from keepstep.core.types import Generation
 from keepstep.wire.codec import decode
-from keepstep.wire.deltas import changed
+from keepstep.wire.deltas import apply_change
 from keepstep.wire.messages import AnnounceChange
 
 
@@ -27,7 +27,7 @@ def test_agents_with_different_previous_announcements_converge() -> None:
         for link, data in announcer.bytes_for(links, action):
             message = decode(data)
             is_change = isinstance(message, AnnounceChange)
-            known[link.node] = changed(known.get(link.node), message) if is_change else message
+            known[link.node] = apply_change(known.get(link.node), message) if is_change else message
             recipients.append(link.node)
         return recipients
 

@@ -29,8 +29,8 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    play,
     receive,
+    run_scenario,
     until,
 )
 
@@ -65,9 +65,9 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
             await socket.send(encode(evt.WorkerExited(worker=4, status=-9, first_evidence_s=-1.5)))
             assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
 
-    play(tmp_path, machine, scenario)
-    assert machine.told[0] == evt.AgentJoined(node="n", slots=3, workers=())
-    exited = machine.told[1]
+    run_scenario(tmp_path, machine, scenario)
+    assert machine.received[0] == evt.AgentJoined(node="n", slots=3, workers=())
+    exited = machine.received[1]
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
     assert exited.first_evidence_s is not None
     assert 1.5 <= time.monotonic() - exited.first_evidence_s < DEADLINE_S, (
@@ -87,11 +87,11 @@ def test_batched_reports_stay_in_order_with_other_events(
         async with agent(job) as socket:
             for event in (steps[0], exits[0], steps[1], exits[1]):
                 await socket.send(encode(event))
-            await until(lambda: exits[1] in machine.told)
+            await until(lambda: exits[1] in machine.received)
             job.controller.request_stop("SIGTERM", hard=True)
 
-    play(tmp_path, machine, scenario)
-    assert machine.told[1:5] == [steps[0], exits[0], steps[1], exits[1]]
+    run_scenario(tmp_path, machine, scenario)
+    assert machine.received[1:5] == [steps[0], exits[0], steps[1], exits[1]]
 
 
 def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
@@ -113,19 +113,19 @@ def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
-        await until(lambda: len(machine.told) == 2)
+        await until(lambda: len(machine.received) == 2)
         await job.controller._events.put(evt.WorkerIdle(worker=1, readiness="warm"))
-        await until(lambda: len(machine.told) == 3)
+        await until(lambda: len(machine.received) == 3)
         async with agent(job, AgentHello(**{**_fields(HELLO), "workers": (8,)})) as socket:
             assert (await receive(socket)).worker == 8
             job.controller.request_stop("SIGTERM")
             assert isinstance(await receive(socket), Stop)
 
-    play(tmp_path, machine, scenario)
-    assert [type(event) for event in machine.told[:4]] == [
+    run_scenario(tmp_path, machine, scenario)
+    assert [type(event) for event in machine.received[:4]] == [
         *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerIdle, evt.AgentJoined)
     ]
-    assert machine.told[3] == evt.AgentJoined(node="n", slots=3, workers=(8,))
+    assert machine.received[3] == evt.AgentJoined(node="n", slots=3, workers=(8,))
 
 
 def _fields(hello: AgentHello) -> dict[str, Any]:
@@ -140,13 +140,13 @@ def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
             for _ in range(15):
                 await asyncio.sleep(0.1)
                 await socket.send(HEARTBEAT)
-            assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
-            await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.told))
+            assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.received)
+            await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.received))
             await socket.send(HEARTBEAT)
             await running
 
-    play(tmp_path, machine, scenario)
-    silent = next(event for event in machine.told if isinstance(event, evt.HeartbeatMissed))
+    run_scenario(tmp_path, machine, scenario)
+    silent = next(event for event in machine.received if isinstance(event, evt.HeartbeatMissed))
     assert silent.node == "n" and silent.silent_s > 1.0
 
 
@@ -155,14 +155,14 @@ def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> 
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            await until(lambda: bool(machine.told))
+            await until(lambda: bool(machine.received))
             time.sleep(2.5)
             await socket.send(HEARTBEAT)
             await asyncio.sleep(0.3)
             job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, scenario)
-    assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.told)
+    run_scenario(tmp_path, machine, scenario)
+    assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.received)
 
 
 def test_intervals_grow_with_the_number_of_agents() -> None:
@@ -196,8 +196,8 @@ def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None
         )
         await running
 
-    play(tmp_path, machine, scenario)
-    assert "has stopped reading messages" in machine.told[-1].reason  # type: ignore[union-attr]
+    run_scenario(tmp_path, machine, scenario)
+    assert "has stopped reading messages" in machine.received[-1].reason  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize(
@@ -225,8 +225,8 @@ def test_invalid_first_message_is_rejected_with_the_reason(
         assert expected in closed.value.rcvd.reason and TOKEN not in closed.value.rcvd.reason
         job.controller.request_stop("SIGTERM")
 
-    play(tmp_path, machine, scenario)
-    assert [type(event) for event in machine.told] == [evt.StopRequested]
+    run_scenario(tmp_path, machine, scenario)
+    assert [type(event) for event in machine.received] == [evt.StopRequested]
 
 
 @pytest.mark.parametrize(
@@ -250,8 +250,8 @@ def test_forbidden_message_closes_the_connection(tmp_path: Path, message: bytes)
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 4400
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, scenario)
-    assert [event.signal for event in machine.told if isinstance(event, evt.StopRequested)] == ["SIGINT"]
+    run_scenario(tmp_path, machine, scenario)
+    assert [event.signal for event in machine.received if isinstance(event, evt.StopRequested)] == ["SIGINT"]
 
 
 def test_oversized_message_closes_the_connection(tmp_path: Path) -> None:
@@ -265,7 +265,7 @@ def test_oversized_message_closes_the_connection(tmp_path: Path) -> None:
                 await receive(socket)
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
@@ -282,7 +282,7 @@ def test_new_connection_replaces_the_old_one(tmp_path: Path) -> None:
             job.controller.request_stop("SIGINT")
             assert isinstance(await receive(new), Stop)
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
 
 
 def test_second_stop_during_shutdown_is_hard(tmp_path: Path) -> None:
@@ -295,4 +295,4 @@ def test_second_stop_during_shutdown_is_hard(tmp_path: Path) -> None:
             job.controller.request_stop("SIGINT", hard=True)
             assert await receive(socket) == Stop(hard=True, exit_code=5, reason="over")
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)

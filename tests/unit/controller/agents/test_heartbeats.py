@@ -15,7 +15,7 @@ from keepstep.controller.api.server import READ_BYTES
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
-from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, play, receive, until
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, receive, run_scenario, until
 
 
 def run_with_agent(
@@ -23,24 +23,24 @@ def run_with_agent(
 ) -> None:
     async def connected(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            await until(lambda: job.controller.nodes == ("n",) and bool(job.machine.told))
+            await until(lambda: job.controller.nodes == ("n",) and bool(job.machine.received))
             await scenario(job, socket, job.controller._links["n"])
         job.controller.request_stop("SIGTERM", hard=True)
 
-    play(folder, ScriptedMachine({evt.StopRequested: END}), connected)
+    run_scenario(folder, ScriptedMachine({evt.StopRequested: END}), connected)
 
 
 def exits(job: Job) -> list[evt.Event]:
-    return [event for event in job.machine.told if isinstance(event, evt.WorkerExited)]
+    return [event for event in job.machine.received if isinstance(event, evt.WorkerExited)]
 
 
 def test_heartbeat_refreshes_the_link_without_an_event(tmp_path: Path) -> None:
     async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
         sent_s = time.monotonic()
         await socket.send(HEARTBEAT)
-        await until(lambda: link.heard_s > sent_s)
+        await until(lambda: link.last_seen_s > sent_s)
         assert link.connected
-        assert [type(event) for event in job.machine.told] == [evt.AgentJoined]
+        assert [type(event) for event in job.machine.received] == [evt.AgentJoined]
 
     run_with_agent(tmp_path, scenario)
 
@@ -49,9 +49,9 @@ def test_ping_is_not_a_heartbeat(tmp_path: Path) -> None:
     """An agent that can send but not receive stops its heartbeats, but may still send a ping."""
 
     async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
-        before_s = link.heard_s
+        before_s = link.last_seen_s
         await (await socket.ping())
-        assert link.heard_s == before_s
+        assert link.last_seen_s == before_s
 
     run_with_agent(tmp_path, scenario)
 
@@ -79,7 +79,7 @@ def test_time_spent_delivering_does_not_count_as_silence() -> None:
 
     started_s = time.monotonic()
     asyncio.run(link.deliver(evt.Ticked(), blocked))
-    assert link.heard_s > started_s + 0.04
+    assert link.last_seen_s > started_s + 0.04
 
 
 def test_message_queued_just_before_a_drop_is_still_sent(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.agent.control.rpc import Questions
+from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.controller.agents.rpc import ask_all
 from keepstep.wire.codec import decode
@@ -48,7 +48,7 @@ def test_request_without_timeout_is_executed_but_not_answered() -> None:
     async def scenario() -> None:
         links = {node: Link(node) for node in ("a", "b")}
         assert await ask_all(links, ("a", "b", "gone"), "evidence", {"incident": 1}, None) == []
-        questions = Questions()
+        questions = RpcHandlers()
         questions.add("evidence", write)
         for link in links.values():
             (asked,) = link.sent

@@ -20,7 +20,7 @@ from tests.unit.controller.scripted import (
     Job,
     ScriptedMachine,
     agent,
-    play,
+    run_scenario,
     until,
 )
 
@@ -66,14 +66,14 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         for wrong in (b"{", b"[]", b'{"hard": 1}', b'{"soft": true}', b"[" * 50_000):
             assert (await job.request("POST", "/api/stop", body=wrong))[0] == 400
         assert (await job.request("POST", "/api/stop", body=bytes(100_000)))[0] == 413
-        assert not any(isinstance(event, evt.StopRequested) for event in machine.told)
+        assert not any(isinstance(event, evt.StopRequested) for event in machine.received)
         assert await job.request("POST", "/api/stop", body=b'{"hard": true}') == (
             202,
             {"stopping": True, "hard": True},
         )
 
-    play(tmp_path, machine, scenario)
-    assert machine.told[-1] == evt.StopRequested(signal="API", hard=True)
+    run_scenario(tmp_path, machine, scenario)
+    assert machine.received[-1] == evt.StopRequested(signal="API", hard=True)
 
 
 def test_port_in_use_is_a_one_line_error() -> None:
@@ -94,7 +94,7 @@ def test_listener_binds_to_loopback_and_closes_on_stop(tmp_path: Path) -> None:
         assert job.server._sock.getsockname()[0] == "127.0.0.1"
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)
     with pytest.raises(ConnectionRefusedError):
         http.client.HTTPConnection(urls[0].removeprefix("http://"), timeout=5).connect()
 
@@ -108,4 +108,4 @@ def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> Non
         assert (await job.request("GET", "/api/nodes/n/logs"))[0] == 503
         job.controller.request_stop("SIGINT")
 
-    play(tmp_path, ScriptedMachine({evt.StopRequested: END}), scenario)
+    run_scenario(tmp_path, ScriptedMachine({evt.StopRequested: END}), scenario)

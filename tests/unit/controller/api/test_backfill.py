@@ -12,7 +12,7 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.events import BackfillAdded, BackfillRemoved
 from keepstep.ledger.store import LedgerReader
-from tests.unit.controller.scripted import END, Job, ScriptedMachine, play
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, run_scenario
 
 
 class RejectingMachine(ScriptedMachine):
@@ -57,8 +57,8 @@ def test_invalid_backfill_requests_get_one_line_errors(tmp_path: Path) -> None:
         assert (await job.request("POST", "/api/fill", "guess", json.dumps(good).encode()))[0] == 401
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
-    play(tmp_path, machine, scenario)
-    requests = [event for event in machine.told if isinstance(event, (BackfillAdded, BackfillRemoved))]
+    run_scenario(tmp_path, machine, scenario)
+    requests = [event for event in machine.received if isinstance(event, (BackfillAdded, BackfillRemoved))]
     assert requests == [
         BackfillAdded(command=("a", "-b"), directory="/x", priority=-3, by="me"),
         BackfillRemoved(fill=1),
@@ -78,4 +78,4 @@ def test_accepted_request_is_already_in_the_ledger(tmp_path: Path) -> None:
         assert [entry.kind for entry in LedgerReader(tmp_path / "ledger.sqlite").entries()] == ["note"]
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
-    play(tmp_path, machine, scenario)
+    run_scenario(tmp_path, machine, scenario)

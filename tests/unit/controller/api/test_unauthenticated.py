@@ -18,7 +18,7 @@ from keepstep.controller.api.server import Server, bind
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from tests.support.certificates import Authority
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, play, until
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, run_scenario, until
 
 
 def run_with_stop(folder: Path, scenario: Callable[[Job], Awaitable[None]]) -> Job:
@@ -26,7 +26,7 @@ def run_with_stop(folder: Path, scenario: Callable[[Job], Awaitable[None]]) -> J
         await scenario(job)
         job.controller.request_stop("SIGTERM", hard=True)
 
-    return play(folder, ScriptedMachine({evt.StopRequested: END}), wrapper)[0]
+    return run_scenario(folder, ScriptedMachine({evt.StopRequested: END}), wrapper)[0]
 
 
 async def idle_connection(job: Job) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
@@ -51,7 +51,7 @@ def test_size_limit_applies_only_before_authentication(tmp_path: Path) -> None:
         async with agent(job) as authenticated:
             long = evt.WorkerExited(worker=4, status=1, phase="x" * unauthenticated.MAX_HELLO_BYTES)
             await authenticated.send(encode(long))
-            await until(lambda: long in job.machine.told)
+            await until(lambda: long in job.machine.received)
 
     run_with_stop(tmp_path, scenario)
 
@@ -88,7 +88,7 @@ def test_incomplete_request_is_aborted_at_the_deadline(
             assert await is_closed(reader)
             writer.close()
             await authenticated.send(encode(evt.WorkerExited(worker=4, status=1)))
-            await until(lambda: any(isinstance(item, evt.WorkerExited) for item in job.machine.told))
+            await until(lambda: any(isinstance(item, evt.WorkerExited) for item in job.machine.received))
 
     run_with_stop(tmp_path, scenario)
 

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.control.rpc import Questions
-from keepstep.agent.peers.bandwidth import Measuring
+from keepstep.agent.control.rpc import RpcHandlers
+from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.controller.diagnostics.bandwidth import measure_clocks, measure_link, measure_network
 from keepstep.wire.messages import Answer, Ask
 from keepstep.wire.tls import TlsFiles
@@ -24,9 +24,9 @@ class Nodes:
     """The agents' request handlers by node, without a controller connection."""
 
     def __init__(self, tls: TlsFiles | None = None, **addresses: str) -> None:
-        self.questions = {node: Questions() for node in addresses}
+        self.questions = {node: RpcHandlers() for node in addresses}
         for node, address in addresses.items():
-            Measuring(address, tls).answer(self.questions[node])
+            BandwidthService(address, tls).answer(self.questions[node])
         self.busy: set[str] = set()
 
     @property

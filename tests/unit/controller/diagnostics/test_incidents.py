@@ -78,7 +78,7 @@ def collect(fleet: Fleet, cause: str = "death") -> dict[str, Any]:
 
     async def scenario() -> None:
         collector = IncidentCollector(
-            ask_all=fleet.ask_all, nodes=lambda: NODES, note=notes.append, say=lambda *_: None
+            ask_all=fleet.ask_all, nodes=lambda: NODES, note=notes.append, log_line=lambda *_: None
         )
         collector.on_written("generation", {"number": 0})
         victims = [{"node": NODES[LOST], "rank": LOST, "worker": LOST, "cause": cause}]

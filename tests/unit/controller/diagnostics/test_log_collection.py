@@ -71,10 +71,10 @@ def test_files_are_collected_despite_an_unresponsive_node(
     assert {entry[0] for entry in nodes.asked} == {"far", "cut-off"}, (
         "nodes that share the run directory are skipped"
     )
-    assert nodes.run.evidence_of(4, "far").read_bytes() == b"evidence-files 4"
-    assert nodes.run.last_lines_of("far").read_bytes() == b"last-lines None"
-    assert nodes.run.last_lines_of("far").stat().st_mode & 0o777 == 0o600
-    assert not nodes.run.last_lines_of("cut-off").exists()
+    assert nodes.run.diagnostics_path(4, "far").read_bytes() == b"evidence-files 4"
+    assert nodes.run.log_tail_path("far").read_bytes() == b"last-lines None"
+    assert nodes.run.log_tail_path("far").stat().st_mode & 0o777 == 0o600
+    assert not nodes.run.log_tail_path("cut-off").exists()
 
 
 def test_nothing_is_collected_if_the_job_never_started(tmp_path: Path) -> None:
@@ -96,4 +96,4 @@ def test_files_over_the_size_limit_are_skipped(tmp_path: Path, monkeypatch: pyte
     nodes = Nodes(tmp_path)
     nodes.collect()
     kept = [path.name for path in tmp_path.rglob("far.*")]
-    assert kept == ["far.tar.gz"] and nodes.run.evidence_of(4, "far").exists()
+    assert kept == ["far.tar.gz"] and nodes.run.diagnostics_path(4, "far").exists()

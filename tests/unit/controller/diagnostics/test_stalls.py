@@ -96,7 +96,9 @@ def test_node_of_the_missing_rank_is_notified() -> None:
     async def scenario() -> None:
         nodes, requests = Nodes(rank_state(0, 5), rank_state(1, 5), rank_state(2, 4)), []
         detector = StallDetector(
-            ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], say=lambda text, level: requests.append(text)
+            ask_all=nodes.ask_all,
+            nodes=lambda: ["a", "b"],
+            log_line=lambda text, level: requests.append(text),
         )
         detector.on_event(progress(7))
         await within(lambda: nodes.requests("waited-for") and requests)
@@ -110,7 +112,7 @@ def test_node_of_the_missing_rank_is_notified() -> None:
 def test_no_requests_during_progress_and_no_notice_without_a_missing_rank() -> None:
     async def scenario() -> None:
         nodes = Nodes(rank_state(0, 5), rank_state(1, 5), rank_state(2, 5))
-        detector = StallDetector(ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], say=lambda *_: None)
+        detector = StallDetector(ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], log_line=lambda *_: None)
         for step in range(30):
             detector.on_event(progress(step))
             await asyncio.sleep(0.02)
@@ -125,13 +127,15 @@ def test_no_requests_during_progress_and_no_notice_without_a_missing_rank() -> N
 
 def test_stall_threshold_scales_with_step_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "STEP_TIME_FACTOR", 4.0)
-    detector = StallDetector(ask_all=Nodes().ask_all, nodes=list, say=lambda *_: None)
+    detector = StallDetector(ask_all=Nodes().ask_all, nodes=list, log_line=lambda *_: None)
     detector._intervals.append(40.0)
     assert detector.stall_threshold_s() == 160.0
 
 
 def test_hang_timeout_caps_the_stall_threshold() -> None:
-    detector = StallDetector(ask_all=Nodes().ask_all, nodes=list, say=lambda *_: None, hang_timeout_s=8.0)
+    detector = StallDetector(
+        ask_all=Nodes().ask_all, nodes=list, log_line=lambda *_: None, hang_timeout_s=8.0
+    )
     detector._intervals.append(40.0)
     assert detector.stall_threshold_s() == 8.0
 
@@ -140,7 +144,7 @@ def test_note_names_the_missing_rank_and_the_unresponsive_node() -> None:
     async def scenario() -> None:
         nodes, notes = Nodes(rank_state(0, 5), rank_state(1, 4)), []
         collector = IncidentCollector(
-            ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], note=notes.append, say=lambda *_: None
+            ask_all=nodes.ask_all, nodes=lambda: ["a", "b"], note=notes.append, log_line=lambda *_: None
         )
         collector.on_written("generation", {"number": 3})
         collector.on_written("incident", {"number": 1, "reason": "r"})
@@ -165,7 +169,7 @@ def test_migration_is_investigated_only_if_a_worker_dies() -> None:
     async def scenario() -> None:
         nodes, notes = Nodes(rank_state(0, 5), rank_state(1, 4)), []
         collector = IncidentCollector(
-            ask_all=nodes.ask_all, nodes=lambda: ["a"], note=notes.append, say=lambda *_: None
+            ask_all=nodes.ask_all, nodes=lambda: ["a"], note=notes.append, log_line=lambda *_: None
         )
         collector.on_written("generation", {"number": 3})
         for number in (1, 2):
@@ -201,7 +205,7 @@ def test_resumed_controller_investigates_an_open_incident_after_agents_reconnect
             ("generation", {"number": 4}),
         ]
         later = IncidentCollector(
-            ask_all=nodes.ask_all, nodes=lambda: connected, note=notes.append, say=lambda *_: None
+            ask_all=nodes.ask_all, nodes=lambda: connected, note=notes.append, log_line=lambda *_: None
         )
         for entry in ledger:
             later.resume(*entry)
@@ -217,7 +221,7 @@ def test_resumed_controller_investigates_an_open_incident_after_agents_reconnect
         ]
 
         known = IncidentCollector(
-            ask_all=nodes.ask_all, nodes=lambda: connected, note=notes.append, say=lambda *_: None
+            ask_all=nodes.ask_all, nodes=lambda: connected, note=notes.append, log_line=lambda *_: None
         )
         for entry in [*ledger, ("note", notes[0])]:
             known.resume(*entry)
@@ -231,7 +235,7 @@ def test_collection_at_job_end_finishes_or_times_out() -> None:
     async def scenario() -> None:
         nodes, notes = Nodes(rank_state(0, 5), rank_state(1, 5)), []
         collector = IncidentCollector(
-            ask_all=nodes.ask_all, nodes=lambda: ["a"], note=notes.append, say=lambda *_: None
+            ask_all=nodes.ask_all, nodes=lambda: ["a"], note=notes.append, log_line=lambda *_: None
         )
         collector.on_written("generation", {"number": 0})
         collector.on_written("incident", {"number": 1, "reason": "r"})
@@ -243,7 +247,9 @@ def test_collection_at_job_end_finishes_or_times_out() -> None:
             await asyncio.Event().wait()
             raise AssertionError
 
-        stuck = IncidentCollector(ask_all=never, nodes=lambda: ["a"], note=notes.append, say=lambda *_: None)
+        stuck = IncidentCollector(
+            ask_all=never, nodes=lambda: ["a"], note=notes.append, log_line=lambda *_: None
+        )
         stuck.on_written("generation", {"number": 0})
         stuck.on_written("incident", {"number": 1, "reason": "r"})
         async with asyncio.timeout(5):

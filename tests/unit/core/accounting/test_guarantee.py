@@ -12,15 +12,15 @@ from keepstep.core.accounting.classify import (
     SAME_FAILURES,
     Cause,
     Classification,
+    FailureRecord,
     Outcome,
-    Recorded,
     classify,
 )
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.accounting.job_history import SILENT_S, JobHistory, Line, read_history
 from keepstep.core.actions import Persist
 from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRejected, WorkerIdle
-from tests.unit.core.harness import Job, learn, report_failure, training
+from tests.unit.core.harness import Job, report_failure, report_plan, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
 DAY_S = 86_400.0
@@ -46,9 +46,9 @@ def only(job: Job) -> Classification:
 def killed_and_rebuilt(status: int = -9, **more: Any) -> Job:
     job = training(spares=1)
     job.die(1, status, step=5, published=5, **more)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     for worker in job.generation.ranks:
-        learn(job, worker, 5)
+        report_plan(job, worker, 5)
     job.resume_all(6)
     return job
 
@@ -57,14 +57,14 @@ def rolled_back() -> Job:
     """Return a job that lost its last live copy, restarted all ranks and resumed training."""
     job = training(published=40, spares=1)
     job.die(1, step=40, published=40)
-    job.let_time_pass(0.5)
-    learn(job, 0, None)
+    job.advance_time(0.5)
+    report_plan(job, 0, None)
     for worker in job.machine.state.members.alive():
         job.die(worker.number)
-    job.let_time_pass(5)
+    job.advance_time(5)
     for worker in job.machine.state.members.alive():
-        job.tell(WorkerIdle(worker=worker.number, readiness="warm"))
-    job.let_time_pass(30)
+        job.send(WorkerIdle(worker=worker.number, readiness="warm"))
+    job.advance_time(30)
     job.resume_all(1)
     return job
 
@@ -101,7 +101,7 @@ def test_exit_status_sets_the_cause_but_never_excludes_a_failure(
 
 def test_script_exception_counts_but_is_not_supported() -> None:
     job = training(published=7)
-    job.tell(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
+    job.send(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
     job.die(1, 1)
     found = only(job)
     assert (found.cause, found.confidence, found.outcome) == (Cause.SOFTWARE, "high", Outcome.LOST)
@@ -112,7 +112,7 @@ def test_script_exception_counts_but_is_not_supported() -> None:
 def test_usage_error_is_unsupported_only_during_setup() -> None:
     early, late = training(published=2), training(published=900)
     for job in (early, late):
-        job.tell(UsageRejected(worker=0, message="no"))
+        job.send(UsageRejected(worker=0, message="no"))
     assert not only(early).supported
     assert only(late).supported and not only(late).resolved
 
@@ -121,7 +121,7 @@ def same_failure(status: int) -> Job:
     job = training(spares=3)
     while job.machine.state.over is None:
         job.die(job.generation.ranks[1], status, step=5, published=5)
-        job.let_time_pass(0.5)
+        job.advance_time(0.5)
     return job
 
 
@@ -135,10 +135,10 @@ def test_repeated_failure_on_one_slot_stays_supported() -> None:
     job = training(spares=0)
     while job.machine.state.over is None:
         job.die(job.generation.ranks[1], -11, step=5, published=5)
-        job.let_time_pass(0.5)
+        job.advance_time(0.5)
         for worker in job.machine.state.members.alive():
             if worker.number > 2:  # started on the dead worker's slot, the only free one
-                job.tell(WorkerIdle(worker=worker.number, readiness="warm"))
+                job.send(WorkerIdle(worker=worker.number, readiness="warm"))
     [failure] = history_of(job).failures
     victims = [victim["worker"] for victim in failure.victims]
     assert len(victims) == SAME_FAILURES and {failure.places[worker] for worker in victims} == {("here", 1)}
@@ -167,30 +167,30 @@ def test_rollback_is_unresolved_and_counts_lost_steps() -> None:
 )
 def test_resolution_determines_the_outcome(resolution: str, outcome: Outcome, resolved: bool) -> None:
     body = {"number": 1, "cause": "death", "resolution": resolution, "total_s": 1.0}
-    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.outcome, found.resolved) == (outcome, resolved)
     # A lost step, more than one recomputed step or an inexact recovery also makes it unresolved.
     for price in ({"steps_lost": 1}, {"steps_recomputed": 2}, {"bit_exact": False}):
-        costly = Recorded(number=1, time_s=0.0, entries=[1], incident=body | price, closed=True)
+        costly = FailureRecord(number=1, time_s=0.0, entries=[1], incident=body | price, closed=True)
         assert not classify(costly).resolved
 
 
 def test_requested_stop_is_not_a_failure() -> None:
     stopped = training()
-    stopped.tell(StopRequested(signal="SIGTERM", hard=True))
-    stopped.let_time_pass(60)
+    stopped.send(StopRequested(signal="SIGTERM", hard=True))
+    stopped.advance_time(60)
     assert not only(stopped).counted
     # A scheduler's SIGTERM reaches the workers first.
     torn_down = training(spares=0)
     torn_down.die(0, -15)
-    torn_down.tell(StopRequested(signal="SIGTERM", hard=True))
-    torn_down.let_time_pass(60)
+    torn_down.send(StopRequested(signal="SIGTERM", hard=True))
+    torn_down.advance_time(60)
     assert not only(torn_down).counted
     # A worker that died before the stop still counts.
     lost_worker = training(spares=0)
     lost_worker.die(0, -9)
-    lost_worker.tell(StopRequested(signal="SIGINT", hard=True))
-    lost_worker.let_time_pass(60)
+    lost_worker.send(StopRequested(signal="SIGINT", hard=True))
+    lost_worker.advance_time(60)
     assert only(lost_worker).counted and not only(lost_worker).resolved
 
 
@@ -198,11 +198,11 @@ def test_requested_stop_is_not_a_failure() -> None:
 def test_stuck_migration_counts_even_if_the_job_is_stopped(stuck_s: float, failed: bool) -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
-    job.let_time_pass(stuck_s)
+    job.advance_time(stuck_s)
     for worker in range(4):
         job.die(worker, -15)
-    job.tell(StopRequested(signal="SIGTERM", hard=True))
-    job.let_time_pass(60)
+    job.send(StopRequested(signal="SIGTERM", hard=True))
+    job.advance_time(60)
     found = only(job)
     assert found.counted is failed and found.outcome is Outcome.LOST
 
@@ -245,7 +245,7 @@ def test_death_during_migration_becomes_the_incident_cause(dead: int) -> None:
     job = training(spares=2)
     ready(job, prepare(job, 1))
     job.die(dead, -15, step=6)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
     assert (closed["cause"], closed["resolution"]) == ("death", "rebuilt")
@@ -259,7 +259,7 @@ def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
     order = prepare(job, 1)
     ready(job, order)
     job.die(order.worker, -15)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
     assert (closed["cause"], closed["resolution"]) == ("migration", "same_map")
@@ -275,14 +275,14 @@ def test_migration_signal_explains_only_the_migrating_ranks_death(dead: int, cau
     signal = {"source": "kernel", "kind": "xid", "detail": "as read"}
     job.past.insert(1, Persist(kind="note", body={"about": "policy", "reason": why, "signal": signal}))
     job.die(dead, step=6)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     job.resume_all(7)
     assert only(job).cause is cause
 
 
 def test_policy_rebuild_takes_its_cause_from_the_signal() -> None:
     job = training(spares=1)
-    job.tell(
+    job.send(
         SignalSeen(
             node="here", source="kernel", kind="xid", severity="critical", slot=1, code=48, detail="DBE"
         )
@@ -295,9 +295,9 @@ def test_policy_rebuild_takes_its_cause_from_the_signal() -> None:
 def test_failed_connection_is_a_network_failure() -> None:
     job = training()
     report_failure(job, 0)
-    job.let_time_pass(5)
+    job.advance_time(5)
     for worker in job.generation.ranks:
-        learn(job, worker, 5)
+        report_plan(job, worker, 5)
     job.resume_all(6)
     found = only(job)
     assert (found.cause, found.outcome, found.resolved) == (Cause.NETWORK, Outcome.RECONNECTED, True)
@@ -336,7 +336,7 @@ def test_corrected_migration_can_become_a_failure_but_not_stop_being_one() -> No
 
     def found(by: str, *corrections: dict[str, Any]) -> Classification:
         body = moved | {"evidence": {"moves": [{"by": by}]}}
-        seen = Recorded(
+        seen = FailureRecord(
             number=1, time_s=0.0, entries=[1], incident=body, closed=True, corrections=list(corrections)
         )
         return classify(seen)
@@ -389,7 +389,7 @@ def test_first_matching_evidence_sets_the_cause(
     victim = {"worker": 1, "rank": 1, "status": -9, "cause": "death"}
     body = {"number": 1, "cause": "death", "reason": "r", "victims": [victim], "resolution": "rebuilt"}
     found = classify(
-        Recorded(number=1, time_s=0.0, entries=[1], incident=body | incident, closed=True, **more)
+        FailureRecord(number=1, time_s=0.0, entries=[1], incident=body | incident, closed=True, **more)
     )
     assert (found.cause, found.confidence) == (cause, confidence)
     assert found.counted and found.supported, "only script failures are excluded"
@@ -398,13 +398,13 @@ def test_first_matching_evidence_sets_the_cause(
 def test_migration_requested_by_the_agent_is_a_scheduler_failure() -> None:
     evidence = {"moves": [{"by": "its agent"}]}
     body = {"number": 1, "cause": "migration", "resolution": "moved", "evidence": evidence}
-    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.cause, found.counted) == (Cause.SCHEDULER, True)
 
 
 def test_observed_failure_is_not_supported() -> None:
     body = {"number": 1, "cause": "death", "resolution": "observed"}
-    found = classify(Recorded(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
+    found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.outcome, found.counted, found.supported) == (Outcome.OBSERVED, True, False)
 
 
@@ -413,7 +413,7 @@ def test_observed_failure_is_not_supported() -> None:
 
 def script_failed() -> Job:
     job = training()
-    job.tell(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
+    job.send(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
     job.die(1, 1)
     return job
 

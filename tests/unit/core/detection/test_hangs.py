@@ -7,10 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from keepstep.core.detection.hangs import (
+    HangConfig,
+    HangDetector,
     Sample,
     Suspicion,
-    VitalsConfig,
-    VitalsMachine,
     has_resumed,
 )
 
@@ -20,19 +20,19 @@ LOOK_S = 0.1
 def watch(
     look: Callable[[float], Sample],
     seconds: float,
-    machine: VitalsMachine | None = None,
+    machine: HangDetector | None = None,
     start_s: float = 0.0,
 ) -> list[Suspicion]:
-    machine = machine or VitalsMachine()
+    machine = machine or HangDetector()
     found = []
     for tick in range(int(seconds / LOOK_S) + 1):
         found += machine.step([look(tick * LOOK_S)], start_s + tick * LOOK_S)
     return found
 
 
-def paced(step_s: float, hang_timeout_s: float | None = 10.0) -> VitalsMachine:
+def paced(step_s: float, hang_timeout_s: float | None = 10.0) -> HangDetector:
     """Return a detector that has seen worker 9 run ten steps of `step_s`, ending at time 0."""
-    machine = VitalsMachine(VitalsConfig(hang_timeout_s=hang_timeout_s))
+    machine = HangDetector(HangConfig(hang_timeout_s=hang_timeout_s))
     for tick in range(int(10 * step_s / LOOK_S) + 1):
         past_s = tick * LOOK_S
         step = int(past_s / step_s + 1e-9)
@@ -116,7 +116,7 @@ def test_default_hang_timeout_is_ten_minutes() -> None:
 
 @pytest.mark.parametrize("phase", ["STEP", "BETWEEN"])
 def test_explicit_timeout_does_not_depend_on_sampled_step_times(phase: str) -> None:
-    for machine in (VitalsMachine(VitalsConfig(hang_timeout_s=3)), paced(5.0, 3)):
+    for machine in (HangDetector(HangConfig(hang_timeout_s=3)), paced(5.0, 3)):
         assert len(watch(lambda t: idle_sample(step=45, phase=phase), 4, machine)) == 1
 
 
@@ -137,13 +137,13 @@ def test_progress_refutes_a_suspicion() -> None:
         assert has_resumed(hung, later)
     [stopped] = watch(lambda t: idle_sample(state="T"), 1)
     assert has_resumed(stopped, idle_sample()) and not has_resumed(stopped, idle_sample(state="T"))
-    [corrupt] = watch(lambda t: idle_sample(lie="impossible step"), 1)
+    [corrupt] = watch(lambda t: idle_sample(violation="impossible step"), 1)
     assert not has_resumed(corrupt, idle_sample(step=1))
 
 
 def test_floor_under_ten_seconds_is_rejected() -> None:
     with pytest.raises(ValueError, match="slow workers would be killed"):
-        VitalsConfig(floor_s=5)
+        HangConfig(floor_s=5)
 
 
 def test_busy_child_processes_count_as_progress() -> None:
@@ -153,6 +153,6 @@ def test_busy_child_processes_count_as_progress() -> None:
         found = []
         for look in range(300):
             now_s = look * LOOK_S
-            kin_cpu_s = 2.0 + share * now_s if 1 in machine.in_doubt(now_s) else None
-            found += machine.step([idle_sample(kin_cpu_s=kin_cpu_s)], now_s)
+            children_cpu_s = 2.0 + share * now_s if 1 in machine.inactive_workers(now_s) else None
+            found += machine.step([idle_sample(children_cpu_s=children_cpu_s)], now_s)
         assert bool(found) is suspected

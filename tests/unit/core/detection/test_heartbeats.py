@@ -7,21 +7,21 @@ from dataclasses import dataclass
 
 import pytest
 
-from keepstep.core.detection.heartbeats import SilenceWatch, heartbeat_s, progress_s
+from keepstep.core.detection.heartbeats import HeartbeatMonitor, heartbeat_s, progress_s
 from keepstep.core.events import HeartbeatLate, HeartbeatMissed, HeartbeatResumed
 
 
 @dataclass(frozen=True)
 class Agent:
-    heard_s: float
+    last_seen_s: float
     heartbeat_s: float
 
 
 def agents_heard(**last_s: float) -> dict[str, Agent]:
-    return {node: Agent(heard_s=at, heartbeat_s=0.25) for node, at in last_s.items()}
+    return {node: Agent(last_seen_s=at, heartbeat_s=0.25) for node, at in last_s.items()}
 
 
-def watch_until(watch: SilenceWatch, end_s: float, start_s: float = 0.0, **last_s: float) -> list[object]:
+def watch_until(watch: HeartbeatMonitor, end_s: float, start_s: float = 0.0, **last_s: float) -> list[object]:
     """Check ten times a second while no agent sends anything."""
     found: list[object] = []
     for tenth in range(int(start_s * 10), int(end_s * 10) + 1):
@@ -30,7 +30,7 @@ def watch_until(watch: SilenceWatch, end_s: float, start_s: float = 0.0, **last_
 
 
 def test_missed_and_resumed_heartbeats_are_reported() -> None:
-    watch = SilenceWatch()
+    watch = HeartbeatMonitor()
     assert watch_until(watch, 1.0, a=0.0, b=0.9) == []
     (event,) = watch_until(watch, 1.5, 1.1, a=0.0, b=1.0)
     assert isinstance(event, HeartbeatMissed) and event.node == "a" and event.silent_s == pytest.approx(1.1)
@@ -39,13 +39,13 @@ def test_missed_and_resumed_heartbeats_are_reported() -> None:
 
 
 def test_missed_heartbeat_is_repeated_every_second() -> None:
-    found = watch_until(SilenceWatch(), 4.5, a=0.0)
+    found = watch_until(HeartbeatMonitor(), 4.5, a=0.0)
     silences = [event.silent_s for event in found if isinstance(event, HeartbeatMissed)]
     assert silences == pytest.approx([1.1, 2.1, 3.1, 4.1], abs=0.11)
 
 
 def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
-    watch = SilenceWatch(doubt_s=0.3)
+    watch = HeartbeatMonitor(doubt_s=0.3)
     assert watch_until(watch, 0.7, a=0.0, b=0.5) == []
     assert watch_until(watch, 1.0, 0.8, a=0.0, b=0.5) == [HeartbeatLate(node="a")]
     assert isinstance(watch.step(agents_heard(a=0.0, b=1.0), 1.1)[0], HeartbeatMissed)
@@ -54,7 +54,7 @@ def test_late_heartbeat_is_reported_once_before_the_timeout() -> None:
 
 
 def test_controller_pause_restarts_the_timers() -> None:
-    watch = SilenceWatch()
+    watch = HeartbeatMonitor()
     watch_until(watch, 1.0, a=0.9)
     assert watch.step(agents_heard(a=0.9), 6.0) == [], "the controller was paused for five seconds"
     assert watch_until(watch, 7.0, 6.1, a=0.9) == []
@@ -63,22 +63,22 @@ def test_controller_pause_restarts_the_timers() -> None:
 
 
 def test_controller_pause_keeps_track_of_silent_agents() -> None:
-    watch = SilenceWatch()
+    watch = HeartbeatMonitor()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step(agents_heard(a=0.0), 9.0) == []
     assert watch.step(agents_heard(a=9.05), 9.1) == [HeartbeatResumed(node="a")]
 
 
 def test_longer_heartbeat_interval_extends_the_timeout() -> None:
-    watch = SilenceWatch(timeout_s=1.0)
-    heard = {"a": Agent(heard_s=0.0, heartbeat_s=1.0)}
+    watch = HeartbeatMonitor(timeout_s=1.0)
+    heard = {"a": Agent(last_seen_s=0.0, heartbeat_s=1.0)}
     for tenth in range(41):
         assert watch.step(heard, tenth / 10) == []
     assert len(watch.step(heard, 4.1)) == 1
 
 
 def test_an_agent_that_disconnects_is_forgotten() -> None:
-    watch = SilenceWatch()
+    watch = HeartbeatMonitor()
     assert len(watch_until(watch, 1.5, a=0.0)) == 1
     assert watch.step({}, 1.6) == []
     assert watch.step(agents_heard(a=1.65), 1.7) == [], "a new connection is not a resumed heartbeat"
@@ -99,11 +99,11 @@ def test_intervals_grow_with_the_number_of_agents() -> None:
 def test_invalid_timeout_is_rejected() -> None:
     for value in (0.0, -1.0, float("inf"), float("nan")):
         with pytest.raises(ValueError, match="heartbeat_timeout_s"):
-            SilenceWatch(value)
+            HeartbeatMonitor(value)
 
 
 def test_sleeping_for_the_suggested_pause_detects_a_timeout_promptly() -> None:
-    watch, now_s, checks = SilenceWatch(), 0.0, 0
+    watch, now_s, checks = HeartbeatMonitor(), 0.0, 0
     found: list[object] = []
     while not found:
         found = [*watch.step(agents_heard(a=min(now_s, 2.9), b=now_s), now_s)]
@@ -113,7 +113,7 @@ def test_sleeping_for_the_suggested_pause_detects_a_timeout_promptly() -> None:
 
 
 def test_skipping_early_checks_misses_no_event() -> None:
-    rng, every_check, fewer_checks = random.Random(3), SilenceWatch(), SilenceWatch()
+    rng, every_check, fewer_checks = random.Random(3), HeartbeatMonitor(), HeartbeatMonitor()
     last_s, found, left_out = {"a": 0.0, "b": 0.0}, [], 0
     for tenth in range(600):
         now_s = tenth / 10 + (tenth > 300) * 2.0  # includes one controller pause

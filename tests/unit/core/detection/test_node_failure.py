@@ -56,15 +56,15 @@ def cluster(
     job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, nodes=len(nodes), **config)))  # type: ignore[arg-type]
     for name, slots in nodes.items():
         labels = {"rack": racks[name]} if racks else {}
-        job.tell(AgentJoined(node=name, slots=slots, labels=labels, peer=f"{name}:7"))
+        job.send(AgentJoined(node=name, slots=slots, labels=labels, peer=f"{name}:7"))
     for order in of(StartWorker, job.past):
-        job.tell(WorkerIdle(worker=order.worker, readiness="warm"))
-    job.tell(Progressed(worker=job.generation.ranks[0], generation=0, step=5, published=5))
+        job.send(WorkerIdle(worker=order.worker, readiness="warm"))
+    job.send(Progressed(worker=job.generation.ranks[0], generation=0, step=5, published=5))
     for rank, shard in enumerate(shards):
         worker = job.generation.ranks[rank]
-        job.tell(FingerprintTaken(worker=worker, rank=rank, step=2, shard=shard, digest="d"))
+        job.send(FingerprintTaken(worker=worker, rank=rank, step=2, shard=shard, digest="d"))
     for spare in job.machine.state.spares():
-        job.tell(WorkerIdle(worker=spare.number, readiness="hot"))
+        job.send(WorkerIdle(worker=spare.number, readiness="hot"))
     return job
 
 
@@ -78,11 +78,11 @@ def place(job: Job, rank: int) -> str:
 
 def answer(job: Job, outcome: str) -> None:
     for probe in of(Probe, job.past):
-        job.tell(ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome))
+        job.send(ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome))
 
 
 def report_failure(job: Job, rank: int, generation: int = 0) -> None:
-    job.tell(
+    job.send(
         FailureReported(worker=job.generation.ranks[rank], generation=generation, reason="connection reset")
     )
 
@@ -92,94 +92,94 @@ def report_failure(job: Job, rank: int, generation: int = 0) -> None:
 
 def test_disconnect_plus_failure_report_loses_the_node_in_half_a_second() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     report_failure(job, 0)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     assert job.generation.number == 1
     assert [place(job, rank) for rank in range(4)] == ["a", "a", "c", "c"]
     (incident,) = job.persisted("incident")
     assert incident["cause"] == "node" and len(job.machine.state.incident.victims) == 2
-    assert "node b is lost: its agent disconnected and rank 0: worker" in job.said()
+    assert "node b is lost: its agent disconnected and rank 0: worker" in job.log_text()
 
 
 def test_agent_restart_causes_no_incident() -> None:
     job = two_and_a_spare_node()
     workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
-    job.let_time_pass(20.0)
-    job.tell(AgentJoined(node="b", slots=2, workers=workers, peer="b:8"))
-    job.let_time_pass(100.0)
+    job.advance_time(20.0)
+    job.send(AgentJoined(node="b", slots=2, workers=workers, peer="b:8"))
+    job.advance_time(100.0)
     assert job.generation.number == 0 and not job.persisted("incident")
     assert of(Announce, job.past)[-1].peers["b"] == "b:8"
 
 
 def test_node_is_lost_if_its_agent_never_reconnects() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
-    job.let_time_pass(29.9)
+    job.advance_time(29.9)
     assert job.generation.number == 0
-    job.let_time_pass(0.2)
-    assert job.generation.number == 1 and "did not reconnect within 30 s" in job.said()
+    job.advance_time(0.2)
+    assert job.generation.number == 1 and "did not reconnect within 30 s" in job.log_text()
 
 
 def test_job_ends_if_a_node_is_lost_after_the_last_step() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
-    job.tell(WorkerFinished(worker=0, step=5, generation=0))
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(WorkerFinished(worker=0, step=5, generation=0))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     for worker in (0, 1, 4, 5):
-        job.tell(WorkerExited(worker=worker, status=0))
-    job.let_time_pass(29.0)
+        job.send(WorkerExited(worker=worker, status=0))
+    job.advance_time(29.0)
     assert not of(EndJob, job.past)
-    job.let_time_pass(30.0)
+    job.advance_time(30.0)
     (end,) = of(EndJob, job.past)
-    assert "its code after the training loop did not run" in job.said() and end.exit_code == 0
+    assert "its code after the training loop did not run" in job.log_text() and end.exit_code == 0
     assert job.generation.number == 0
 
 
 def test_silent_unreachable_node_is_lost() -> None:
     job = two_and_a_spare_node()
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     probes = of(Probe, job.last)
     assert {(probe.by, probe.node, probe.peer) for probe in probes} == {("a", "b", "b:7"), ("c", "b", "b:7")}
     answer(job, "silent")
-    job.let_time_pass(0.1)
-    assert job.generation.number == 1 and "a, c cannot reach it either" in job.said()
+    job.advance_time(0.1)
+    assert job.generation.number == 1 and "a, c cannot reach it either" in job.log_text()
 
 
 def test_node_probed_in_advance_is_lost_at_the_heartbeat_timeout() -> None:
     job = two_and_a_spare_node()
-    job.let_time_pass(10.0)
-    job.tell(HeartbeatLate(node="b"))
+    job.advance_time(10.0)
+    job.send(HeartbeatLate(node="b"))
     answer(job, "silent")
-    job.let_time_pass(0.3)
-    assert job.generation.number == 0 and "node b" not in job.said(), "its heartbeat may still arrive"
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
-    job.let_time_pass(0.05)
-    assert job.generation.number == 1 and "a, c cannot reach it either" in job.said()
+    job.advance_time(0.3)
+    assert job.generation.number == 0 and "node b" not in job.log_text(), "its heartbeat may still arrive"
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
+    job.advance_time(0.05)
+    assert job.generation.number == 1 and "a, c cannot reach it either" in job.log_text()
 
 
 def test_probes_from_an_earlier_outage_are_ignored() -> None:
     job = two_and_a_spare_node()
-    job.let_time_pass(10.0)
-    job.tell(HeartbeatLate(node="b"))
+    job.advance_time(10.0)
+    job.send(HeartbeatLate(node="b"))
     answer(job, "silent")
-    job.let_time_pass(5.0)  # its heartbeats resumed meanwhile
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.advance_time(5.0)  # its heartbeats resumed meanwhile
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     assert of(Probe, job.last)
-    job.let_time_pass(0.05)
+    job.advance_time(0.05)
     assert job.generation.number == 0
 
 
 def test_silent_node_is_kept_if_any_probe_reaches_it() -> None:
     job = two_and_a_spare_node()
     for silent_s in range(1, 30):
-        job.tell(HeartbeatMissed(node="b", silent_s=float(silent_s)))
-        job.tell(ProbeAnswered(node="b", by="a", outcome="silent"))
-        job.tell(ProbeAnswered(node="b", by="c", outcome="reached"))
-        job.let_time_pass(1.0)
-    job.tell(HeartbeatResumed(node="b"))
+        job.send(HeartbeatMissed(node="b", silent_s=float(silent_s)))
+        job.send(ProbeAnswered(node="b", by="a", outcome="silent"))
+        job.send(ProbeAnswered(node="b", by="c", outcome="reached"))
+        job.advance_time(1.0)
+    job.send(HeartbeatResumed(node="b"))
     assert job.generation.number == 0 and not job.persisted("incident")
     assert not job.machine.state.suspected
 
@@ -194,154 +194,155 @@ def test_frozen_node_is_lost_if_training_stalls_and_its_state_is_replicated(
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards=shards)
     for second in range(1, 33):
         step = 5 + second * still_training
-        job.tell(NodeProgressed(node="a", generation=0, published=step, steps={0: step}))
-        job.tell(HeartbeatMissed(node="b", silent_s=float(second)))
+        job.send(NodeProgressed(node="a", generation=0, published=step, steps={0: step}))
+        job.send(HeartbeatMissed(node="b", silent_s=float(second)))
         answer(job, "reached")
-        job.let_time_pass(1.0)
+        job.advance_time(1.0)
     assert job.generation.number == lost
 
 
 def test_probes_without_results_do_not_lose_a_node() -> None:
     job = two_and_a_spare_node()
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
-    job.let_time_pass(60.0)
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
+    job.advance_time(60.0)
     assert job.generation.number == 0
 
 
 def test_silent_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node()
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     worker = job.generation.ranks[0]
-    job.tell(NodeProgressed(node="a", generation=0, published=9, steps={worker: 10}))
+    job.send(NodeProgressed(node="a", generation=0, published=9, steps={worker: 10}))
     answer(job, "silent")
-    job.let_time_pass(5.0)
+    job.advance_time(5.0)
     assert job.generation.number == 0
 
 
 def test_late_progress_reports_protect_a_silent_node_only_briefly() -> None:
     job = two_and_a_spare_node()
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
-    job.tell(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(NodeProgressed(node="a", generation=0, published=9, steps={0: 10}))
     for silent_s in range(2, 8):
         answer(job, "silent")
-        job.let_time_pass(1.0)
-        job.tell(HeartbeatMissed(node="b", silent_s=float(silent_s)))
+        job.advance_time(1.0)
+        job.send(HeartbeatMissed(node="b", silent_s=float(silent_s)))
     assert job.generation.number == 1
 
 
 def test_failure_report_is_held_briefly_for_a_suspect_node() -> None:
     job = two_and_a_spare_node(suspect_hold_s=0.8)
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     report_failure(job, 0)
-    job.let_time_pass(0.4)
+    job.advance_time(0.4)
     assert job.generation.number == 0
     answer(job, "refused")
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.generation.number == 1 and job.generation.ranks == (0, 1, 2, 3)  # no known death
     assert (
-        "connection reset; no worker is known to have died, but the agent of b is unreachable" in job.said()
+        "connection reset; no worker is known to have died, but the agent of b is unreachable"
+        in job.log_text()
     )
 
 
 def test_replaced_workers_are_killed_when_their_node_rejoins() -> None:
     job = two_and_a_spare_node()
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
-    job.let_time_pass(0.1)
-    job.tell(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
+    job.advance_time(0.1)
+    job.send(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
     assert {kill.worker for kill in of(KillWorker, job.last)} >= set(old)
     for worker in old:
         job.die(worker)
     job.resume_all(8)
-    job.let_time_pass(10.0)
+    job.advance_time(10.0)
     fresh = [order for order in of(StartWorker, job.past) if order.node == "b" and order.worker not in old]
     assert fresh and not set(old) & set(job.generation.members)
 
 
 def test_lost_node_must_rejoin_when_its_heartbeats_resume() -> None:
     job = two_and_a_spare_node()
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
-    job.let_time_pass(0.1)
-    job.tell(HeartbeatResumed(node="b"))
+    job.advance_time(0.1)
+    job.send(HeartbeatResumed(node="b"))
     assert [drop.node for drop in of(DropAgent, job.last)] == ["b"]
-    job.tell(HeartbeatResumed(node="a"))
+    job.send(HeartbeatResumed(node="a"))
     assert not of(DropAgent, job.last)
 
 
 def test_missing_spares_start_on_a_node_that_joins_later() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentLost(node="b", reason="gone"))
-    job.let_time_pass(0.1)
+    job.send(AgentLost(node="b", reason="gone"))
+    job.advance_time(0.1)
     job.resume_all(8)
-    job.let_time_pass(60.0)  # no slot is free
-    sent = of(Announce, job.tell(AgentJoined(node="d", slots=3, peer="d:7")))
+    job.advance_time(60.0)  # no slot is free
+    sent = of(Announce, job.send(AgentJoined(node="d", slots=3, peer="d:7")))
     assert sent[-1].peers["d"] == "d:7" and sent[-1].peers["a"] == "a:7", (
         "a spare there needs the peer addresses to fetch its rank's state"
     )
-    job.let_time_pass(10.0)
+    job.advance_time(10.0)
     assert [order.node for order in of(StartWorker, job.past)].count("d") == 2
 
 
 def test_controller_pause_loses_no_node() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "reached")
-    job.tell(Ticked(), after_s=60.0)
+    job.send(Ticked(), after_s=60.0)
     workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(AgentJoined(node="b", slots=2, workers=workers, peer="b:7"))
-    job.let_time_pass(5.0)
+    job.send(AgentJoined(node="b", slots=2, workers=workers, peer="b:7"))
+    job.advance_time(5.0)
     assert job.generation.number == 0 and not job.persisted("incident")
 
 
 def test_disconnected_node_is_kept_while_steps_are_published() -> None:
     job = two_and_a_spare_node(agent_wait_s=30.0)
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     for step in range(10, 60):
         answer(job, "refused")
         worker = job.generation.ranks[0]
-        job.tell(NodeProgressed(node="a", generation=0, published=step, steps={worker: step}))
-        job.let_time_pass(1.0)
+        job.send(NodeProgressed(node="a", generation=0, published=step, steps={worker: step}))
+        job.advance_time(1.0)
     assert job.generation.number == 0
 
 
 def test_partition_after_an_agent_died_is_detected() -> None:
     job = two_and_a_spare_node()
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
-    job.let_time_pass(3.0)
+    job.advance_time(3.0)
     asked = len(of(Probe, job.past))
     assert asked >= 6  # two nodes probe it every second
     answer(job, "silent")
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     assert job.generation.number == 1
 
 
 def test_silent_node_with_all_the_state_is_kept() -> None:
     job = cluster({"a": 2, "c": 2}, world_size=2, shards="xy")
-    job.tell(HeartbeatMissed(node="a", silent_s=1.0))
+    job.send(HeartbeatMissed(node="a", silent_s=1.0))
     answer(job, "silent")
-    job.let_time_pass(20.0)
+    job.advance_time(20.0)
     assert job.generation.number == 0
 
 
 def test_worker_that_rejoins_before_it_is_replaced_keeps_its_rank() -> None:
     job = cluster({"a": 1, "b": 2}, world_size=3, shards="xyz", max_restarts=0)
     old = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(AgentLost(node="b", reason="gone"))
-    job.let_time_pass(1.0)
-    job.tell(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
-    job.let_time_pass(1.0)
+    job.send(AgentLost(node="b", reason="gone"))
+    job.advance_time(1.0)
+    job.send(AgentJoined(node="b", slots=2, workers=old, peer="b:7"))
+    job.advance_time(1.0)
     assert not {kill.worker for kill in of(KillWorker, job.past)} & set(old)
     assert job.generation.number == 1 and set(old) <= set(job.generation.ranks)
 
 
 def test_spares_on_a_silent_node_are_not_chosen() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, shards="xx")
-    job.tell(HeartbeatMissed(node="c", silent_s=1.0))
+    job.send(HeartbeatMissed(node="c", silent_s=1.0))
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert place(job, 0) == "d"
 
 
@@ -362,22 +363,22 @@ def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
 
 def test_ranks_follow_the_names_of_nodes_and_spare_nodes_come_last() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, nodes=2)))
-    job.tell(AgentJoined(node="node10", slots=1, peer="x:1"))
-    job.tell(AgentJoined(node="node1", slots=1, labels={"keepstep": "spare"}, peer="x:2"))
+    job.send(AgentJoined(node="node10", slots=1, peer="x:1"))
+    job.send(AgentJoined(node="node1", slots=1, labels={"keepstep": "spare"}, peer="x:2"))
     assert not of(StartWorker, job.past)
     assert "1 of 2 nodes to join" in job.machine.snapshot()["waiting"]["for"]
-    job.tell(AgentJoined(node="node9", slots=1, peer="x:3"))
+    job.send(AgentJoined(node="node9", slots=1, peer="x:3"))
     for order in of(StartWorker, job.past):
-        job.tell(WorkerIdle(worker=order.worker, readiness="warm"))
+        job.send(WorkerIdle(worker=order.worker, readiness="warm"))
     assert [place(job, rank) for rank in range(2)] == ["node9", "node10"]
     assert natural_key("node9") < natural_key("node10")
 
 
 def test_a_spare_in_another_rack_comes_first_when_a_node_is_lost() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, racks=RACKS, shards="xx")
-    job.tell(AgentDisconnected(node="a", reason="reset"))
+    job.send(AgentDisconnected(node="a", reason="reset"))
     report_failure(job, 1)
-    job.let_time_pass(0.5)
+    job.advance_time(0.5)
     assert place(job, 0) == "d"  # c shares the rack of a, the node that was lost
 
 
@@ -385,29 +386,29 @@ def test_spare_away_from_replicas_is_preferred_to_an_older_one() -> None:
     job = cluster({"a": 1, "b": 2, "c": 1}, world_size=2, shards="xx")
     assert [spare.node for spare in job.machine.state.spares()] == ["b", "c"]
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
-    assert place(job, 0) == "c" and "all run on" not in job.said()
+    job.advance_time(0.1)
+    assert place(job, 0) == "c" and "all run on" not in job.log_text()
 
 
 def test_a_spare_in_another_rack_comes_first_when_a_worker_dies_alone() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, racks=RACKS)
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert place(job, 0) == "d"  # c is older, and in the rack where rank 0 died
 
 
 def test_avoiding_a_replicas_rack_outranks_avoiding_the_dead_workers_rack() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1, "d": 1}, world_size=2, racks=RACKS, shards="xx")
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert place(job, 0) == "c"
 
 
 def test_replicas_on_one_node_cause_a_warning() -> None:
     job = cluster({"a": 1, "b": 2}, world_size=2, shards="xx")
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
-    assert "hold the same state and all run on b" in job.said()
+    job.advance_time(0.1)
+    assert "hold the same state and all run on b" in job.log_text()
 
 
 def test_backup_nodes_are_balanced_and_in_other_racks() -> None:
@@ -421,29 +422,29 @@ def test_backup_nodes_are_balanced_and_in_other_racks() -> None:
 def test_the_store_is_never_on_a_node_that_is_not_connected() -> None:
     job = two_and_a_spare_node()
     assert job.generation.store == "a"
-    job.tell(AgentDisconnected(node="a", reason="reset"))
+    job.send(AgentDisconnected(node="a", reason="reset"))
     answer(job, "refused")
     job.die(job.generation.ranks[2])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.generation.number == 1 and job.generation.store != "a"
 
 
 def test_recovery_stops_waiting_for_a_disconnected_node_only_if_it_is_replaceable() -> None:
     job = two_and_a_spare_node(node_stalled_s=3.0)
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.generation.number == 1
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
-    job.let_time_pass(4.0)
+    job.advance_time(4.0)
     assert (
         job.generation.number == 1
     )  # one spare cannot replace two ranks, so the recovery waits for their agent
     job = cluster({"a": 2, "b": 1, "c": 2}, world_size=3, shards="xxx")
     job.die(job.generation.ranks[0])
-    job.let_time_pass(0.1)
-    job.tell(AgentDisconnected(node="b", reason="reset"))
-    job.let_time_pass(4.0)
+    job.advance_time(0.1)
+    job.send(AgentDisconnected(node="b", reason="reset"))
+    job.advance_time(4.0)
     assert job.generation.number == 2 and place(job, 2) == "c"
 
 
@@ -451,26 +452,26 @@ def test_a_whole_node_moves_together() -> None:
     job = two_and_a_spare_node(replace_unit="node")
     victim, colocated = job.generation.ranks[2:]
     job.die(victim)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert [place(job, rank) for rank in range(4)] == ["a", "a", "c", "c"]
     kinds = [type(action) for action in job.last]
     assert KillWorker in kinds and kinds.index(Announce) < kinds.index(KillWorker)
     assert colocated in {kill.worker for kill in of(KillWorker, job.past)}
-    assert "moves with its node" in job.said()
+    assert "moves with its node" in job.log_text()
 
 
 def test_a_node_does_not_move_whole_when_a_copy_would_be_lost_with_it() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxy", replace_unit="node")
     job.die(job.generation.ranks[2])
-    job.let_time_pass(0.1)
-    assert place(job, 3) == "b" and "hold the state of ranks 3" in job.said()
+    job.advance_time(0.1)
+    assert place(job, 3) == "b" and "hold the state of ranks 3" in job.log_text()
 
 
 def test_a_node_does_not_move_whole_when_spares_are_too_few() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
     job.die(job.generation.ranks[2])
-    job.let_time_pass(0.1)
-    assert place(job, 3) == "b" and "2 spares are needed, 1 are available" in job.said()
+    job.advance_time(0.1)
+    assert place(job, 3) == "b" and "2 spares are needed, 1 are available" in job.log_text()
 
 
 def test_restarted_controller_restores_the_nodes() -> None:
@@ -483,7 +484,7 @@ def test_restarted_controller_restores_the_nodes() -> None:
 def test_restarted_controller_restores_the_replica_sets() -> None:
     job = cluster({"a": 2, "b": 2}, world_size=4, shards="xyxy")
     for rank, shard in enumerate("xyxy"):
-        job.tell(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
+        job.send(StateDescribed(worker=rank, rank=rank, step=2, shard=shard, place="", parts=()))
     later = JobMachine.resume(job.machine.config, of(Persist, job.past))
     assert [later.state.replicas_of(rank) for rank in range(4)] == [[2], [3], [0], [1]]
 
@@ -501,9 +502,9 @@ def test_restarted_controller_restores_the_replica_sets() -> None:
 def test_missing_spare_starts_when_its_node_is_reachable_again(away: Event, back: Event) -> None:
     job = two_and_a_spare_node()
     job.die(4)
-    job.tell(away)
-    job.let_time_pass(3.0)
+    job.send(away)
+    job.advance_time(3.0)
     before = len(of(StartWorker, job.past))
-    job.tell(back)
-    job.let_time_pass(3.0)
+    job.send(back)
+    job.advance_time(3.0)
     assert [order.node for order in of(StartWorker, job.past)[before:]] == ["c"]

@@ -9,20 +9,27 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from keepstep.core.failover.election import FIRST_SEAT, Council, Deputy, Promise, best_deputies, majority
+from keepstep.core.failover.election import (
+    FIRST_SEAT,
+    Follower,
+    FollowerState,
+    Quorum,
+    choose_followers,
+    majority,
+)
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
 NODES = ("a", "b", "c", "d", "e")
 
 
 def test_two_of_three_voters_commit_an_entry() -> None:
-    quorum = Council(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
+    quorum = Quorum(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
     assert quorum.settled(3) and not quorum.settled(4)
-    assert Council().settled(100), "a single voter is a majority"
+    assert Quorum().settled(100), "a single voter is a majority"
 
 
 def test_membership_changes_one_voter_at_a_time_and_keeps_a_quorum() -> None:
-    quorum = Council()
+    quorum = Quorum()
     seen = []
     for wanted, responsive, gone in (
         *(("", "a", ""), ("ab", "abc", ""), ("ab", "abc", ""), ("ab", "abc", "")),
@@ -35,14 +42,14 @@ def test_membership_changes_one_voter_at_a_time_and_keeps_a_quorum() -> None:
             ("", "c", ""),
         ),
     ):
-        if (seats := quorum.next_seats(wanted, responsive, gone)) is not None:
+        if (seats := quorum.next_voters(wanted, responsive, gone)) is not None:
             quorum.seats = seats
         seen.append("".join(quorum.deputies))
     assert seen == ["", "a", "ab", "ab", "b", "bc", "bcd", "cd", "c", ""]
-    successor = Council(seat="a", seats=(FIRST_SEAT, "a", "b"))
-    assert successor.next_seats((), "b", ()) == ("a", "b"), "the responsive follower stays"
-    stuck = Council(seats=(FIRST_SEAT, "a", "b"))
-    assert stuck.next_seats((), (), "ab") is None, "no change without a responsive majority"
+    successor = Quorum(seat="a", seats=(FIRST_SEAT, "a", "b"))
+    assert successor.next_voters((), "b", ()) == ("a", "b"), "the responsive follower stays"
+    stuck = Quorum(seats=(FIRST_SEAT, "a", "b"))
+    assert stuck.next_voters((), (), "ab") is None, "no change without a responsive majority"
 
 
 def test_at_most_half_of_the_followers_have_no_ranks() -> None:
@@ -55,7 +62,7 @@ def test_at_most_half_of_the_followers_have_no_ranks() -> None:
         ("abc", "xyz"),
         ("abcde", "xyz"),
     ]
-    assert ["".join(best_deputies(*one)) for one in found] == ["", "", "ax", "abxy", "ab", "abcx", "abcd"]
+    assert ["".join(choose_followers(*one)) for one in found] == ["", "", "ax", "abxy", "ab", "abcx", "abcd"]
 
 
 def request(
@@ -68,7 +75,7 @@ def request(
 
 
 def test_follower_appends_matching_entries_and_reports_its_length() -> None:
-    follower = Deputy("a")
+    follower = Follower("a")
     assert follower.keep(request("1", "2")) == AppendEntriesReply(ok=True, term=1, length=2, head="2")
     assert follower.keep(request("4", after=3, before="3")) == AppendEntriesReply(
         ok=False, term=1, length=2, head="2"
@@ -85,40 +92,40 @@ def test_follower_appends_matching_entries_and_reports_its_length() -> None:
 
 
 def test_different_ledger_resets_the_follower() -> None:
-    follower = Deputy("a", Promise(ledger="earlier", term=7, kept_term=7, seats=("a",)), ("x",))
+    follower = Follower("a", FollowerState(ledger="earlier", term=7, kept_term=7, seats=("a",)), ("x",))
     assert follower.keep(request("1")).ok
     assert follower.hashes == ["1"] and follower.promise.term == 1
 
 
 def test_vote_requires_a_complete_ledger_a_lost_controller_and_no_recent_vote() -> None:
-    a, b = Deputy("a"), Deputy("b")
+    a, b = Follower("a"), Follower("b")
     a.keep(request("1"))
     b.keep(request("1", "2"))
-    assert not b.votes_for(a.ballot(trial=True), alone=True, now_s=0), "it lacks an entry"
+    assert not b.grant_vote(a.ballot(trial=True), alone=True, now_s=0), "it lacks an entry"
     trial = b.ballot(trial=True)
-    assert not a.votes_for(trial, alone=False, now_s=0)
-    assert a.votes_for(trial, alone=True, now_s=0)
+    assert not a.grant_vote(trial, alone=False, now_s=0)
+    assert a.grant_vote(trial, alone=True, now_s=0)
     assert (a.promise.term, b.promise.term) == (1, 1), "a pre-vote changes no term"
-    assert a.votes_for(b.ballot(trial=False), alone=True, now_s=0)
-    other = Deputy("c", Promise(ledger="l", term=2, kept_term=1, seats=("a", "b", "c")), ("1", "2"))
-    assert not a.votes_for(other.ballot(trial=False), alone=True, now_s=5), (
+    assert a.grant_vote(b.ballot(trial=False), alone=True, now_s=0)
+    other = Follower("c", FollowerState(ledger="l", term=2, kept_term=1, seats=("a", "b", "c")), ("1", "2"))
+    assert not a.grant_vote(other.ballot(trial=False), alone=True, now_s=5), (
         "it has just voted for another candidate"
     )
-    assert a.votes_for(other.ballot(trial=False), alone=True, now_s=60)
-    assert not Deputy("d").votes_for(trial, alone=True, now_s=0), "it is not a voter"
+    assert a.grant_vote(other.ballot(trial=False), alone=True, now_s=60)
+    assert not Follower("d").grant_vote(trial, alone=True, now_s=0), "it is not a voter"
 
 
 def test_newer_term_wins_over_a_longer_ledger() -> None:
-    older, newer = Deputy("a"), Deputy("b")
+    older, newer = Follower("a"), Follower("b")
     older.keep(request("1", "2", "3"))
     newer.keep(request("1", "2'", term=2))
-    assert older.votes_for(newer.ballot(trial=True), alone=True, now_s=0)
-    assert not newer.votes_for(older.ballot(trial=True), alone=True, now_s=0)
+    assert older.grant_vote(newer.ballot(trial=True), alone=True, now_s=0)
+    assert not newer.grant_vote(older.ballot(trial=True), alone=True, now_s=0)
 
 
 def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
-    quorum = Council(seats=(FIRST_SEAT, "a", "b"))
-    follower = Deputy("a")
+    quorum = Quorum(seats=(FIRST_SEAT, "a", "b"))
+    follower = Follower("a")
     part = request("1", "2", whole=False)
     quorum.answered("a", part, follower.keep(part))
     assert not quorum.settled(2)
@@ -130,31 +137,31 @@ def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
 
 
 def test_single_follower_must_acknowledge_only_the_removal_of_the_other() -> None:
-    quorum = Council()
-    quorum.reseat((FIRST_SEAT, "a"), 3)
+    quorum = Quorum()
+    quorum.set_voters((FIRST_SEAT, "a"), 3)
     assert quorum.settled(9), "it died before a second follower was added"
-    quorum.reseat((FIRST_SEAT, "a", "b"), 10)
+    quorum.set_voters((FIRST_SEAT, "a", "b"), 10)
     assert not quorum.settled(10)
     quorum.held["a"] = 10
-    quorum.reseat((FIRST_SEAT, "a"), 11)
+    quorum.set_voters((FIRST_SEAT, "a"), 11)
     assert not quorum.settled(11), "a and b may have elected one of them"
     quorum.held["a"] = 11
     assert quorum.settled(20)
 
 
 def test_late_request_does_not_restore_a_removed_voter() -> None:
-    follower = Deputy("a")
+    follower = Follower("a")
     follower.keep(replace(request("1", "2"), seats=(FIRST_SEAT, "a")))
     follower.keep(request("1"))
     assert follower.promise.seats == (FIRST_SEAT, "a")
 
 
 def test_follower_that_gave_up_its_seat_does_not_vote() -> None:
-    follower = Deputy("a")
+    follower = Follower("a")
     follower.keep(request("1"))
-    follower.give_up_seat()
-    other = Deputy("b", Promise(ledger="l", term=1, kept_term=1, seats=("a", "b")), ("1",))
-    assert not follower.seated and not follower.votes_for(other.ballot(trial=True), alone=True, now_s=0)
+    follower.discard_copy()
+    other = Follower("b", FollowerState(ledger="l", term=1, kept_term=1, seats=("a", "b")), ("1",))
+    assert not follower.is_voter and not follower.grant_vote(other.ballot(trial=True), alone=True, now_s=0)
 
 
 # ---- randomized failures -------------------------------------------------------------------------
@@ -164,7 +171,7 @@ def test_follower_that_gave_up_its_seat_does_not_vote() -> None:
 class Controller:
     """One controller, with its ledger as a chain of hashes."""
 
-    quorum: Council
+    quorum: Quorum
     ledger: list[str]
     alive: bool = True
     since: int = field(default=0)  # initial number of entries
@@ -191,8 +198,8 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.deputies = {name: Deputy(name) for name in NODES}
-        first = Controller(Council(), [])
+        self.deputies = {name: Follower(name) for name in NODES}
+        first = Controller(Quorum(), [])
         first.write("first")
         self.controllers = [first]
         self.requests: list[tuple[Controller, str, AppendEntries]] = []
@@ -210,7 +217,7 @@ class World:
                 self.committed = max(self.committed, one.ledger, key=len).copy()
 
     def step(self) -> None:
-        usual = (self.write, *3 * (self.send, self.deliver, self.hear), self.reseat)
+        usual = (self.write, *3 * (self.send, self.deliver, self.hear), self.set_voters)
         self.random.choice((*usual, self.write, *3 * (self.elect,), self.restart, self.kill))()
         self.check()
 
@@ -249,7 +256,7 @@ class World:
             one.quorum.answered(follower, request, reply)
             one.alive = one.alive and not one.quorum.superseded
 
-    def reseat(self) -> None:
+    def set_voters(self) -> None:
         one = self.one()
         if one is None or not one.quorum.settled(len(one.ledger)) or len(one.ledger) == one.since:
             return
@@ -257,14 +264,14 @@ class World:
         responsive = self.random.sample(nodes, self.random.choice((0, 2, 3, *5 * (len(nodes),))))
         wanted = responsive[: self.random.choice((0, 2, 4, 4, 4))]
         gone = self.random.sample(nodes, self.random.random() < 0.2)
-        seats = one.quorum.next_seats(wanted, responsive, gone)
+        seats = one.quorum.next_voters(wanted, responsive, gone)
         if seats is not None:
             one.write(f"seats {seats}")
-            one.quorum.reseat(seats, len(one.ledger))
+            one.quorum.set_voters(seats, len(one.ledger))
 
     def elect(self) -> None:
         candidate = self.deputies[self.random.choice(NODES)]
-        if not candidate.seated or not self.wins(candidate, candidate.ballot(trial=True)):
+        if not candidate.is_voter or not self.wins(candidate, candidate.ballot(trial=True)):
             return
         seats, ledger = candidate.promise.seats, list(candidate.hashes)
         ballot = candidate.ballot(trial=False)
@@ -272,14 +279,14 @@ class World:
             return
         assert ledger[: len(self.committed)] == self.committed, "the new controller lacks committed entries"
         self.elections += 1
-        candidate.give_up_seat()
-        quorum = Council(seat=candidate.name, term=ballot.term, seats=seats)
+        candidate.discard_copy()
+        quorum = Quorum(seat=candidate.name, term=ballot.term, seats=seats)
         self.controllers.append(Controller(quorum, ledger, since=len(ledger)))
 
-    def wins(self, candidate: Deputy, ballot: RequestVote) -> bool:
+    def wins(self, candidate: Follower, ballot: RequestVote) -> bool:
         others = [self.deputies[seat] for seat in candidate.promise.seats if seat in self.deputies]
         votes = 1 + sum(
-            other.votes_for(ballot, alone=True, now_s=self.random.choice((0, 1e9)))
+            other.grant_vote(ballot, alone=True, now_s=self.random.choice((0, 1e9)))
             for other in others
             if other is not candidate and self.random.random() < 0.8
         )
@@ -290,7 +297,7 @@ class World:
         ledger.
         """
         follower = self.deputies[name := self.random.choice(NODES)]
-        self.deputies[name] = Deputy(name, follower.promise, follower.hashes)
+        self.deputies[name] = Follower(name, follower.promise, follower.hashes)
         one = self.random.choice(self.controllers)
         one.alive = not one.quorum.superseded
         one.quorum.held.clear()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.core.events import NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
-from keepstep.core.job.batching import alike, as_batch, joined
+from keepstep.core.job.batching import as_batch, batch_key, merge_events
 from keepstep.core.state.membership import Membership, WorkerStage
 from keepstep.core.types import Lineage, Vote
-from keepstep.core.worker.recovery_plan import verdict
+from keepstep.core.worker.recovery_plan import compute_plan
 from keepstep.wire.codec import decode, encode
 from tests.unit.core.harness import training
 
@@ -28,7 +28,7 @@ def reached(worker: int, course: str = "keep") -> RecoveryPlanned:
 
 
 def test_batched_recovery_plans_keep_their_contents() -> None:
-    together = decode(encode(joined("a", [reached(3), reached(5)])))
+    together = decode(encode(merge_events("a", [reached(3), reached(5)])))
     assert isinstance(together, NodeRecoveryPlanned)
     assert dict(together.connected_s) == {3: 0.1 * 3, 5: 0.1 * 5} and dict(together.voted_s) == {
         3: 0.2,
@@ -41,10 +41,14 @@ def test_batched_recovery_plans_keep_their_contents() -> None:
 
 
 def test_only_equivalent_events_share_a_batch_key() -> None:
-    assert alike(reached(3)) == alike(reached(4)) != alike(reached(3, "receive"))
-    assert alike(Resumed(worker=1, generation=1, step=3)) == alike(Resumed(worker=2, generation=1, step=4))
-    assert alike(Resumed(worker=1, generation=1, step=3)) != alike(Resumed(worker=2, generation=2, step=3))
-    assert joined("a", [reached(3)]) == reached(3)
+    assert batch_key(reached(3)) == batch_key(reached(4)) != batch_key(reached(3, "receive"))
+    assert batch_key(Resumed(worker=1, generation=1, step=3)) == batch_key(
+        Resumed(worker=2, generation=1, step=4)
+    )
+    assert batch_key(Resumed(worker=1, generation=1, step=3)) != batch_key(
+        Resumed(worker=2, generation=2, step=3)
+    )
+    assert merge_events("a", [reached(3)]) == reached(3)
 
 
 def test_recovery_plan_abbreviates_many_ranks_as_ranges() -> None:
@@ -60,7 +64,7 @@ def test_recovery_plan_abbreviates_many_ranks_as_ranges() -> None:
         )
         for rank in range(1000)
     ]
-    reason = verdict(votes).reason
+    reason = compute_plan(votes).reason
     assert "ranks 0-499, 501-999 retry step 4" in reason
     assert "rank 500 receives state" in reason
 
@@ -68,14 +72,14 @@ def test_recovery_plan_abbreviates_many_ranks_as_ranges() -> None:
 def test_batched_resume_closes_the_incident() -> None:
     job = training()
     job.die(1)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     number = job.generation.number
-    job.tell(joined("here", [reached(worker) for worker in job.generation.ranks if worker != 3]))
+    job.send(merge_events("here", [reached(worker) for worker in job.generation.ranks if worker != 3]))
     assert job.machine.state.incident is not None and job.machine.state.incident.connect_s > 0
     steps = dict.fromkeys(job.generation.ranks[:2], 6)
-    job.tell(NodeResumed(node="here", generation=number, steps={**steps, 99: 6}))  # 99 is unknown
+    job.send(NodeResumed(node="here", generation=number, steps={**steps, 99: 6}))  # 99 is unknown
     assert job.machine.state.incident is not None
-    job.tell(NodeResumed(node="here", generation=number, steps={job.generation.ranks[2]: 6}))
+    job.send(NodeResumed(node="here", generation=number, steps={job.generation.ranks[2]: 6}))
     (body,) = job.persisted("incident_closed")
     assert body["resolution"] == "rebuilt"
     assert {member["worker"] for member in body["members"]} == set(job.generation.ranks)

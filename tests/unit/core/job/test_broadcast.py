@@ -13,17 +13,17 @@ def test_lost_backup_node_is_replaced_immediately() -> None:
     job = two_and_a_spare_node()
     kept = of(Announce, job.past)[-1].keepers
     assert "c" in kept.values(), "nodes with spares come first"
-    sent = of(Announce, job.tell(AgentLost(node="c", reason="gone")))
+    sent = of(Announce, job.send(AgentLost(node="c", reason="gone")))
     assert [announce.generation.number for announce in sent] == [0]
     assert sent[0].keepers == {"a": "b", "b": "a"} and "c" not in sent[0].peers
-    assert not of(Announce, job.let_time_pass(60.0)), "announced only once"
+    assert not of(Announce, job.advance_time(60.0)), "announced only once"
 
 
 def test_lost_backup_node_is_replaced_while_its_ranks_wait_for_a_spare() -> None:
     job = cluster({"a": 1, "b": 1, "c": 1}, world_size=3, shards="xxx")
     backup = of(Announce, job.past)[-1].keepers["a"]
-    job.tell(AgentLost(node=backup, reason="gone"))
-    sent = of(Announce, job.let_time_pass(1.0))
+    job.send(AgentLost(node=backup, reason="gone"))
+    sent = of(Announce, job.advance_time(1.0))
     assert sent[-1].generation.number == 0 and sent[-1].keepers["a"] not in ("a", backup)
 
 
@@ -34,9 +34,9 @@ def test_rejoining_a_restarted_controller_costs_one_message_per_agent() -> None:
     messages = 0
     for connected, worker in enumerate(job.machine.state.members.alive(), start=1):
         number = worker.number
-        sent = later.tell(AgentJoined(node=worker.node, slots=1, workers=(number,), peer=f"{worker.node}:7"))
+        sent = later.send(AgentJoined(node=worker.node, slots=1, workers=(number,), peer=f"{worker.node}:7"))
         messages += len(of(AnnounceTo, sent)) + connected * len(of(Announce, sent))
-    later.let_time_pass(10.0)
+    later.advance_time(10.0)
     assert messages == 200 and len(of(Announce, later.past)) == 1
     known = of(Announce, later.past)[0]
     assert known.keepers.keys() == kept.keys(), "nodes that have yet to rejoin get backup nodes too"
@@ -44,11 +44,11 @@ def test_rejoining_a_restarted_controller_costs_one_message_per_agent() -> None:
 
 def test_announcements_for_new_nodes_are_batched() -> None:
     job = two_and_a_spare_node()
-    job.let_time_pass(1.0)
-    first = job.tell(AgentJoined(node="d", slots=1, peer="d:7"))
+    job.advance_time(1.0)
+    first = job.send(AgentJoined(node="d", slots=1, peer="d:7"))
     assert len(of(Announce, first)) == 1
     for name in "efgh":
-        [sent] = of(AnnounceTo, job.tell(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
+        [sent] = of(AnnounceTo, job.send(AgentJoined(node=name, slots=1, peer=f"{name}:7")))
         assert sent.node == name and name in sent.announce.peers, "a joining agent is updated immediately"
-    [together] = of(Announce, job.let_time_pass(0.2))
+    [together] = of(Announce, job.advance_time(0.2))
     assert together.peers.keys() == set("abcdefgh")

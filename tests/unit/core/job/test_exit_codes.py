@@ -15,13 +15,13 @@ KILLED = -signal.SIGKILL
 
 
 def finish(job: Job, worker: int, generation: int = 0, status: int = 0) -> None:
-    job.tell(WorkerFinished(worker=worker, step=10, generation=generation))
+    job.send(WorkerFinished(worker=worker, step=10, generation=generation))
     job.die(worker, status=status)
 
 
 def end_of(job: Job) -> EndJob:
     if not (ends := of(EndJob, job.past)):
-        job.let_time_pass(60)
+        job.advance_time(60)
         ends = of(EndJob, job.past)
     (end,) = ends
     return end
@@ -57,14 +57,14 @@ def test_exit_code_when_a_rank_dies_after_the_last_step(
     job = training()
     others = [worker for worker in range(3) if worker != rank]
     if first:
-        job.tell(WorkerExited(worker=rank, status=KILLED, step=10, phase=phase))
-        job.let_time_pass(1)
+        job.send(WorkerExited(worker=rank, status=KILLED, step=10, phase=phase))
+        job.advance_time(1)
     for worker in others:
         finish(job, worker)
     for worker in {*job.generation.ranks} - {*others, rank}:
         job.die(worker, status=0)  # the replacement, released
     if not first:
-        job.tell(WorkerExited(worker=rank, status=KILLED, step=10, phase=phase))
+        job.send(WorkerExited(worker=rank, status=KILLED, step=10, phase=phase))
     end = end_of(job)
     assert end.exit_code == code, end.reason
     if code:
@@ -74,15 +74,15 @@ def test_exit_code_when_a_rank_dies_after_the_last_step(
         )
     else:
         assert end.reason == "all ranks have finished"
-        assert message in job.said() and "so the job has not failed" in job.said()
+        assert message in job.log_text() and "so the job has not failed" in job.log_text()
     assert [body["resolution"] for body in job.persisted("incident_closed")] == ["after_training"] * first
 
 
 def test_job_succeeds_if_the_replacement_passes_the_final_barrier() -> None:
     """Its `Resumed` may arrive after another worker's `WorkerFinished`."""
     job = training()
-    job.tell(WorkerExited(worker=0, status=KILLED, step=10, phase="GATE"))
-    job.let_time_pass(1)
+    job.send(WorkerExited(worker=0, status=KILLED, step=10, phase="GATE"))
+    job.advance_time(1)
     assert job.generation.ranks == (3, 1, 2)
     for worker in (1, 2, 3):
         finish(job, worker, generation=1)
@@ -102,9 +102,9 @@ def test_first_failing_exit_status_after_the_loop_is_the_exit_code() -> None:
 
 def test_restarted_controller_remembers_a_death_after_the_last_step() -> None:
     job = training()
-    job.tell(WorkerExited(worker=0, status=KILLED, step=10, phase="DONE"))
+    job.send(WorkerExited(worker=0, status=KILLED, step=10, phase="DONE"))
     finish(job, 1)
     again = Job(JobMachine.resume(job.machine.config, [a for a in job.past if isinstance(a, Persist)]))
-    again.tell(AgentJoined(node="here", slots=4, exited={0: KILLED, 1: 0, 2: 0, 3: 0}, finished=(1, 2)))
+    again.send(AgentJoined(node="here", slots=4, exited={0: KILLED, 1: 0, 2: 0, 3: 0}, finished=(1, 2)))
     end = end_of(again)
     assert end.exit_code == 137 and "rank 0 (worker 0) was killed by SIGKILL" in end.reason

@@ -13,25 +13,25 @@ def launched(*, expects_init: bool) -> Job:
     job = Job(
         JobMachine(JobConfig(world_size=2, spares=2, expects_init=expects_init, default_restart_budget=True))
     )
-    job.tell(AgentJoined(node="here", slots=4, peer="[::1]:7"))
+    job.send(AgentJoined(node="here", slots=4, peer="[::1]:7"))
     return job
 
 
 def test_spares_of_an_unknown_script_start_when_a_rank_calls_init() -> None:
     job = launched(expects_init=False)
     assert [(one.rank, one.master_addr) for one in of(StartWorker, job.past)] == [(0, "::1"), (1, "::1")]
-    job.let_time_pass(86_400)
-    assert job.said().count("keepstep.init()") == 1 and not job.machine.snapshot()["protection"]["on"]
-    started = of(StartWorker, job.tell(WorkerIdle(worker=0, readiness="warm")))
+    job.advance_time(86_400)
+    assert job.log_text().count("keepstep.init()") == 1 and not job.machine.snapshot()["protection"]["on"]
+    started = of(StartWorker, job.send(WorkerIdle(worker=0, readiness="warm")))
     assert [one.rank for one in started] == [None, None]
 
 
 def test_spares_waiting_before_init_never_displace_running_ranks() -> None:
     job = launched(expects_init=True)
     for spare in (2, 3):
-        job.tell(WorkerIdle(worker=spare, readiness=BEFORE_INIT))
-    job.let_time_pass(3600)
-    assert job.said().count("runs unprotected") == 1
+        job.send(WorkerIdle(worker=spare, readiness=BEFORE_INIT))
+    job.advance_time(3600)
+    assert job.log_text().count("runs unprotected") == 1
     job.die(0, status=0)
     [end] = of(EndJob, job.die(1, status=0))
     assert end.exit_code == 0 and not of(Announce, job.past) and len(of(StartWorker, job.past)) == 4
@@ -45,9 +45,9 @@ def test_a_killed_unprotected_rank_fails_the_job() -> None:
 def test_ranks_survive_a_controller_restart_and_a_displaced_worker_is_killed() -> None:
     first = launched(expects_init=True)
     job = Job(JobMachine.resume(first.machine.config, of(Persist, first.past)))
-    job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
+    job.send(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
     for worker in (1, 2):
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
-    job.let_time_pass(11)
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.advance_time(11)
     assert job.generation.ranks == (2, 1)
     assert [kill.worker for kill in of(KillWorker, job.past)] == [0]

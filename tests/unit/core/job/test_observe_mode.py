@@ -17,9 +17,9 @@ from tests.unit.core.harness import of
 
 def test_lost_spare_node_is_recorded_once() -> None:
     job = two_and_a_spare_node(observe=True)
-    job.tell(HeartbeatMissed(node="c", silent_s=1.0))
+    job.send(HeartbeatMissed(node="c", silent_s=1.0))
     answer(job, "silent")
-    job.let_time_pass(2.0)
+    job.advance_time(2.0)
     [incident] = job.persisted("incident_closed")
     assert (
         incident["would"]["text"] == "would declare node c lost; no rank is affected"
@@ -30,9 +30,9 @@ def test_lost_spare_node_is_recorded_once() -> None:
 
 def test_lost_node_is_recorded_with_the_intended_replacements() -> None:
     job = two_and_a_spare_node(observe=True)
-    job.tell(AgentDisconnected(node="b", reason="reset"))
-    job.tell(WorkerExited(worker=0, status=EXIT_PEER_LOST))  # its collectives failed
-    job.let_time_pass(1.0)
+    job.send(AgentDisconnected(node="b", reason="reset"))
+    job.send(WorkerExited(worker=0, status=EXIT_PEER_LOST))  # its collectives failed
+    job.advance_time(1.0)
     [incident] = job.persisted("incident_closed")
     assert (incident["cause"], incident["resolution"]) == ("node", "observed")
     assert [victim["rank"] for victim in incident["victims"]] == [2, 3]
@@ -44,14 +44,14 @@ def test_lost_node_is_recorded_with_the_intended_replacements() -> None:
 
 def test_silent_node_does_not_end_the_job() -> None:
     job = two_and_a_spare_node(observe=True)
-    job.tell(HeartbeatMissed(node="b", silent_s=1.0))
+    job.send(HeartbeatMissed(node="b", silent_s=1.0))
     answer(job, "silent")
-    job.let_time_pass(5.0)
+    job.advance_time(5.0)
     [incident] = job.persisted("incident_closed")
     assert incident["cause"] == "node" and not of(EndJob, job.past)
-    job.tell(HeartbeatResumed(node="b"))
+    job.send(HeartbeatResumed(node="b"))
     report_failure(job, 0)
-    job.let_time_pass(1.0)
+    job.advance_time(1.0)
     assert "no worker died" in job.persisted("incident_closed")[-1]["reason"], (
         "the node is no longer a suspect"
     )
@@ -60,9 +60,9 @@ def test_silent_node_does_not_end_the_job() -> None:
 def test_agent_restart_causes_no_incident() -> None:
     job = two_and_a_spare_node(observe=True)
     workers = tuple(w.number for w in job.machine.state.members.of_node("b"))
-    job.tell(AgentDisconnected(node="b", reason="reset"))
+    job.send(AgentDisconnected(node="b", reason="reset"))
     answer(job, "refused")
-    job.let_time_pass(5.0)
-    job.tell(AgentJoined(node="b", slots=2, workers=workers, peer="b:8"))
-    job.let_time_pass(5.0)
+    job.advance_time(5.0)
+    job.send(AgentJoined(node="b", slots=2, workers=workers, peer="b:8"))
+    job.advance_time(5.0)
     assert not job.persisted("incident") and not of(EndJob, job.past)

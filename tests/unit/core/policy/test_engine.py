@@ -23,8 +23,8 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.policy.engine import HOUR_S, RETRY_S, PolicyBook, Whereabouts
-from keepstep.core.policy.rules import DEFAULT_RULES, Act, Policy, Rule
+from keepstep.core.policy.engine import HOUR_S, RETRY_S, AffectedRanks, PolicyEngine
+from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
 from tests.unit.core.harness import Job, of
 
 
@@ -32,13 +32,13 @@ def cluster(nodes: int = 3, ranks: int = 2, spares: int = 2, slots: int = 2, **c
     """Return a training job with ranks 0 and 1 on n0 and spares from n1 on."""
     job = Job(JobMachine(JobConfig(world_size=ranks, spares=spares, nodes=nodes, **config)))
     for index in range(nodes):
-        job.tell(AgentJoined(node=f"n{index}", slots=slots, peer=f"n{index}:1"))
+        job.send(AgentJoined(node=f"n{index}", slots=slots, peer=f"n{index}:1"))
     for worker in range(ranks + spares):
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
     for spare in range(ranks, ranks + spares):
-        job.tell(WorkerIdle(worker=spare, readiness="hot"))
+        job.send(WorkerIdle(worker=spare, readiness="hot"))
     assert of(Announce, job.past)
-    job.tell(Progressed(worker=0, generation=0, step=5, published=5))
+    job.send(Progressed(worker=0, generation=0, step=5, published=5))
     return job
 
 
@@ -69,9 +69,9 @@ def finish_move(job: Job) -> None:
     """Complete the most recent migration."""
     serve = of(ServeMigration, job.past)[-1]
     [order] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
+        Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
-    job.tell(MigrationTargetReady(worker=order.worker, rank=order.rank, bytes=10, seconds=0.1))
+    job.send(MigrationTargetReady(worker=order.worker, rank=order.rank, bytes=10, seconds=0.1))
     job.resume_all(7)
     job.die(serve.worker, 0)
 
@@ -79,15 +79,15 @@ def finish_move(job: Job) -> None:
 def test_xid_79_rebuilds_the_rank_and_drains_its_node() -> None:
     job = cluster()
     assert place(job, 0) == ("n0", 0)
-    job.tell(xid(79, detail="GPU has fallen off the bus"))
-    job.let_time_pass(0.1)
+    job.send(xid(79, detail="GPU has fallen off the bus"))
+    job.advance_time(0.1)
     assert place(job, 0)[0] != "n0"
     assert [kill.worker for kill in of(KillWorker, job.past)] == [0]
     job.die(0)
     job.resume_all(6)
     finish_move(job)
     assert {place(job, rank)[0] for rank in (0, 1)}.isdisjoint({"n0"})
-    assert not [start for start in of(StartWorker, job.let_time_pass(100)) if start.node == "n0"]
+    assert not [start for start in of(StartWorker, job.advance_time(100)) if start.node == "n0"]
     [decision] = decisions(job)
     assert (decision["did"], decision["ranks"], decision["rule"]) == ("rebuild", [0, 1], "xid-lost")
     assert "xid 79" in decision["reason"] and "fallen off the bus" in decision["reason"]
@@ -96,10 +96,10 @@ def test_xid_79_rebuilds_the_rank_and_drains_its_node() -> None:
 
 def test_xid_13_is_ignored_until_it_repeats() -> None:
     job = cluster()
-    job.tell(xid(13))
+    job.send(xid(13))
     assert [note["did"] for note in decisions(job)] == ["ignore"]
     for _ in range(4):
-        job.tell(xid(13), 60.0)
+        job.send(xid(13), 60.0)
     assert [note["did"] for note in decisions(job)] == ["ignore", "alert"]
     assert (
         job.generation.number == 0
@@ -112,18 +112,18 @@ def test_error_reported_by_two_sources_counts_once() -> None:
     job = cluster()
     for _ in range(4):
         for source in ("kernel", "nvml"):
-            job.tell(replace(xid(13), source=source), 30.0)
+            job.send(replace(xid(13), source=source), 30.0)
     assert [note["did"] for note in decisions(job)] == ["ignore"]
 
 
 def test_xid_94_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone() -> None:
     job = cluster()
-    job.tell(xid(94, slot=1))
-    job.let_time_pass(0.1)
+    job.send(xid(94, slot=1))
+    job.advance_time(0.1)
     assert place(job, 0) == ("n0", 0) and place(job, 1)[0] == "n1"
     job.die(1)
     job.resume_all(6)
-    job.let_time_pass(100)
+    job.advance_time(100)
     assert ("n0", 1) in job.machine.state.members.quarantined
     assert not [
         start for start in of(StartWorker, job.past) if (start.node, start.slot, start.worker) == ("n0", 1, 4)
@@ -135,7 +135,7 @@ def test_xid_94_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone(
 def test_rank_without_a_replica_is_not_rebuilt() -> None:
     job = cluster()
     job.machine.state.shards.update({0: "a", 1: "b"})
-    job.tell(xid(94))
+    job.send(xid(94))
     [decision] = decisions(job)
     assert decision["did"] == "alert" and "no live replica" in decision["refused"]
     assert not of(KillWorker, job.past) and not job.machine.state.members.quarantined
@@ -143,7 +143,7 @@ def test_rank_without_a_replica_is_not_rebuilt() -> None:
 
 def test_rank_is_not_rebuilt_without_a_spare_or_free_slot() -> None:
     job = cluster(nodes=1, spares=0)
-    job.tell(xid(94))
+    job.send(xid(94))
     [decision] = decisions(job)
     assert decision["did"] == "alert" and "neither a spare nor a free slot" in decision["refused"]
     assert not of(KillWorker, job.past) and job.machine.state.incident is None
@@ -152,32 +152,32 @@ def test_rank_is_not_rebuilt_without_a_spare_or_free_slot() -> None:
 def test_a_temperature_over_its_limit_for_two_windows_is_one_planned_migration() -> None:
     job = cluster()
     hot = reading("nvml", "temperature", 93.0, 90.0)
-    job.tell(hot)
+    job.send(hot)
     cool = replace(reading("nvml", "temperature", 80.0, 90.0), severity="info")
-    job.tell(cool, 6.0)  # back to normal, which resets the count
-    job.tell(hot, 6.0)
-    job.tell(hot, 6.0)
+    job.send(cool, 6.0)  # back to normal, which resets the count
+    job.send(hot, 6.0)
+    job.send(hot, 6.0)
     assert not decisions(job)
-    job.tell(hot, 6.0)
+    job.send(hot, 6.0)
     for _ in range(5):
-        job.tell(hot, 6.0)
+        job.send(hot, 6.0)
     finish_move(job)
     for _ in range(5):
-        job.tell(hot, 6.0)  # no rank runs there any more
+        job.send(hot, 6.0)  # no rank runs there any more
     [decision] = decisions(job)
     assert (decision["did"], decision["ranks"]) == ("migrate", [0])
     assert "temperature 93 (limit 90)" in decision["reason"]
     assert [body["cause"] for body in job.persisted("incident_closed")] == ["migration"]
-    job.let_time_pass(100)
+    job.advance_time(100)
     assert ("n0", 0) not in job.machine.state.free_slots()
-    job.tell(UndrainRequested(node="n0"))
+    job.send(UndrainRequested(node="n0"))
     assert ("n0", 0) not in job.machine.state.members.quarantined
 
 
 def test_one_slow_rank_is_moved_once() -> None:
     job = cluster()
     for _ in range(4):
-        job.tell(reading("straggler", "slow_rank", 1.15), 6.0)
+        job.send(reading("straggler", "slow_rank", 1.15), 6.0)
     finish_move(job)
     assert [(note["did"], note["ranks"]) for note in decisions(job)] == [("migrate", [0])]
 
@@ -185,34 +185,34 @@ def test_one_slow_rank_is_moved_once() -> None:
 def test_a_rank_that_is_slow_because_of_its_data_is_moved_once_at_most() -> None:
     job = cluster(nodes=4, spares=4)
     for _ in range(4):
-        job.tell(reading("straggler", "slow_rank", 1.15), 6.0)
+        job.send(reading("straggler", "slow_rank", 1.15), 6.0)
     finish_move(job)
     for _ in range(400):  # more than an hour
         node, slot = place(job, 0)
-        job.tell(reading("straggler", "slow_rank", 1.15, slot=slot, node=node), 15.0)
+        job.send(reading("straggler", "slow_rank", 1.15, slot=slot, node=node), 15.0)
     first, *others = decisions(job)
     assert first["did"] == "migrate" and others
     assert {(note["did"], note["uncured"]) for note in others} == {("alert", 0)}
-    assert "the cause is its data" in job.said() and job.generation.number == 1
+    assert "the cause is its data" in job.log_text() and job.generation.number == 1
     assert ("n0", 0) not in job.machine.state.members.quarantined, "the machine was not to blame"
 
 
 def test_signals_during_setup_are_deferred() -> None:
     job = Job(JobMachine(JobConfig(world_size=1, spares=1)))
-    job.tell(AgentJoined(node="n0", slots=2))
-    job.tell(xid(92))
+    job.send(AgentJoined(node="n0", slots=2))
+    job.send(xid(92))
     for worker in (0, 1):
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
     assert not decisions(job)
-    job.tell(Progressed(worker=0, generation=0, step=5, published=5))
+    job.send(Progressed(worker=0, generation=0, step=5, published=5))
     assert [note["did"] for note in decisions(job)] == ["migrate"]
 
 
 def moved_at(rule: Rule, signals: Sequence[tuple[float, SignalSeen]]) -> list[float]:
     """Return the times at which a rule acts on a node with one rank."""
-    engine, found = PolicyBook(Policy(rules=(rule,))), []
+    engine, found = PolicyEngine(Policy(rules=(rule,))), []
     for at_s, signal in signals:
-        decision = engine.judge(signal, Whereabouts(ranks=(0,), node_ranks=(0,)), at_s)
+        decision = engine.judge(signal, AffectedRanks(ranks=(0,), node_ranks=(0,)), at_s)
         if decision is not None:
             engine.settle(decision, at_s)
             found.append(at_s)
@@ -220,7 +220,9 @@ def moved_at(rule: Rule, signals: Sequence[tuple[float, SignalSeen]]) -> list[fl
 
 
 def test_rule_fires_when_readings_are_rarer_than_its_windows() -> None:
-    rule = Rule(name="hot", kind="temperature", over_limit=True, windows=2, window_s=2.0, action=Act.MIGRATE)
+    rule = Rule(
+        name="hot", kind="temperature", over_limit=True, windows=2, window_s=2.0, action=PolicyAction.MIGRATE
+    )
     hot, fine = reading("nvml", "temperature", 93.0, 90.0), reading("nvml", "temperature", 80.0, 90.0)
     assert moved_at(rule, [(0.0, hot), (5.0, hot)]) == [5.0]
     assert moved_at(rule, [(0.0, hot), (5.0, fine), (10.0, hot)]) == []
@@ -255,21 +257,21 @@ def test_flapping_link_triggers_although_its_counter_pauses() -> None:
 def test_dry_run_records_decisions_without_acting(how: dict) -> None:
     job = cluster(**how)
     for signal in (xid(79), xid(94, slot=1), xid(92)):
-        job.tell(signal)
-    job.let_time_pass(10)
+        job.send(signal)
+    job.advance_time(10)
     assert [(note["did"], note["dry_run"]) for note in decisions(job)][:2] == [("rebuild", True)] * 2
-    assert "would rebuild" in job.said() and "would migrate" in job.said()
+    assert "would rebuild" in job.log_text() and "would migrate" in job.log_text()
     state = job.machine.state
     assert not state.moves.by_rank and not state.moves.draining and not state.members.quarantined
     assert job.generation.number == 0 and not of(KillWorker, job.past)
 
 
 def test_spare_budget_and_per_rank_limit_are_enforced() -> None:
-    rule = Rule(name="hot", kind="temperature", action=Act.MIGRATE, cooldown_s=0.0)
-    engine = PolicyBook(Policy(rules=(rule,), spares_per_hour=3, moves_per_rank_per_hour=2))
+    rule = Rule(name="hot", kind="temperature", action=PolicyAction.MIGRATE, cooldown_s=0.0)
+    engine = PolicyEngine(Policy(rules=(rule,), spares_per_hour=3, moves_per_rank_per_hour=2))
     did = []
     for at_s, rank in ((0, 0), (10, 0), (20, 0), (30, 1), (40, 2), (HOUR_S + 1, 0), (HOUR_S + 2, 2)):
-        where = Whereabouts(ranks=(rank,), node_ranks=(rank,))
+        where = AffectedRanks(ranks=(rank,), node_ranks=(rank,))
         decision = engine.judge(reading("nvml", "temperature", 1.0), where, float(at_s))
         assert decision is not None
         engine.settle(decision, float(at_s))
@@ -281,17 +283,17 @@ def test_spare_budget_and_per_rank_limit_are_enforced() -> None:
 def test_a_rule_is_silent_during_its_cooldown() -> None:
     job = cluster()
     for _ in range(5):
-        job.tell(SignalSeen(node="n0", source="report", kind="my-check", severity="warn", detail="odd"))
+        job.send(SignalSeen(node="n0", source="report", kind="my-check", severity="warn", detail="odd"))
     assert [note["did"] for note in decisions(job)] == ["alert"]
-    job.tell(SignalSeen(node="n0", source="report", kind="my-check", severity="warn"), 601.0)
+    job.send(SignalSeen(node="n0", source="report", kind="my-check", severity="warn"), 601.0)
     assert len(decisions(job)) == 2
 
 
 def test_a_restarted_controller_remembers_what_was_decided() -> None:
     job = cluster(nodes=4, spares=4)
     for _ in range(4):
-        job.tell(reading("straggler", "slow_rank", 1.15), 6.0)
-    job.tell(xid(94, slot=1))
+        job.send(reading("straggler", "slow_rank", 1.15), 6.0)
+    job.send(xid(94, slot=1))
     entries = [action for action in job.past if isinstance(action, Persist)]
     machine = JobMachine.resume(job.machine.config, entries)
     assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_quarantined
@@ -303,28 +305,28 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
 
 def test_rejected_action_uses_no_budget_and_is_retried() -> None:
     job = cluster(nodes=1, spares=0, slots=2)  # no capacity to rebuild
-    job.tell(xid(94))
+    job.send(xid(94))
     engine = job.machine.state.policy
     assert decisions(job)[-1]["refused"] and not engine.spent and not engine.moved
-    job.tell(xid(94), RETRY_S / 2)
+    job.send(xid(94), RETRY_S / 2)
     assert len(decisions(job)) == 1
-    job.tell(AgentJoined(node="n1", slots=1, peer="n1:1"))
-    job.tell(xid(94), RETRY_S)
+    job.send(AgentJoined(node="n1", slots=1, peer="n1:1"))
+    job.send(xid(94), RETRY_S)
     assert [note["refused"] == "" for note in decisions(job)] == [False, True]
     assert [rank for _, rank in engine.spent] == [0]
 
 
 def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
     job = cluster(nodes=2, spares=1)
-    job.tell(xid(94))
-    job.tell(WorkerExited(worker=0, status=-9))
-    job.let_time_pass(1)
+    job.send(xid(94))
+    job.send(WorkerExited(worker=0, status=-9))
+    job.advance_time(1)
     job.resume_all(6)
     assert place(job, 0)[0] == "n1" and job.machine.state.policy_quarantined == {("n0", 0)}
-    job.tell(AgentLost(node="n1", reason="its power is gone"))
-    job.let_time_pass(5)
+    job.send(AgentLost(node="n1", reason="its power is gone"))
+    job.advance_time(5)
     assert (of(StartWorker, job.past)[-1].node, of(StartWorker, job.past)[-1].slot) == ("n0", 0)
-    assert "reusing slot 0 of n0 despite the policy's quarantine" in job.said()
+    assert "reusing slot 0 of n0 despite the policy's quarantine" in job.log_text()
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries).state
     assert not again.policy_quarantined and not again.members.quarantined
@@ -334,14 +336,14 @@ def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
 def test_drained_node_is_reused_only_if_the_policy_drained_it(drained_by: str) -> None:
     job = cluster(nodes=2, spares=1)
     if drained_by == "user":
-        job.tell(DrainRequested(node="n0", reason="maintenance", by="user"))
-    job.tell(xid(79))
-    job.tell(WorkerExited(worker=0, status=-9))
-    job.let_time_pass(1)
+        job.send(DrainRequested(node="n0", reason="maintenance", by="user"))
+    job.send(xid(79))
+    job.send(WorkerExited(worker=0, status=-9))
+    job.advance_time(1)
     job.resume_all(6)
     assert place(job, 0)[0] == "n1" and "n0" in job.machine.state.moves.draining
-    job.tell(AgentLost(node="n1", reason="its power is gone"))
-    job.let_time_pass(5)
+    job.send(AgentLost(node="n1", reason="its power is gone"))
+    job.advance_time(5)
     used = any(start.node == "n0" for start in of(StartWorker, job.past) if start.worker > 3)
     assert used == ("n0" not in job.machine.state.moves.draining) == (drained_by == "policy")
     entries = [action for action in job.past if isinstance(action, Persist)]
@@ -380,7 +382,7 @@ def test_no_rank_is_moved_more_often_than_the_policy_allows(
 ) -> None:
     """Every migration completes immediately, which is the worst case for the limits."""
     eager = tuple(replace(rule, cooldown_s=min(rule.cooldown_s, 20.0)) for rule in DEFAULT_RULES)
-    engine = PolicyBook(Policy(rules=eager, spares_per_hour=budget, moves_per_rank_per_hour=per_rank))
+    engine = PolicyEngine(Policy(rules=eager, spares_per_hour=budget, moves_per_rank_per_hour=per_rank))
     places = {0: ("n0", 0), 1: ("n0", 1), 2: ("n1", 0)}
     free = [("n1", 1), ("n2", 0), ("n2", 1)]
     moves: list[tuple[float, int]] = []
@@ -389,7 +391,7 @@ def test_no_rank_is_moved_more_often_than_the_policy_allows(
         now_s += after_s
         on_node = tuple(rank for rank, (node, _) in places.items() if node == signal.node)
         here = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = engine.judge(signal, Whereabouts(ranks=here, node_ranks=on_node), now_s)
+        decision = engine.judge(signal, AffectedRanks(ranks=here, node_ranks=on_node), now_s)
         if decision is None:
             continue
         engine.settle(decision, now_s)

@@ -32,7 +32,7 @@ def disruptive_actions(job: Job) -> list[object]:
 
 def send_fingerprints(job: Job, *shards: str, digest: str = "d") -> None:
     for rank, shard in enumerate(shards):
-        job.tell(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest=digest))
+        job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest=digest))
 
 
 # ---- observe ------------------------------------------------------------------------------------
@@ -42,7 +42,7 @@ def test_observed_death_is_recorded_and_ends_the_job() -> None:
     job = training(observe=True)
     send_fingerprints(job, "a", "a", "a")
     job.die(1)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     [incident] = closed(job)
     assert (incident["cause"], incident["resolution"]) == ("death", "observed")
     would = incident["would"]
@@ -55,7 +55,7 @@ def test_observed_death_is_recorded_and_ends_the_job() -> None:
 def test_observed_death_without_a_spare_lists_the_vacant_rank() -> None:
     job = training(observe=True, spares=0)
     job.die(2, status=3)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     [incident] = closed(job)
     assert incident["would"]["without_worker"] == [2] and "no spare" in incident["would"]["text"]
     assert of(EndJob, job.past)[0].exit_code == 3
@@ -65,7 +65,7 @@ def test_observed_loss_of_the_last_copy_reports_the_lost_steps() -> None:
     job = training(observe=True, published=40)
     send_fingerprints(job, "a", "a", "b")
     job.die(2)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     would = closed(job)[0]["would"]
     assert would["course"] == "rollback" and would["steps_lost"] == 40
     assert "rank 2 has no live replica" in would["text"]
@@ -74,7 +74,7 @@ def test_observed_loss_of_the_last_copy_reports_the_lost_steps() -> None:
 def test_observed_death_in_setup_reports_a_restart() -> None:
     job = started(observe=True)
     job.die(0)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     assert closed(job)[0]["would"]["course"] == "restarted_in_setup"
     assert of(EndJob, job.past)[0].exit_code == 137 and disruptive_actions(job) == []
 
@@ -82,7 +82,7 @@ def test_observed_death_in_setup_reports_a_restart() -> None:
 def test_observed_suspect_is_recorded_once_and_not_killed() -> None:
     job = training(observe=True)
     for _ in range(5):
-        job.tell(WorkerSuspected(worker=2, reason="stopped for 1 s"))
+        job.send(WorkerSuspected(worker=2, reason="stopped for 1 s"))
     [incident] = closed(job)
     assert (
         incident["resolution"] == "observed" and "would fence and kill worker 2" in incident["would"]["text"]
@@ -95,7 +95,7 @@ def test_survivors_that_exit_after_failed_collectives_are_not_victims() -> None:
     job.die(0, status=EXIT_PEER_LOST)
     job.die(1)
     job.die(2, status=EXIT_PEER_LOST)
-    job.let_time_pass(1.0)
+    job.advance_time(1.0)
     [incident] = closed(job)
     assert [victim["worker"] for victim in incident["victims"]] == [1]
     assert of(EndJob, job.past)[0].exit_code == 137
@@ -103,9 +103,9 @@ def test_survivors_that_exit_after_failed_collectives_are_not_victims() -> None:
 
 def test_failed_collectives_without_a_death_end_an_observed_job_with_code_1() -> None:
     job = training(observe=True)
-    job.tell(FailureReported(worker=0, generation=0, reason="timed out"))
+    job.send(FailureReported(worker=0, generation=0, reason="timed out"))
     job.die(0, status=EXIT_PEER_LOST)
-    job.let_time_pass(1.0)
+    job.advance_time(1.0)
     [incident] = closed(job)
     assert incident["cause"] == "complaint" and incident["would"]["course"] == "same_map"
     assert of(EndJob, job.past)[0].exit_code == 1
@@ -113,7 +113,7 @@ def test_failed_collectives_without_a_death_end_an_observed_job_with_code_1() ->
 
 def test_observed_hardware_error_ends_the_job_with_the_workers_code() -> None:
     job = training(observe=True)
-    job.tell(ScriptFailed(worker=1, summary="RuntimeError: CUDA error", traceback="", hardware=True))
+    job.send(ScriptFailed(worker=1, summary="RuntimeError: CUDA error", traceback="", hardware=True))
     [incident] = closed(job)
     assert incident["cause"] == "hardware" and incident["would"]["replacements"] == {"1": 3}
     job.die(1, status=79)
@@ -125,16 +125,16 @@ def test_observed_hardware_error_ends_the_job_with_the_workers_code() -> None:
 
 def test_failed_record_check_unprotects_only_that_rank() -> None:
     job = training()
-    job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
+    job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
     protection_status = job.machine.snapshot()["protection"]
     assert protection_status == {"on": False, "reason": f"rank 1: {FULL}", "ranks": [1]}
-    assert job.said().count("protection off: rank 1: worker 1") == 1
+    assert job.log_text().count("protection off: rank 1: worker 1") == 1
     job.die(2)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     assert job.generation.ranks == (0, 1, 3), "rank 2 is protected"
     job.resume_all(6)
     job.die(1)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     [end] = of(EndJob, job.past)
     assert end.exit_code == 137 and "protection is off" in end.reason and "No space left" in end.reason
     assert closed(job)[-1]["resolution"] == "unprotected"
@@ -142,21 +142,21 @@ def test_failed_record_check_unprotects_only_that_rank() -> None:
 
 def test_protection_resumes_when_the_check_passes() -> None:
     job = training()
-    job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
-    job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
-    job.tell(SelfCheckPassed(worker=1, check="record"))
-    job.tell(SelfCheckPassed(worker=1, check="record"))
+    job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
+    job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
+    job.send(SelfCheckPassed(worker=1, check="record"))
+    job.send(SelfCheckPassed(worker=1, check="record"))
     assert job.machine.snapshot()["protection"]["on"]
-    assert job.said().count("protection off") == 1 and job.said().count("protection is on again") == 1
+    assert job.log_text().count("protection off") == 1 and job.log_text().count("protection is on again") == 1
     job.die(1)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     assert job.generation.ranks == (0, 3, 2)
 
 
 def test_differing_replicas_disable_protection_but_training_continues() -> None:
     job = training()
     send_fingerprints(job, "a", "a")
-    job.tell(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
+    job.send(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
     protection_status = job.machine.snapshot()["protection"]
     assert (
         not protection_status["on"]
@@ -165,7 +165,7 @@ def test_differing_replicas_disable_protection_but_training_continues() -> None:
     )
     assert of(EndJob, job.past) == [] and job.machine.snapshot()["state"] == "running"
     job.die(0)
-    job.let_time_pass(0.02)
+    job.advance_time(0.02)
     assert job.generation.number == 0 and of(EndJob, job.past)[0].exit_code == 137
 
 
@@ -173,10 +173,10 @@ def test_differing_replicas_disable_protection_but_training_continues() -> None:
 def test_restarted_controller_restores_the_protection_status(cause: str) -> None:
     job = training()
     if cause == "record":
-        job.tell(SelfCheckFailed(worker=1, check="record", reason=FULL))
+        job.send(SelfCheckFailed(worker=1, check="record", reason=FULL))
     else:
         send_fingerprints(job, "a", "a")
-        job.tell(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
+        job.send(FingerprintTaken(worker=2, rank=2, step=2, shard="a", digest="other"))
     entries = [action for action in job.past if isinstance(action, Persist)]
     again = JobMachine.resume(job.machine.config, entries)
     assert again.snapshot()["protection"] == job.machine.snapshot()["protection"]
@@ -184,5 +184,5 @@ def test_restarted_controller_restores_the_protection_status(cause: str) -> None
 
 def test_failed_check_of_a_non_member_is_ignored() -> None:
     job = training()
-    job.tell(SelfCheckFailed(worker=3, check="record", reason=FULL))
+    job.send(SelfCheckFailed(worker=3, check="record", reason=FULL))
     assert job.machine.snapshot()["protection"]["on"], "a spare's check does not affect protection"

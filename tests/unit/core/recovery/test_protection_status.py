@@ -17,10 +17,10 @@ def statuses(job: Job) -> list[bool]:
 def test_status_is_sent_when_it_changes() -> None:
     job = training()
     for worker in (0, 1):
-        job.tell(SelfCheckFailed(worker=worker, check="record", reason="no memory"))
-    job.tell(SelfCheckPassed(worker=0, check="record"))
+        job.send(SelfCheckFailed(worker=worker, check="record", reason="no memory"))
+    job.send(SelfCheckPassed(worker=0, check="record"))
     assert statuses(job) == [False]
-    job.tell(SelfCheckPassed(worker=1, check="record"))
+    job.send(SelfCheckPassed(worker=1, check="record"))
     assert statuses(job) == [False, True]
 
 
@@ -28,7 +28,7 @@ def test_status_is_sent_when_it_changes() -> None:
 def test_a_shard_without_a_replica_is_unprotected(shards: str, expected: list[bool]) -> None:
     job = training()
     for rank, shard in enumerate(shards):
-        job.tell(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest="d"))
+        job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest="d"))
     assert statuses(job) == expected
 
 
@@ -39,12 +39,12 @@ def test_a_job_without_spares_or_restarts_is_unprotected() -> None:
 @pytest.mark.parametrize("failure", ["another rank dies", "a collective fails"])
 def test_no_recovery_starts_after_the_script_turned_protection_off(failure: str) -> None:
     job = training(published=40)
-    job.tell(SelfCheckFailed(worker=0, check=SCRIPT, reason="barrier outside a step"))
+    job.send(SelfCheckFailed(worker=0, check=SCRIPT, reason="barrier outside a step"))
     if failure == "another rank dies":
         job.die(1)
     else:
-        job.tell(FailureReported(worker=1, generation=0, reason="reset", step=40, published=40))
-    job.let_time_pass(30)
+        job.send(FailureReported(worker=1, generation=0, reason="reset", step=40, published=40))
+    job.advance_time(30)
     [incident] = job.persisted("incident_closed")
     assert incident["resolution"] == "unprotected" and incident["steps_lost"] >= 40
     assert of(EndJob, job.past)[0].exit_code and len(job.persisted("generation")) == 1

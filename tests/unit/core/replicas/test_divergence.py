@@ -34,14 +34,14 @@ def test_early_corruption_does_not_become_per_rank_state():
 def job_of(shards, **config):
     job = training(world_size=len(shards), **config)
     for rank, shard in enumerate(shards):
-        job.tell(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest=""))
+        job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest=""))
     return job
 
 
 def check(job, step, checksums, kind=Kind.SYNCHRONIZED):
     actions = []
     for worker, table in zip(job.generation.ranks, tables(kind, weight=checksums).values(), strict=True):
-        actions += job.tell(ReplicaChecked(worker=worker, step=step, lineage=str(step), table=encode(table)))
+        actions += job.send(ReplicaChecked(worker=worker, step=step, lineage=str(step), table=encode(table)))
     return actions
 
 
@@ -52,7 +52,7 @@ def test_ranks_of_different_shards_are_not_compared():
 def test_minority_is_rebuilt_once_and_a_relapse_only_alerts():
     job = job_of("aaa")
     assert [kill.worker for kill in of(KillWorker, check(job, 25, [1, 2, 1]))] == [1]
-    job.let_time_pass(1)
+    job.advance_time(1)
     assert job.generation.ranks == (0, 3, 2)
     job.resume_all(27)
     [incident] = job.persisted("incident_closed")
@@ -67,7 +67,7 @@ def test_minority_is_rebuilt_once_and_a_relapse_only_alerts():
 def test_no_worker_is_killed_without_a_majority_or_in_observe_mode(checksums, observe):
     job = job_of("a" * len(checksums), observe=observe)
     assert not of(KillWorker, check(job, 25, checksums))
-    assert "replicas differ in weight after step 25" in job.said()
+    assert "replicas differ in weight after step 25" in job.log_text()
 
 
 def test_unsynchronized_state_becomes_per_rank_on_every_rank():
@@ -78,16 +78,16 @@ def test_unsynchronized_state_becomes_per_rank_on_every_rank():
 def test_malformed_table_is_reported_and_harms_no_rank():
     job = job_of("aa")
     for worker in range(2):
-        job.tell(ReplicaChecked(worker=worker, step=25, lineage="", table=bytes([worker])))
-    assert "malformed checksum table" in job.said() and protection(job.machine.state).on
+        job.send(ReplicaChecked(worker=worker, step=25, lineage="", table=bytes([worker])))
+    assert "malformed checksum table" in job.log_text() and protection(job.machine.state).on
 
 
 def test_inexact_report_counts_only_for_its_generation():
     job = job_of("aaa")
     job.die(1)
-    job.let_time_pass(1)
-    job.tell(RecoveryInexact(worker=0, generation=0, reason="stale"))
-    job.tell(RecoveryInexact(worker=3, generation=1, reason="lost"))
+    job.advance_time(1)
+    job.send(RecoveryInexact(worker=0, generation=0, reason="stale"))
+    job.send(RecoveryInexact(worker=3, generation=1, reason="lost"))
     job.resume_all(6)
     [incident] = job.persisted("incident_closed")
     assert (incident["bit_exact"], incident["inexact_reason"]) == (False, "rank 1: lost")

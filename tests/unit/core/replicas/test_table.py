@@ -10,7 +10,7 @@ from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, Stat
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.replicas.formatting import numbers, replica_line, size
 from keepstep.core.replicas.rules import past_replicas
-from keepstep.core.replicas.table import Holder, ReplicaBook
+from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.types import StatePart
 from tests.unit.core.harness import Job, of
 
@@ -40,9 +40,9 @@ def hashed(rank: int, shard: int, *, parameters: str = "", step: int = 2) -> Fin
     )
 
 
-def make_table(shards: list[int], **hashes: str) -> ReplicaBook:
+def make_table(shards: list[int], **hashes: str) -> ReplicaTable:
     """Return a table with one rank per entry of `shards`. Passing r2="x" gives rank 2 a different digest."""
-    made = ReplicaBook(len(shards))
+    made = ReplicaTable(len(shards))
     for rank, shard in enumerate(shards):
         made.fingerprint(hashed(rank, shard, parameters=hashes.get(f"r{rank}", "")))
         made.describe(described(rank, shard))
@@ -81,7 +81,7 @@ def test_shard_without_a_replica_is_reported_with_its_size_and_cost() -> None:
 
 
 def test_sharded_optimizer_state_has_one_copy_although_parameters_have_two() -> None:
-    made = ReplicaBook(2)
+    made = ReplicaTable(2)
     for rank in range(2):
         event = described(rank, 0, optimizer=f"part {rank}")
         made.describe(StateDescribed(**{**fields(event), "shard": f"s{rank}"}))
@@ -120,7 +120,7 @@ def test_dead_worker_is_not_counted_as_a_copy() -> None:
 
 
 def test_digests_of_different_steps_are_not_compared() -> None:
-    made = ReplicaBook(2)
+    made = ReplicaTable(2)
     for rank in range(2):
         made.fingerprint(hashed(rank, 0, step=2 + rank))
         made.describe(described(rank, 0))
@@ -129,7 +129,7 @@ def test_digests_of_different_steps_are_not_compared() -> None:
 
 def test_table_round_trips_through_the_ledger() -> None:
     made = make_table([0, 1, 0, 1], r3="other")
-    again = ReplicaBook.load(json.loads(json.dumps(made.body())))
+    again = ReplicaTable.load(json.loads(json.dumps(made.body())))
     places = on("a", "a", "b", "b")
     assert again.table(places) == made.table(places)
     assert again.complete
@@ -145,7 +145,7 @@ def test_size_and_rank_formatting() -> None:
 
 def test_table_of_sixteen_thousand_ranks_is_built_quickly() -> None:
     world, shards = 16_384, 128
-    made = ReplicaBook(world)
+    made = ReplicaTable(world)
     for rank in range(world):
         shard = rank % shards
         made.fingerprint(hashed(rank, shard))
@@ -162,18 +162,18 @@ def test_table_of_sixteen_thousand_ranks_is_built_quickly() -> None:
 
 def of_two_nodes() -> Job:
     job = Job(JobMachine(JobConfig(world_size=3, spares=1)))
-    job.tell(AgentJoined(node="a", slots=2))
-    job.tell(AgentJoined(node="b", slots=2))
+    job.send(AgentJoined(node="a", slots=2))
+    job.send(AgentJoined(node="b", slots=2))
     for worker in range(4):
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
-    job.tell(Progressed(worker=0, generation=0, step=2, published=2))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.send(Progressed(worker=0, generation=0, step=2, published=2))
     return job
 
 
 def describe_all_ranks(job: Job) -> None:
     for rank, worker in enumerate(job.generation.ranks):
-        job.tell(FingerprintTaken(**{**fields(hashed(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
-        job.tell(StateDescribed(**{**fields(described(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
+        job.send(FingerprintTaken(**{**fields(hashed(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
+        job.send(StateDescribed(**{**fields(described(rank, 0)), "worker": worker}))  # type: ignore[arg-type]
 
 
 def test_summary_is_logged_when_complete_and_after_a_recovery() -> None:
@@ -186,7 +186,7 @@ def test_summary_is_logged_when_complete_and_after_a_recovery() -> None:
         "(4 kB) without a replica, saved in state records"
     ]
     job.die(job.generation.ranks[2])
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.machine.replicas()["shards"][0]["copies"] == 2, "the replacement has no state yet"
     job.resume_all(step=3)
     assert job.machine.replicas()["shards"][0]["copies"] == 3
@@ -198,10 +198,10 @@ def test_summary_is_not_logged_during_a_restart() -> None:
     job = of_two_nodes()
     *first, last = job.generation.ranks
     for rank in range(len(first)):
-        job.tell(StateDescribed(**{**fields(described(rank, 0)), "worker": first[rank]}))  # type: ignore[arg-type]
+        job.send(StateDescribed(**{**fields(described(rank, 0)), "worker": first[rank]}))  # type: ignore[arg-type]
     job.machine.state.restarting = True
-    job.tell(StateDescribed(**{**fields(described(2, 0)), "worker": last}))  # type: ignore[arg-type]
-    assert "state: " not in job.said()
+    job.send(StateDescribed(**{**fields(described(2, 0)), "worker": last}))  # type: ignore[arg-type]
+    assert "state: " not in job.log_text()
 
 
 def test_table_is_restored_from_the_ledger() -> None:
@@ -223,5 +223,5 @@ def test_restart_and_non_members_contribute_nothing_to_the_table() -> None:
     job.machine.state.restarting = True
     assert job.machine.replicas()["least_copies"] == 0
     job = Job(JobMachine(JobConfig(world_size=3, spares=1)))
-    job.tell(StateDescribed(**{**fields(described(0, 0)), "worker": 77}))  # type: ignore[arg-type]
+    job.send(StateDescribed(**{**fields(described(0, 0)), "worker": 77}))  # type: ignore[arg-type]
     assert job.machine.replicas()["described_ranks"] == 0, "only members' descriptions count"

@@ -32,18 +32,18 @@ from tests.unit.core.harness import Job, of, training
 
 
 def add(job: Job, priority: int = 0, *command: str) -> list[Action]:
-    return job.tell(
+    return job.send(
         BackfillAdded(command=command or ("sleep", "1"), directory="/x", priority=priority, by="me")
     )
 
 
 def left(job: Job, fill: int, run: int = 1, status: int | None = -15) -> list[Action]:
-    return job.tell(BackfillEnded(fill=fill, run=run, status=status, waited_s=0.5))
+    return job.send(BackfillEnded(fill=fill, run=run, status=status, waited_s=0.5))
 
 
 def die(job: Job, worker: int) -> list[Action]:
     """Kill a worker and let the window for collecting deaths pass."""
-    return job.die(worker) + job.let_time_pass(0.05)
+    return job.die(worker) + job.advance_time(0.05)
 
 
 def stage(job: Job, fill: int) -> BackfillStage:
@@ -56,11 +56,11 @@ def test_job_runs_on_a_spares_slot_and_its_exit_code_is_logged() -> None:
     assert (start.fill, start.run, start.node, start.slot) == (1, 1, "here", 3)
     assert start.command == ("make", "coffee") and start.directory == "/x" and not start.resume
     left(job, 1, status=3)
-    assert stage(job, 1) is BackfillStage.FAILED and "(exited with code 3)" in job.said()
+    assert stage(job, 1) is BackfillStage.FAILED and "(exited with code 3)" in job.log_text()
     [start] = of(StartBackfill, add(job))
     left(job, 2, status=0)
     assert stage(job, 2) is BackfillStage.DONE
-    assert not job.let_time_pass(100.0), "a finished job is not retried"
+    assert not job.advance_time(100.0), "a finished job is not retried"
 
 
 def test_death_evicts_the_job_before_the_spare_is_used() -> None:
@@ -68,12 +68,12 @@ def test_death_evicts_the_job_before_the_spare_is_used() -> None:
     add(job)
     sent = die(job, 1)
     assert of(StopBackfill, sent) == [StopBackfill(fill=1, run=1, node="here")] and not of(Announce, sent)
-    assert not of(Announce, job.let_time_pass(30.0)) and stage(job, 1) is BackfillStage.LEAVING
+    assert not of(Announce, job.advance_time(30.0)) and stage(job, 1) is BackfillStage.LEAVING
     [announced] = of(Announce, left(job, 1, status=0))
     assert announced.generation.ranks == (0, 3, 2), "the spare that was idle throughout"
     assert stage(job, 1) is BackfillStage.QUEUED, "an evicted job is requeued even if it exits with 0"
-    assert "backfill job 1 has left slot 3 of here within 0.50 s" in job.said()
-    assert not of(StartBackfill, job.let_time_pass(0.1)), "no slot is idle yet"
+    assert "backfill job 1 has left slot 3 of here within 0.50 s" in job.log_text()
+    assert not of(StartBackfill, job.advance_time(0.1)), "no slot is idle yet"
 
 
 def test_evicted_job_restarts_with_resume_set() -> None:
@@ -82,11 +82,11 @@ def test_evicted_job_restarts_with_resume_set() -> None:
     die(job, 1)
     left(job, 1)
     job.resume_all(7)
-    job.let_time_pass(10.0)  # a spare is started on the freed slot
-    job.tell(WorkerIdle(worker=4, readiness="warm"))
+    job.advance_time(10.0)  # a spare is started on the freed slot
+    job.send(WorkerIdle(worker=4, readiness="warm"))
     [start] = of(StartBackfill, job.last)
     assert (start.fill, start.run, start.slot, start.resume) == (1, 2, 1, True)
-    assert not job.tell(BackfillEnded(fill=1, run=1, status=0)), "a duplicate report of its first run"
+    assert not job.send(BackfillEnded(fill=1, run=1, status=0)), "a duplicate report of its first run"
     assert job.machine.state.fill.jobs[1].evicted == 1
 
 
@@ -129,7 +129,7 @@ def test_migration_evicts_the_jobs_it_needs_and_then_proceeds() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     for _ in range(2):
         add(job)
-    assert [end.fill for end in of(StopBackfill, job.tell(DrainRequested(node="b", reason="fan")))] == [2, 1]
+    assert [end.fill for end in of(StopBackfill, job.send(DrainRequested(node="b", reason="fan")))] == [2, 1]
     assert "backfill job 2 to leave" in str(job.machine.snapshot()["moves"])
     serves = of(ServeMigration, left(job, 2)) + of(ServeMigration, left(job, 1))
     assert [serve.worker for serve in serves] == [2, 3]
@@ -139,13 +139,13 @@ def test_migration_to_a_node_with_a_backfill_job_is_accepted() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=2, shards="xx")
     add(job)
     assert job.machine.refusal(MigrationRequested(rank=0, to="b")) is None
-    assert of(StopBackfill, job.tell(MigrationRequested(rank=0, to="b")))
+    assert of(StopBackfill, job.send(MigrationRequested(rank=0, to="b")))
 
 
 def test_drain_moves_a_backfill_job_to_another_node() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=2, shards="xx")
     [start] = of(StartBackfill, add(job))
-    assert of(StopBackfill, job.tell(DrainRequested(node=start.node, reason="fan")))
+    assert of(StopBackfill, job.send(DrainRequested(node=start.node, reason="fan")))
     [again] = of(StartBackfill, left(job, 1))
     assert again.node != start.node
 
@@ -153,10 +153,10 @@ def test_drain_moves_a_backfill_job_to_another_node() -> None:
 def test_no_job_starts_during_setup_or_recovery() -> None:
     job = training(published=0)
     assert not of(StartBackfill, add(job))
-    assert of(StartBackfill, job.tell(Progressed(worker=0, generation=0, step=3, published=3)))
+    assert of(StartBackfill, job.send(Progressed(worker=0, generation=0, step=3, published=3)))
     job = training(spares=2)
     die(job, 0)
-    job.let_time_pass(1.0)
+    job.advance_time(1.0)
     assert job.machine.state.incident is not None and not of(StartBackfill, add(job))
 
 
@@ -164,9 +164,9 @@ def test_removed_job_is_stopped_or_dequeued_for_good() -> None:
     job = training(spares=1)
     add(job)
     add(job)
-    job.tell(BackfillRemoved(fill=2))
+    job.send(BackfillRemoved(fill=2))
     assert stage(job, 2) is BackfillStage.REMOVED
-    assert of(StopBackfill, job.tell(BackfillRemoved(fill=1)))
+    assert of(StopBackfill, job.send(BackfillRemoved(fill=1)))
     assert job.machine.refusal(BackfillRemoved(fill=1)) == "backfill job 1 is already being removed"
     left(job, 1)
     assert stage(job, 1) is BackfillStage.REMOVED and job.persisted("note")[-1]["stage"] == "removed"
@@ -199,15 +199,15 @@ def test_old_finished_jobs_are_dropped_and_numbers_are_not_reused() -> None:
 def test_job_is_requeued_when_its_node_or_agent_is_lost() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=2, shards="xx")
     [start] = of(StartBackfill, add(job))
-    job.tell(AgentLost(node=start.node, reason="gone"))
+    job.send(AgentLost(node=start.node, reason="gone"))
     [again] = of(StartBackfill, job.last)
     assert again.node != start.node and again.resume
     spare = next(w.number for w in job.machine.state.members.of_node(again.node))
-    job.tell(AgentJoined(node=again.node, slots=1, workers=(spare,), fills={1: 2}))
+    job.send(AgentJoined(node=again.node, slots=1, workers=(spare,), fills={1: 2}))
     assert stage(job, 1) is BackfillStage.RUNNING, "its agent still has it"
-    job.tell(AgentJoined(node=again.node, slots=1, workers=(spare,)))
+    job.send(AgentJoined(node=again.node, slots=1, workers=(spare,)))
     assert [start.run for start in of(StartBackfill, job.past)][-1] == 3, "it was lost with its agent"
-    came_back = job.tell(AgentJoined(node=start.node, slots=1, fills={1: 1, 9: 4}))
+    came_back = job.send(AgentJoined(node=start.node, slots=1, fills={1: 1, 9: 4}))
     assert of(StopBackfill, came_back) == [
         StopBackfill(fill=1, run=1, node=start.node),
         StopBackfill(fill=9, run=4, node=start.node),
@@ -218,7 +218,7 @@ def test_eviction_is_resent_to_a_rejoining_agent() -> None:
     job = training(spares=1)
     add(job)
     die(job, 1)
-    again = job.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3), fills={1: 1}))
+    again = job.send(AgentJoined(node="here", slots=4, workers=(0, 2, 3), fills={1: 1}))
     assert of(StopBackfill, again) == [StopBackfill(fill=1, run=1, node="here")]
 
 
@@ -229,12 +229,12 @@ def test_queue_survives_a_controller_restart() -> None:
     die(job, 1)
     entries = [action for action in job.past if isinstance(action, Persist)]
     later = Job(JobMachine.resume(job.machine.config, entries))
-    later.tell(AgentJoined(node="here", slots=4, workers=(0, 2, 3), fills={1: 1}))
+    later.send(AgentJoined(node="here", slots=4, workers=(0, 2, 3), fills={1: 1}))
     assert of(StopBackfill, later.past), "the eviction is resent"
     for worker in (0, 2, 3):
         if worker == 3:
-            later.tell(WorkerIdle(worker=3, readiness="warm"))
-    sent = left(later, 1) + later.let_time_pass(5.0)
+            later.send(WorkerIdle(worker=3, readiness="warm"))
+    sent = left(later, 1) + later.advance_time(5.0)
     assert any(a.generation.ranks == (0, 3, 2) for a in of(Announce, sent))
     assert [one.command for one in later.machine.state.fill.queued()] == [("second",), ("first",)]
 
@@ -249,7 +249,7 @@ def test_job_restart_waits_for_evictions() -> None:
         job.die(worker)
     started = [w.number for w in state.members.starting()]
     for worker in started:
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
     assert not any(a.generation.fresh and a.generation.number > 0 for a in of(Announce, job.past))
     assert any(a.generation.fresh for a in of(Announce, left(job, 1)))
 
@@ -257,11 +257,11 @@ def test_job_restart_waits_for_evictions() -> None:
 def test_hot_spare_over_the_memory_limit_is_replaced_by_a_warm_one() -> None:
     job = training(spares=1, spare_memory_bytes=1000)
     assert of(StandBy, job.past)
-    [kill] = of(KillWorker, job.tell(WorkerIdle(worker=3, readiness="hot", held_bytes=1001)))
+    [kill] = of(KillWorker, job.send(WorkerIdle(worker=3, readiness="hot", held_bytes=1001)))
     assert kill.worker == 3 and "spares stay warm" in kill.reason
     die(job, 3)
-    job.let_time_pass(10.0)
-    sent = job.tell(WorkerIdle(worker=4, readiness="warm"))
+    job.advance_time(10.0)
+    sent = job.send(WorkerIdle(worker=4, readiness="warm"))
     assert not of(StandBy, sent) and of(StartBackfill, add(job)), "a warm spare's slot is idle too"
     entries = [action for action in job.past if isinstance(action, Persist)]
     assert JobMachine.resume(job.machine.config, entries).state.spares_stay_warm
@@ -270,4 +270,4 @@ def test_hot_spare_over_the_memory_limit_is_replaced_by_a_warm_one() -> None:
 def test_a_hot_spare_within_its_limit_stays() -> None:
     for limit in (0, 1000):
         job = training(spares=1, spare_memory_bytes=limit)
-        assert not job.tell(WorkerIdle(worker=3, readiness="hot", held_bytes=1000))
+        assert not job.send(WorkerIdle(worker=3, readiness="hot", held_bytes=1000))

@@ -38,27 +38,27 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.state.migrations import Stage
+from keepstep.core.state.migrations import MigrationStage
 from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, training
 
 
 def prepare(job: Job, rank: int, **more: str) -> Prepare:
     """Request a migration, have the source reply, and return the target's `Prepare`."""
-    [serve] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
+    [serve] = of(ServeMigration, job.send(MigrationRequested(rank=rank, reason="hot", by="me", **more)))
     [sent] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
+        Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
     return sent
 
 
 def ready(job: Job, sent: Prepare) -> list[Action]:
-    return job.tell(MigrationTargetReady(worker=sent.worker, rank=sent.rank, bytes=10, seconds=0.1))
+    return job.send(MigrationTargetReady(worker=sent.worker, rank=sent.rank, bytes=10, seconds=0.1))
 
 
 def vote(job: Job, worker: int, target: int = 6) -> list[Action]:
     number = job.generation.number
-    return job.tell(
+    return job.send(
         RecoveryPlanned(
             worker=worker,
             generation=number,
@@ -96,8 +96,8 @@ def test_incident_records_the_final_copy() -> None:
     """The first copy does not fit into a step, so the source pauses for the second."""
     job = training(spares=1)
     sent = prepare(job, 1)
-    job.tell(MigrationTargetReady(worker=sent.worker, rank=1, bytes=0, seconds=0.0, fits=False))
-    job.tell(MigrationTargetReady(worker=sent.worker, rank=1, bytes=10, seconds=0.1, fits=True))
+    job.send(MigrationTargetReady(worker=sent.worker, rank=1, bytes=0, seconds=0.0, fits=False))
+    job.send(MigrationTargetReady(worker=sent.worker, rank=1, bytes=10, seconds=0.1, fits=True))
     vote(job, 0)
     job.resume_all(7)
     [closed] = job.persisted("incident_closed")
@@ -117,7 +117,7 @@ def test_migration_is_canceled_after_three_lost_targets() -> None:
     sent = prepare(job, 1)
     for target in (3, 4, 5):
         job.die(target)
-    assert not job.machine.state.moves.by_rank and "3 targets in a row were lost" in job.said()
+    assert not job.machine.state.moves.by_rank and "3 targets in a row were lost" in job.log_text()
     assert sent.worker == 3 and job.generation.number == 0
 
 
@@ -125,7 +125,7 @@ def test_the_source_takes_its_rank_back_when_the_target_dies_in_the_switch() -> 
     job = training(spares=1)
     ready(job, prepare(job, 1))
     job.die(3)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.generation.number == 2 and job.generation.ranks == (0, 1, 2) and not job.generation.donors
     assert not of(Announce, job.past)[-1].ahead
     job.resume_all(7)
@@ -135,11 +135,11 @@ def test_the_source_takes_its_rank_back_when_the_target_dies_in_the_switch() -> 
 def test_prepared_target_replaces_a_source_that_dies() -> None:
     job = training(spares=2)
     for spare in (3, 4):
-        job.tell(WorkerIdle(worker=spare, readiness="hot"))
+        job.send(WorkerIdle(worker=spare, readiness="hot"))
     sent = prepare(job, 2)
     other = 3 if sent.worker == 4 else 4
     job.die(2)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert job.generation.ranks == (0, 1, sent.worker) and other not in job.generation.ranks
     job.resume_all(7)
     assert not job.machine.state.moves.by_rank
@@ -149,7 +149,7 @@ def test_other_ranks_failure_uses_an_unclaimed_spare() -> None:
     job = training(spares=2)
     sent = prepare(job, 2)
     job.die(0)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert sent.worker not in job.generation.ranks
 
 
@@ -157,20 +157,20 @@ def test_migration_starts_over_after_another_ranks_failure() -> None:
     job = training(spares=2)
     sent = prepare(job, 2)
     job.die(0)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     job.resume_all(7)
     assert [(serve.worker, serve.target) for serve in of(ServeMigration, job.past)] == [(2, sent.worker)] * 2
 
 
 def test_migration_waits_for_the_eviction_of_a_backfill_job() -> None:
     job = training(spares=0, slots=4)
-    job.tell(BackfillAdded(command=("x",), directory=""))
+    job.send(BackfillAdded(command=("x",), directory=""))
     [start] = of(StartBackfill, job.past)
-    sent = job.tell(MigrationRequested(rank=1))
+    sent = job.send(MigrationRequested(rank=1))
     [worker], [end] = of(StartWorker, sent), of(StopBackfill, sent)
     assert (worker.node, worker.slot) == (start.node, start.slot) and end.fill == 1
-    assert not of(ServeMigration, job.tell(WorkerIdle(worker=worker.worker, readiness="warm")))
-    [serve] = of(ServeMigration, job.tell(BackfillEnded(fill=1, run=1, status=-15)))
+    assert not of(ServeMigration, job.send(WorkerIdle(worker=worker.worker, readiness="warm")))
+    [serve] = of(ServeMigration, job.send(BackfillEnded(fill=1, run=1, status=-15)))
     assert serve.target == worker.worker
 
 
@@ -178,7 +178,7 @@ def test_failure_during_the_switch_keeps_the_donor_until_all_have_resumed() -> N
     job = training(spares=2)
     ready(job, prepare(job, 1))
     job.die(0)
-    job.let_time_pass(0.1)
+    job.advance_time(0.1)
     assert (
         job.generation.ranks == (4, 3, 2) and job.generation.donors == {1: 1} and not job.generation.planned
     )
@@ -190,7 +190,7 @@ def test_failure_report_forces_a_pending_switch() -> None:
     job = training(spares=1)
     ready(job, prepare(job, 1))
     [now] = of(
-        Announce, job.tell(FailureReported(worker=2, generation=0, reason="closed", step=6, published=5))
+        Announce, job.send(FailureReported(worker=2, generation=0, reason="closed", step=6, published=5))
     )
     assert not now.ahead and now.generation.number == 1
 
@@ -198,15 +198,15 @@ def test_failure_report_forces_a_pending_switch() -> None:
 def test_pending_switch_is_forced_at_its_timeout() -> None:
     job = training(spares=1, switch_timeout_s=5.0)
     ready(job, prepare(job, 1))
-    [now] = of(Announce, job.let_time_pass(6.0))
+    [now] = of(Announce, job.advance_time(6.0))
     assert not now.ahead and now.generation.number == 1
 
 
 def test_migration_without_a_spare_starts_a_worker() -> None:
     job = training(spares=0, slots=4)
-    [start] = of(StartWorker, job.tell(MigrationRequested(rank=1)))
+    [start] = of(StartWorker, job.send(MigrationRequested(rank=1)))
     assert job.machine.state.moves.by_rank[1].waits == f"worker {start.worker} to start"
-    [serve] = of(ServeMigration, job.tell(WorkerIdle(worker=start.worker, readiness="warm")))
+    [serve] = of(ServeMigration, job.send(WorkerIdle(worker=start.worker, readiness="warm")))
     assert (serve.worker, serve.target) == (1, start.worker)
 
 
@@ -223,7 +223,7 @@ def test_migration_without_a_spare_starts_a_worker() -> None:
 def test_rejected_request_has_a_reason(request_: MigrationRequested, text: str) -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
     assert text in str(job.machine.refusal(request_))
-    job.tell(request_)
+    job.send(request_)
     assert not job.machine.state.moves.by_rank and not job.machine.state.moves.draining
 
 
@@ -231,14 +231,14 @@ def test_migration_uses_only_the_requested_node() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 1}, world_size=4, shards="xxxx")
     workers = job.machine.state.members.workers
     for rank, node in ((0, "d"), (1, "c")):
-        [serve] = of(ServeMigration, job.tell(MigrationRequested(rank=rank, to=node)))
+        [serve] = of(ServeMigration, job.send(MigrationRequested(rank=rank, to=node)))
         assert workers[serve.target].node == node
     assert "node d is full" in str(job.machine.refusal(MigrationRequested(rank=2, to="d")))
 
 
 def test_migration_is_rejected_in_setup_and_observe_mode() -> None:
     young = Job(JobMachine(JobConfig(world_size=1)))
-    young.tell(AgentJoined(node="here", slots=1))
+    young.send(AgentJoined(node="here", slots=1))
     assert "still in setup" in str(young.machine.refusal(MigrationRequested(rank=0)))
     watching = training(observe=True)
     assert "observe" in str(watching.machine.refusal(MigrationRequested(rank=0)))
@@ -246,10 +246,10 @@ def test_migration_is_rejected_in_setup_and_observe_mode() -> None:
 
 def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None:
     job = cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx")
-    serves = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    serves = of(ServeMigration, job.send(DrainRequested(node="b", reason="fan")))
     assert [serve.worker for serve in serves] == [2, 3]
     prepared = [
-        of(Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
+        of(Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
             0
         ]
         for serve in serves
@@ -260,19 +260,19 @@ def test_drain_switches_all_ranks_together_and_starts_no_workers_there() -> None
     vote(job, 0)
     job.resume_all(9)
     assert sorted(kill.worker for kill in of(KillWorker, job.last)) == [2, 3]
-    assert "node b is drained: it no longer runs any ranks" in job.said()
+    assert "node b is drained: it no longer runs any ranks" in job.log_text()
     for worker in (2, 3):
         job.die(worker)
-    assert not of(StartWorker, job.let_time_pass(10.0))
-    job.tell(UndrainRequested(node="b"))
-    assert {order.node for order in of(StartWorker, job.let_time_pass(10.0))} == {"b"}
+    assert not of(StartWorker, job.advance_time(10.0))
+    job.send(UndrainRequested(node="b"))
+    assert {order.node for order in of(StartWorker, job.advance_time(10.0))} == {"b"}
 
 
 def test_drain_with_one_spare_migrates_one_rank_and_the_other_waits() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx")
-    [serve] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [serve] = of(ServeMigration, job.send(DrainRequested(node="b", reason="fan")))
     [sent] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
+        Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
     [ahead] = of(Announce, ready(job, sent))
     assert len(ahead.generation.donors) == 1
@@ -281,24 +281,24 @@ def test_drain_with_one_spare_migrates_one_rank_and_the_other_waits() -> None:
 
 def test_drain_waits_for_all_targets_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1}, world_size=4, shards="xxxx", replace_unit="node")
-    [serve] = of(ServeMigration, job.tell(DrainRequested(node="b", reason="fan")))
+    [serve] = of(ServeMigration, job.send(DrainRequested(node="b", reason="fan")))
     [sent] = of(
-        Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
+        Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
     )
     assert not of(Announce, ready(job, sent))
 
 
 def test_migration_moves_all_ranks_to_one_node_when_replacing_whole_nodes() -> None:
     job = cluster({"a": 2, "b": 2, "c": 1, "d": 2}, world_size=4, shards="xxxx", replace_unit="node")
-    serves = of(ServeMigration, job.tell(MigrationRequested(rank=2, reason="hot", by="me")))
+    serves = of(ServeMigration, job.send(MigrationRequested(rank=2, reason="hot", by="me")))
     assert [serve.worker for serve in serves] == [2, 3]
     workers = job.machine.state.members.workers
     assert {workers[serve.target].node for serve in serves} == {"d"}, "node c has room for only one"
-    assert not of(ServeMigration, job.tell(MigrationRequested(rank=3, reason="hot", by="me"))), (
+    assert not of(ServeMigration, job.send(MigrationRequested(rank=3, reason="hot", by="me"))), (
         "it is already migrating"
     )
     sent = [
-        of(Prepare, job.tell(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
+        of(Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1")))[
             0
         ]
         for serve in serves
@@ -310,7 +310,7 @@ def test_migration_moves_all_ranks_to_one_node_when_replacing_whole_nodes() -> N
 def test_migration_commands_are_resent_to_a_rejoining_agent() -> None:
     job = training(spares=1)
     prepare(job, 1)
-    again = job.tell(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
+    again = job.send(AgentJoined(node="here", slots=4, workers=(0, 1, 2, 3)))
     assert [serve.target for serve in of(ServeMigration, again)] == [3]
 
 
@@ -318,12 +318,12 @@ def restarted(job: Job, earlier: Sequence[Action] = ()) -> Job:
     entries = [action for action in [*earlier, *job.past] if isinstance(action, Persist)]
     later = Job(JobMachine.resume(job.machine.config, entries))
     living = tuple(w.number for w in job.machine.state.members.alive())
-    later.tell(AgentJoined(node="here", slots=4, workers=living))
+    later.send(AgentJoined(node="here", slots=4, workers=living))
     for worker in living:
         if worker not in later.generation.members:
-            later.tell(WorkerIdle(worker=worker, readiness="warm"))
+            later.send(WorkerIdle(worker=worker, readiness="warm"))
     step = 6
-    later.tell(
+    later.send(
         Progressed(
             worker=later.generation.ranks[0], generation=later.generation.number, step=step, published=step
         )
@@ -344,43 +344,43 @@ def test_pending_switch_completes_after_a_controller_restart() -> None:
     later = restarted(job)
     assert any(a.generation.number == 1 and not a.ahead for a in of(Announce, later.past))
     for worker in later.generation.ranks:
-        later.tell(Resumed(worker=worker, generation=1, step=7))
+        later.send(Resumed(worker=worker, generation=1, step=7))
     assert [kill.worker for kill in of(KillWorker, later.past)] == [1]
     third = restarted(later, job.past)
-    third.tell(WorkerExited(worker=1, status=-9))
+    third.send(WorkerExited(worker=1, status=-9))
     assert third.generation.number == 1 and not third.machine.state.gone()
 
 
 def test_drain_survives_a_controller_restart() -> None:
     job = training(spares=1)
-    job.tell(DrainRequested(node="here", reason="fan"))
+    job.send(DrainRequested(node="here", reason="fan"))
     assert restarted(job).machine.state.moves.draining == {"here": "fan"}
 
 
 def test_leaving_node_is_drained_until_it_has_left_or_rejoined() -> None:
     job = cluster({"a": 2, "b": 1, "c": 1}, world_size=3, shards="xxx")
-    [serve] = of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
+    [serve] = of(ServeMigration, job.send(LeaveAnnounced(node="b", reason="SIGTERM")))
     assert (serve.worker, serve.target) == (2, 3)
-    assert not job.tell(LeaveAnnounced(node="b", reason="SIGTERM")), "a duplicate"
+    assert not job.send(LeaveAnnounced(node="b", reason="SIGTERM")), "a duplicate"
     assert restarted(job).machine.state.moves.leaving == {"b"}
-    [sent] = of(Prepare, job.tell(MigrationSourceReady(worker=2, target=3, address="x:1")))
+    [sent] = of(Prepare, job.send(MigrationSourceReady(worker=2, target=3, address="x:1")))
     ready(job, sent)
     vote(job, 0)
     job.resume_all(9)
     job.die(2)
-    job.tell(AgentLost(node="b", reason="SIGTERM"))
-    assert "node b has left: SIGTERM" in job.said() and job.machine.state.incident is None
-    job.tell(AgentJoined(node="b", slots=1))
-    assert [order.node for order in of(StartWorker, job.let_time_pass(10.0))] == ["b"]
-    job.tell(LeaveAnnounced(node="a", reason="SIGTERM"))
+    job.send(AgentLost(node="b", reason="SIGTERM"))
+    assert "node b has left: SIGTERM" in job.log_text() and job.machine.state.incident is None
+    job.send(AgentJoined(node="b", slots=1))
+    assert [order.node for order in of(StartWorker, job.advance_time(10.0))] == ["b"]
+    job.send(LeaveAnnounced(node="a", reason="SIGTERM"))
     assert not restarted(job).machine.state.moves.draining.keys() - {"a"}
 
 
 def test_node_that_leaves_before_it_is_drained_is_lost() -> None:
     job = cluster({"a": 2, "b": 1}, world_size=3, shards="xxx")
-    assert not of(ServeMigration, job.tell(LeaveAnnounced(node="b", reason="SIGTERM")))
-    job.tell(AgentLost(node="b", reason="SIGTERM"))
-    assert "node b is lost: SIGTERM" in job.said() and job.machine.state.incident is not None
+    assert not of(ServeMigration, job.send(LeaveAnnounced(node="b", reason="SIGTERM")))
+    job.send(AgentLost(node="b", reason="SIGTERM"))
+    assert "node b is lost: SIGTERM" in job.log_text() and job.machine.state.incident is not None
     assert not job.machine.state.moves.draining
 
 
@@ -406,17 +406,17 @@ def test_target_death_never_affects_a_rank_in_any_event_order(
                     for worker in generation.ranks:
                         waiting.append(Resumed(worker=worker, generation=generation.number, step=7))
 
-    answer(job.tell(MigrationRequested(rank=1)))
+    answer(job.send(MigrationRequested(rank=1)))
     deaths = rng.randint(1, 2)
     while waiting or job.machine.state.moves.by_rank:
         move = job.machine.state.moves.by_rank.get(1)
-        prepared = move is not None and move.stage in (Stage.LENDING, Stage.PREPARING)
+        prepared = move is not None and move.stage in (MigrationStage.LENDING, MigrationStage.PREPARING)
         if deaths and prepared and move.target not in dead and rng.random() < 0.5:
             deaths -= 1
             dead.add(move.target)
             waiting.insert(rng.randint(0, len(waiting)), WorkerExited(worker=move.target, status=-9))
-        answer(job.tell(waiting.pop(0)) if waiting else job.let_time_pass(0.02))
+        answer(job.send(waiting.pop(0)) if waiting else job.advance_time(0.02))
     closed = job.persisted("incident_closed")
-    assert {incident["cause"] for incident in closed} == {"migration"}, job.said()
+    assert {incident["cause"] for incident in closed} == {"migration"}, job.log_text()
     assert closed[-1]["resolution"] == "moved" and not dead & set(job.generation.ranks)
     assert (job.generation.ranks[0], job.generation.ranks[2]) == (0, 2), "no other rank is affected"

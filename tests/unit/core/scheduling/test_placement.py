@@ -24,11 +24,11 @@ NODES = {
 def test_ranks_follow_node_ranks_in_any_join_order(order: tuple[str, ...]) -> None:
     job = Job(JobMachine(JobConfig(world_size=4, spares=3, nodes=2, ranks_per_node=2)))
     for name in order:
-        job.tell(NODES[name])
+        job.send(NODES[name])
     places = {one.worker: (one.node, one.slot) for one in of(StartWorker, job.past)}
     for worker in places:
-        job.tell(WorkerIdle(worker=worker, readiness="warm"))
-    job.let_time_pass(1.0)
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.advance_time(1.0)
     assert len(of(Announce, job.past)) == 1
     ranks = [places[worker] for worker in job.generation.ranks]
     assert ranks == [("zeus", 0), ("zeus", 1), ("apollo", 0), ("apollo", 1)]
@@ -36,8 +36,8 @@ def test_ranks_follow_node_ranks_in_any_join_order(order: tuple[str, ...]) -> No
 
 def test_a_spare_node_does_not_count_as_one_of_the_jobs_nodes() -> None:
     job = Job(JobMachine(JobConfig(world_size=2, spares=1, nodes=2, ranks_per_node=1)))
-    job.tell(NODES["zeus"])
-    job.tell(NODES["spare"])
+    job.send(NODES["zeus"])
+    job.send(NODES["spare"])
     assert not of(StartWorker, job.past)
-    job.tell(NODES["apollo"])
+    job.send(NODES["apollo"])
     assert {one.node for one in of(StartWorker, job.past)} >= {"zeus", "apollo"}

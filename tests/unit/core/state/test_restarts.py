@@ -18,16 +18,16 @@ def test_recoveries_without_spares(
 ) -> None:
     job = training(world_size=16, spares=0, default_restart_budget=default)
     for step in range(10, 210, 10):
-        job.let_time_pass(interval_s)
-        job.tell(Progressed(worker=15, generation=job.generation.number, step=step, published=step))
+        job.advance_time(interval_s)
+        job.send(Progressed(worker=15, generation=job.generation.number, step=step, published=step))
         before = len(job.past)
         for worker in job.generation.ranks[:ranks_lost]:
             job.die(worker)
-        job.let_time_pass(1)
+        job.advance_time(1)
         started = of(StartWorker, job.past[before:])
         if len(started) < ranks_lost:
             break
         for one in started:
-            job.tell(WorkerIdle(worker=one.worker, readiness="warm"))
+            job.send(WorkerIdle(worker=one.worker, readiness="warm"))
         job.resume_all(step + 1)
     assert job.generation.number == recoveries

@@ -6,18 +6,17 @@ import pytest
 
 from keepstep.core.types import Attempt, Generation, Lineage, Vote
 from keepstep.core.worker.events import (
+    AbortGroups,
     ApplyUpdate,
+    BarrierPassed,
     BlockEnded,
     CastVote,
     CollectiveFailed,
-    Complain,
     Connect,
     Connected,
     CopyCompleted,
     CopyStarted,
-    CutGroups,
-    EnterGate,
-    GatePassed,
+    EnterBarrier,
     GradientsCompleted,
     Interrupted,
     Leave,
@@ -26,6 +25,7 @@ from keepstep.core.worker.events import (
     Publish,
     ReceiveState,
     RedoStep,
+    ReportFailure,
     SafePointReached,
     ServeState,
     StateAdopted,
@@ -52,7 +52,7 @@ def running(worker: int = 0, steps: int = 0) -> WorkerMachine:
 def commit(machine: WorkerMachine) -> None:
     machine.step(StepStarted())
     machine.step(GradientsCompleted())
-    machine.step(GatePassed())
+    machine.step(BarrierPassed())
     machine.step(BlockEnded())
 
 
@@ -75,9 +75,9 @@ def test_a_fresh_generation_starts_at_step_zero_without_a_vote() -> None:
 
 def test_passed_barrier_publishes_earlier_steps_and_the_block_end_commits() -> None:
     machine = running(steps=3)
-    assert machine.step(GradientsCompleted()) == [EnterGate(pending=0)]
+    assert machine.step(GradientsCompleted()) == [EnterBarrier(pending=0)]
     assert machine.attempt == Attempt(0, 3)
-    assert machine.step(GatePassed()) == [Publish(step=3), ApplyUpdate(roll=False)]
+    assert machine.step(BarrierPassed()) == [Publish(step=3), ApplyUpdate(roll=False)]
     assert machine.step_count == 3
     assert machine.step(BlockEnded()) == []
     assert (machine.step_count, machine.attempt, machine.lineage.step) == (4, None, 4)
@@ -86,7 +86,7 @@ def test_passed_barrier_publishes_earlier_steps_and_the_block_end_commits() -> N
 def test_failed_barrier_keeps_the_gradients_and_reports_the_failure() -> None:
     machine = running()
     machine.step(GradientsCompleted())
-    assert machine.step(CollectiveFailed(reason="closed")) == [Complain(generation=0, reason="closed")]
+    assert machine.step(CollectiveFailed(reason="closed")) == [ReportFailure(generation=0, reason="closed")]
     assert machine.attempt == Attempt(0, 0)
     machine.step(SafePointReached())
     assert machine.phase is WorkerPhase.WAIT
@@ -95,7 +95,7 @@ def test_failed_barrier_keeps_the_gradients_and_reports_the_failure() -> None:
 def test_interrupt_aborts_at_once_and_reconnects_at_the_safe_point() -> None:
     machine = running()
     machine.step(StepStarted())
-    assert machine.step(Interrupted(generation=SECOND)) == [CutGroups()]
+    assert machine.step(Interrupted(generation=SECOND)) == [AbortGroups()]
     assert machine.generation == FIRST and machine.next_generation == SECOND
     assert machine.step(SafePointReached()) == [Connect(generation=SECOND)]
 
@@ -110,9 +110,9 @@ def test_gradients_completed_after_an_abort_are_discarded() -> None:
 def test_an_interrupt_during_the_update_waits_for_the_end_of_the_block() -> None:
     machine = running()
     machine.step(GradientsCompleted())
-    machine.step(GatePassed())
+    machine.step(BarrierPassed())
     assert machine.masked
-    assert machine.step(Interrupted(generation=SECOND)) == [CutGroups()]
+    assert machine.step(Interrupted(generation=SECOND)) == [AbortGroups()]
     assert machine.step(SafePointReached()) == []
     assert machine.step(BlockEnded()) == [Connect(generation=SECOND)]
     assert machine.step_count == 1
@@ -132,7 +132,7 @@ def test_second_interrupt_restarts_the_recovery() -> None:
     machine.step(Interrupted(generation=SECOND))
     machine.step(SafePointReached())
     third = Generation(number=2, ranks=(0, 3))
-    assert machine.step(Interrupted(generation=third)) == [CutGroups(), Connect(generation=third)]
+    assert machine.step(Interrupted(generation=third)) == [AbortGroups(), Connect(generation=third)]
     assert machine.step(Connected(generation=1)) == []
     assert vote_of(machine).step == 0
 
@@ -209,7 +209,7 @@ def test_failed_copy_leaves_no_state() -> None:
     spare.step(VotesCounted(generation=1, votes=(vote_of(survivor), vote_of(spare))))
     spare.step(CopyStarted())
     assert spare.step(CollectiveFailed(reason="source is gone")) == [
-        Complain(generation=1, reason="source is gone")
+        ReportFailure(generation=1, reason="source is gone")
     ]
     spare.step(Interrupted(generation=Generation(number=2, ranks=(0, 2))))
     assert vote_of(spare).step is None
@@ -225,9 +225,9 @@ def test_planned_switch_uses_the_barrier_and_keeps_the_source_as_a_donor() -> No
     votes = [vote_of(target)]
     assert peer.step(PlanDue(number=1, step=1)) == source.step(PlanDue(number=1, step=0)) == []
     for machine, pending in ((source, 1), (peer, 0)):  # only the source knows when its target is ready
-        assert machine.step(GradientsCompleted()) == [EnterGate(pending=pending)]
-        machine.step(GatePassed(pending=1))
-        assert machine.step(BlockEnded()) == [CutGroups(), Connect(generation=plan)]
+        assert machine.step(GradientsCompleted()) == [EnterBarrier(pending=pending)]
+        machine.step(BarrierPassed(pending=1))
+        assert machine.step(BlockEnded()) == [AbortGroups(), Connect(generation=plan)]
         votes.append(vote_of(machine))
     counted = VotesCounted(generation=1, votes=tuple(votes))
     [receive] = target.step(counted)
@@ -241,11 +241,11 @@ def test_plan_is_signaled_only_in_its_due_step_or_when_forced() -> None:
     machine = running(0, steps=2)
     machine.step(PlanAnnounced(generation=plan))
     machine.step(PlanDue(number=1, step=1))  # the target's copy is a step too old
-    assert machine.step(GradientsCompleted()) == [EnterGate(pending=0)]
-    machine.step(GatePassed(pending=0))
+    assert machine.step(GradientsCompleted()) == [EnterBarrier(pending=0)]
+    machine.step(BarrierPassed(pending=0))
     machine.step(BlockEnded())
     machine.step(PlanDue(number=1, step=None))
-    assert machine.step(GradientsCompleted()) == [EnterGate(pending=1)]
+    assert machine.step(GradientsCompleted()) == [EnterBarrier(pending=1)]
 
 
 def test_target_with_current_adopted_state_copies_nothing() -> None:
@@ -257,7 +257,7 @@ def test_target_with_current_adopted_state_copies_nothing() -> None:
     votes = []
     for machine in (source, peer):
         machine.step(GradientsCompleted())
-        machine.step(GatePassed(pending=1))
+        machine.step(BarrierPassed(pending=1))
         machine.step(BlockEnded())
     peer.step(PlanAnnounced(generation=plan))
     target.step(StateAdopted(step=source.step_count, lineage=source.lineage))
@@ -281,7 +281,7 @@ def test_plan_signaled_before_it_is_received_makes_the_worker_wait() -> None:
     plan = Generation(number=1, ranks=(2, 1), donors={0: 0}, planned=True)
     machine = running(1)
     machine.step(GradientsCompleted())
-    machine.step(GatePassed(pending=1))
+    machine.step(BarrierPassed(pending=1))
     assert machine.step(BlockEnded()) == []
     assert machine.phase is WorkerPhase.WAIT
     assert Connect(generation=plan) in machine.step(Interrupted(generation=plan))
@@ -290,4 +290,4 @@ def test_plan_signaled_before_it_is_received_makes_the_worker_wait() -> None:
 def test_impossible_event_raises_with_the_event_history() -> None:
     machine = running()
     with pytest.raises(InvariantError, match=r"worker 0 in phase run.*\n.*Interrupted"):
-        machine.step(GatePassed())
+        machine.step(BarrierPassed())

@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from keepstep.core.types import Attempt, Checkpoint, Course, Lineage, Vote
-from keepstep.core.worker.recovery_plan import sources_for, targets_for, verdict
+from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
 
 
 def lineage(*generations: int) -> Lineage:
@@ -33,14 +33,14 @@ def vote(
 
 
 def test_step_is_retried_if_no_rank_passed_the_barrier() -> None:
-    result = verdict([vote(0, (0, 0), attempt=Attempt(0, 2)), vote(1, (0, 0)), vote(9, None, rank=2)])
+    result = compute_plan([vote(0, (0, 0), attempt=Attempt(0, 2)), vote(1, (0, 0)), vote(9, None, rank=2)])
     assert result.target == 2
     assert result.courses == {0: Course.KEEP, 1: Course.KEEP, 9: Course.RECEIVE}
     assert "rank 2 receives state" in result.reason
 
 
 def test_ranks_roll_forward_if_one_passed_the_barrier() -> None:
-    result = verdict([vote(0, (0, 0, 0)), vote(1, (0, 0), attempt=Attempt(0, 2)), vote(9, None, rank=2)])
+    result = compute_plan([vote(0, (0, 0, 0)), vote(1, (0, 0), attempt=Attempt(0, 2)), vote(9, None, rank=2)])
     assert result.target == 3
     assert result.courses == {0: Course.KEEP, 1: Course.ROLL, 9: Course.RECEIVE}
     assert result.lineage == lineage(0, 0, 0)
@@ -52,32 +52,32 @@ def test_the_target_is_the_newest_step_that_every_shard_reaches_not_the_maximum(
         vote(1, (0,), shard="b"),  # its gradients of step 1 are not complete
         vote(2, (0,), shard="a", attempt=Attempt(0, 1)),
     ]
-    result = verdict(votes)
+    result = compute_plan(votes)
     assert result.target == 1
     assert result.courses == {0: Course.RECEIVE, 1: Course.KEEP, 2: Course.KEEP}
     assert "step 2 was voted for" in result.reason
 
 
 def test_gradients_of_another_attempt_do_not_roll() -> None:
-    result = verdict([vote(0, (0, 1)), vote(1, (0,), attempt=Attempt(0, 1))])
+    result = compute_plan([vote(0, (0, 1)), vote(1, (0,), attempt=Attempt(0, 1))])
     assert result.courses[1] is Course.RECEIVE
 
 
 def test_state_of_another_lineage_does_not_count() -> None:
-    result = verdict([vote(0, (0, 2)), vote(1, (0, 1))])
+    result = compute_plan([vote(0, (0, 2)), vote(1, (0, 1))])
     assert result.lineage == lineage(0, 2)
     assert result.courses == {0: Course.KEEP, 1: Course.RECEIVE}
 
 
 def test_state_of_another_shard_does_not_count() -> None:
-    result = verdict([vote(0, (0,), shard="a"), vote(1, (0,), shard="b", held="a")])
+    result = compute_plan([vote(0, (0,), shard="a"), vote(1, (0,), shard="b", held="a")])
     assert result.target is None
     assert set(result.courses.values()) == {Course.ROLLBACK}
 
 
 def test_lost_shard_rolls_back_to_the_newest_checkpoint() -> None:
     old, new = Checkpoint(step=2, lineage="x"), Checkpoint(step=4, lineage="y")
-    result = verdict(
+    result = compute_plan(
         [vote(0, (0,), shard="a", checkpoint=old), vote(9, None, rank=1, shard="b", checkpoint=new)]
     )
     assert (result.target, result.checkpoint) == (None, new)
@@ -85,13 +85,13 @@ def test_lost_shard_rolls_back_to_the_newest_checkpoint() -> None:
 
 
 def test_rollback_without_a_checkpoint_restarts_the_script() -> None:
-    result = verdict([vote(9, None, shard="a")])
+    result = compute_plan([vote(9, None, shard="a")])
     assert result.checkpoint is None and "the start of the script" in result.reason
 
 
 def test_the_order_of_the_votes_does_not_matter() -> None:
     votes = [vote(0, (0, 0)), vote(1, (0,), attempt=Attempt(0, 1)), vote(2, (0, 0)), vote(3, None)]
-    results = [verdict(order) for order in itertools.permutations(votes)]
+    results = [compute_plan(order) for order in itertools.permutations(votes)]
     assert all(result == results[0] for result in results)
 
 
@@ -102,7 +102,7 @@ def test_only_same_shard_members_at_the_target_serve() -> None:
         vote(2, (0,), attempt=Attempt(0, 1)),
         vote(9, None, rank=3),
     ]
-    courses = verdict(votes).courses
+    courses = compute_plan(votes).courses
     assert sources_for(votes, courses, 9) == (0, 2)
     assert targets_for(votes, courses, 0) == (9,)
     assert targets_for(votes, courses, 1) == ()
@@ -110,6 +110,6 @@ def test_only_same_shard_members_at_the_target_serve() -> None:
 
 def test_empty_or_duplicate_votes_are_rejected() -> None:
     with pytest.raises(ValueError, match="at least one"):
-        verdict([])
+        compute_plan([])
     with pytest.raises(ValueError, match="voted twice"):
-        verdict([vote(1, (0,)), vote(1, (0,))])
+        compute_plan([vote(1, (0,)), vote(1, (0,))])

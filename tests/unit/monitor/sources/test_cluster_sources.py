@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from keepstep.core.events import SignalSeen
-from keepstep.core.policy.engine import PolicyBook, Whereabouts
-from keepstep.core.policy.rules import Act, Policy
+from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
+from keepstep.core.policy.rules import Policy, PolicyAction
 from keepstep.monitor.source import NotHereError, Place, Source
 from keepstep.monitor.sources.infiniband import InfinibandSource
 from keepstep.monitor.sources.kubernetes import KubernetesSource
@@ -29,13 +29,13 @@ from tests.support.certificates import Authority
 PLACE = Place("n0", 2)
 
 
-def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, Act]]:
+def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, PolicyAction]]:
     """Return the default policy's actions for a node with one rank on each of two slots."""
-    engine, found = PolicyBook(Policy()), []
+    engine, found = PolicyEngine(Policy()), []
     for index, signals in enumerate(polls):
         for item in signals:
             ranks = (0, 1) if item.slot is None else (item.slot,)
-            decision = engine.judge(item, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * every_s)
+            decision = engine.judge(item, AffectedRanks(ranks=ranks, node_ranks=(0, 1)), index * every_s)
             if decision is not None:
                 engine.settle(decision, index * every_s)
                 found.append((decision.rule.name, decision.action))
@@ -131,11 +131,11 @@ def test_dcgm_metrics_trigger_the_same_rules_as_nvml() -> None:
         None
     }  # hot, but not used by this job
     assert sorted(set(actions(polls[1:]))) == [
-        ("clocks-heat", Act.MIGRATE),
-        ("others", Act.ALERT),
-        ("temperature", Act.MIGRATE),
-        ("xid-application", Act.IGNORE),
-        ("xid-suspect", Act.REBUILD),
+        ("clocks-heat", PolicyAction.MIGRATE),
+        ("others", PolicyAction.ALERT),
+        ("temperature", PolicyAction.MIGRATE),
+        ("xid-application", PolicyAction.IGNORE),
+        ("xid-suspect", PolicyAction.REBUILD),
     ]
 
 
@@ -189,7 +189,7 @@ def test_flapping_port_warns_but_unused_port_does_not(tmp_path: Path) -> None:
     assert actions(polls) == []  # a single flap triggers no action
     write("mlx5_0/ports/1", "1: DOWN", link_downed=5)
     polls += [list(health_source.poll(30.0)) for _ in range(4)]
-    assert actions(polls) == [("link-flaps", Act.DRAIN)]
+    assert actions(polls) == [("link-flaps", PolicyAction.DRAIN)]
 
 
 # ---- Slurm ----------------------------------------------------------------------------------------------
@@ -226,7 +226,7 @@ def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> N
         ("warn", "IDLE+FAIL: fan 2 failed"),
         ("info", "IDLE+PLANNED"),
     ]
-    assert actions(polls) == [("slurm-node", Act.DRAIN)]
+    assert actions(polls) == [("slurm-node", PolicyAction.DRAIN)]
 
 
 def test_scontrol_times_out_and_unknown_node_disables_the_source(
@@ -268,8 +268,8 @@ def test_cordon_drains_the_node_but_permanent_taints_do_not() -> None:
     assert warnings(polls[0]) == set()
     assert warnings(polls[1]) == {("MemoryPressure", "condition")}
     assert warnings(polls[2]) == {(cordon, "taint"), ("Ready", "condition")}
-    assert actions(polls[:2]) == [("others", Act.ALERT)]
-    assert ("kubernetes-node", Act.DRAIN) in actions(polls)
+    assert actions(polls[:2]) == [("others", PolicyAction.ALERT)]
+    assert ("kubernetes-node", PolicyAction.DRAIN) in actions(polls)
 
 
 def test_node_is_read_with_the_pods_service_account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import pytest
 from keepstep.core.events import OTHERS
 from keepstep.monitor.source import Place
 from keepstep.monitor.sources.host import HostSource
-from keepstep.monitor.sources.spool import MAX_FILE_BYTES, DroppedReports
+from keepstep.monitor.sources.spool import MAX_FILE_BYTES, SpoolSource
 
 
 def test_host_reports_memory_disk_pressure_and_large_clock_jumps(tmp_path: Path) -> None:
@@ -64,7 +64,7 @@ def drop(folder: Path, name: str, body: object) -> None:
 
 def test_reports_are_read_in_order_and_deleted(tmp_path: Path) -> None:
     folder = tmp_path / "health" / "n1"
-    health_source = DroppedReports(Place("n1", slots=4), folder)
+    health_source = SpoolSource(Place("n1", slots=4), folder)
     health_source.start()
     assert folder.stat().st_mode & 0o077 == 0
     drop(folder, "1", {"kind": "nhc", "gpu": 3, "severity": "critical", "detail": "fan 2 failed"})
@@ -81,7 +81,7 @@ def test_reports_are_read_in_order_and_deleted(tmp_path: Path) -> None:
 
 
 def test_invalid_files_are_reported_and_deleted_without_blocking(tmp_path: Path) -> None:
-    health_source = DroppedReports(Place("n1"), tmp_path)
+    health_source = SpoolSource(Place("n1"), tmp_path)
     health_source.start()
     secret = tmp_path / "secret"
     secret.write_text('{"kind": "stolen"}')
@@ -99,7 +99,7 @@ def test_invalid_files_are_reported_and_deleted_without_blocking(tmp_path: Path)
 
 
 def test_health_report_command_writes_to_the_spool_without_a_controller(tmp_path: Path) -> None:
-    health_source = DroppedReports(Place("n1", slots=2), tmp_path)
+    health_source = SpoolSource(Place("n1", slots=2), tmp_path)
     health_source.start()
     line = [
         "health",

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from keepstep.core.events import UNKNOWN, SignalSeen
-from keepstep.core.policy.engine import Decision, PolicyBook, Whereabouts
-from keepstep.core.policy.rules import Act, Policy
+from keepstep.core.policy.engine import AffectedRanks, Decision, PolicyEngine
+from keepstep.core.policy.rules import Policy, PolicyAction
 from keepstep.monitor.readers import MAX_LINE_BYTES, FileLines
 from keepstep.monitor.source import NotHereError, Place
 from keepstep.monitor.sources.kernel import KernelSource
@@ -88,7 +88,7 @@ def test_unreadable_log_makes_the_source_unavailable(tmp_path: Path) -> None:
 def decided(signal: SignalSeen) -> Decision | None:
     """Return the default policy's decision for a node with one rank on each of two slots."""
     ranks = (0, 1) if signal.slot is None else (signal.slot,)
-    return PolicyBook(Policy()).judge(signal, Whereabouts(ranks=ranks, node_ranks=(0, 1)), 0.0)
+    return PolicyEngine(Policy()).judge(signal, AffectedRanks(ranks=ranks, node_ranks=(0, 1)), 0.0)
 
 
 def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -> None:
@@ -101,8 +101,11 @@ def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -
     rebuilt, alerted = decided(ours), decided(unknown)
     assert rebuilt is not None and alerted is not None
     # Xid 79 affects the whole node.
-    assert (rebuilt.did, rebuilt.ranks) == (Act.REBUILD, (0, 1)) and ours.slot == 0
-    assert (alerted.did, alerted.ranks) == (Act.ALERT, ()) and "nobody can tell which slot" in alerted.refused
+    assert (rebuilt.did, rebuilt.ranks) == (PolicyAction.REBUILD, (0, 1)) and ours.slot == 0
+    assert (alerted.did, alerted.ranks) == (
+        PolicyAction.ALERT,
+        (),
+    ) and "nobody can tell which slot" in alerted.refused
     health_source.close()
 
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from keepstep.core.events import SignalSeen
-from keepstep.core.policy.engine import PolicyBook, Whereabouts
-from keepstep.core.policy.rules import Act, Policy
+from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
+from keepstep.core.policy.rules import Policy, PolicyAction
 from keepstep.monitor.sources.nvml import READ_S, NvmlSource
 
 HERE = Path(__file__).parent
@@ -109,21 +109,21 @@ def readings_of(signals: list[SignalSeen], device: str) -> dict[str, tuple[Any, 
     return {item.kind: (item.severity, item.value, item.limit) for item in signals if item.device == device}
 
 
-def actions(readings: list[list[SignalSeen]]) -> list[tuple[str, Act]]:
+def actions(readings: list[list[SignalSeen]]) -> list[tuple[str, PolicyAction]]:
     """Return the default policy's actions for a node with one rank on each of two slots."""
-    engine = PolicyBook(Policy())
+    engine = PolicyEngine(Policy())
     found = []
     for index, signals in enumerate(readings):
         for item in signals:
             ranks = () if item.slot is None else (item.slot,)
-            decision = engine.judge(item, Whereabouts(ranks=ranks, node_ranks=(0, 1)), index * READ_S)
+            decision = engine.judge(item, AffectedRanks(ranks=ranks, node_ranks=(0, 1)), index * READ_S)
             if decision is not None:
                 engine.settle(decision, index * READ_S)
                 found.append((decision.rule.name, decision.action))
     return found
 
 
-WELL = {
+HEALTHY = {
     "temperature": 60,
     "slowdown": 87,
     "field82": 70,
@@ -143,7 +143,7 @@ WELL = {
 
 def test_healthy_gpu_reports_only_info(machine: Machine) -> None:
     for _ in range(2):
-        signals = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
+        signals = machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, **HEALTHY))
     assert {item.severity for item in signals} == {"info"}
     assert {item.kind for item in signals} == set(NvmlSource.kinds) - {"xid", "vanished"}
     assert {(item.device, item.slot) for item in signals} == {
@@ -164,14 +164,14 @@ def test_unsupported_readings_are_skipped(machine: Machine) -> None:
 def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
     machine: Machine,
 ) -> None:
-    hot = WELL | {"temperature": 88}
+    hot = HEALTHY | {"temperature": 88}
     far = {"temperature": 88, "margin": 10}  # reports only a margin, no limit
     readings = [machine.read(gpus=2, **gpu(0, **hot), **gpu(1, **far)) for _ in range(4)]
     assert readings_of(readings[0], "gpu0")["temperature"] == ("warn", 88.0, 87.0)
     assert readings_of(readings[0], "gpu1")["temperature"] == ("info", 88.0, 98.0)
     assert actions(readings[:2]) == []
-    assert actions(readings) == [("temperature", Act.MIGRATE)]
-    near = machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, temperature=88, margin=0))
+    assert actions(readings) == [("temperature", PolicyAction.MIGRATE)]
+    near = machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, temperature=88, margin=0))
     assert readings_of(near, "gpu1")["temperature"] == ("warn", 88.0, 88.0)
 
 
@@ -188,9 +188,9 @@ def test_sustained_temperature_over_the_limit_or_margin_migrates_the_rank(
 def test_unhealthy_gpu_migrates_its_rank(
     machine: Machine, state: dict[str, int], kind: str, rule: str
 ) -> None:
-    readings = [machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **(WELL | state))) for _ in range(4)]
+    readings = [machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, **(HEALTHY | state))) for _ in range(4)]
     assert readings_of(readings[-1], "gpu1")[kind][1] == 1.0
-    assert actions(readings) == [(rule, Act.MIGRATE)]
+    assert actions(readings) == [(rule, PolicyAction.MIGRATE)]
 
 
 @pytest.mark.parametrize(
@@ -204,15 +204,15 @@ def test_unhealthy_gpu_migrates_its_rank(
     ],
 )
 def test_counter_warns_when_it_increases(machine: Machine, name: str, kind: str, increase: int) -> None:
-    before = machine.read(gpus=1, **gpu(0, **WELL))
-    risen = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + increase})))
-    still = machine.read(gpus=1, **gpu(0, **(WELL | {name: WELL[name] + increase})))
+    before = machine.read(gpus=1, **gpu(0, **HEALTHY))
+    risen = machine.read(gpus=1, **gpu(0, **(HEALTHY | {name: HEALTHY[name] + increase})))
+    still = machine.read(gpus=1, **gpu(0, **(HEALTHY | {name: HEALTHY[name] + increase})))
     assert [readings_of(item, "gpu0")[kind][0] for item in (before, risen, still)] == ["info", "warn", "info"]
-    assert actions([before, risen, still]) == [("others", Act.ALERT)]
+    assert actions([before, risen, still]) == [("others", PolicyAction.ALERT)]
 
 
 def test_driver_events_are_reported_as_xids(machine: Machine) -> None:
-    healthy = {"gpus": 2, **gpu(0, **WELL), **gpu(1, **WELL)}
+    healthy = {"gpus": 2, **gpu(0, **HEALTHY), **gpu(1, **HEALTHY)}
     machine.read(**healthy)
     events = {**event(0, 1, 0x8, 79), **event(1, 0, 0x2, 0), **event(2, 0, 0x8, 13)}
     first = [item for item in machine.read(**healthy, **events) if item.kind == "xid"]
@@ -228,27 +228,27 @@ def test_driver_events_are_reported_as_xids(machine: Machine) -> None:
         "GPU recovery action changed to 0x0 (None)",
     ]
     assert actions([first, second, third]) == [
-        ("xid-lost", Act.REBUILD),
-        ("xid-suspect", Act.REBUILD),
-        ("xid-application", Act.IGNORE),
-        ("xid-drain", Act.MIGRATE),
-        ("xid-recovered", Act.IGNORE),
+        ("xid-lost", PolicyAction.REBUILD),
+        ("xid-suspect", PolicyAction.REBUILD),
+        ("xid-application", PolicyAction.IGNORE),
+        ("xid-drain", PolicyAction.MIGRATE),
+        ("xid-recovered", PolicyAction.IGNORE),
     ]
 
 
 def test_lost_gpu_is_reported_as_vanished_and_others_are_still_read(machine: Machine) -> None:
-    machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
-    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL))
+    machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, **HEALTHY))
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **HEALTHY))
     assert readings_of(signals, "gpu0") == {"vanished": ("critical", None, None)}
     assert readings_of(signals, "gpu1")["temperature"][0] == "info"
-    assert actions([signals]) == [("device-vanished", Act.REBUILD)]
+    assert actions([signals]) == [("device-vanished", PolicyAction.REBUILD)]
 
 
 def test_lost_gpu_does_not_block_events_from_others(machine: Machine) -> None:
-    machine.read(gpus=2, **gpu(0, **WELL), **gpu(1, **WELL))
-    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(0, 1, 0x8, 94))
+    machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, **HEALTHY))
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **HEALTHY), **event(0, 1, 0x8, 94))
     assert [(item.code, item.slot) for item in signals if item.kind == "xid"] == [(94, 1)]
-    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **WELL), **event(1, 1, 0x8, 95))
+    signals = machine.read(gpus=2, **gpu(0, lost=1), **gpu(1, **HEALTHY), **event(1, 1, 0x8, 95))
     assert [(item.code, item.slot) for item in signals if item.kind == "xid"] == [(95, 1)]
 
 
@@ -267,8 +267,8 @@ def test_signals_are_attributed_only_to_the_slot_that_uses_the_gpu(
 ) -> None:
     machine = Machine(tmp_path, library, **settings)
     try:
-        unhealthy = WELL | {"temperature": 99, "rows_failed": 1, "uuid": 71}
-        state = {"gpus": 2, **gpu(0, **WELL, uuid=70), **gpu(1, **unhealthy), **event(0, 1, 0x8, 79)}
+        unhealthy = HEALTHY | {"temperature": 99, "rows_failed": 1, "uuid": 71}
+        state = {"gpus": 2, **gpu(0, **HEALTHY, uuid=70), **gpu(1, **unhealthy), **event(0, 1, 0x8, 79)}
         readings = [machine.read(**state) for _ in range(4)]
     finally:
         with machine.process:

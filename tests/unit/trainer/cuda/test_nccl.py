@@ -22,12 +22,12 @@ def test_cpu_tensors_use_gloo() -> None:
     running = group.allreduce([total], dist.AllreduceOptions())
     assert isinstance(running, dist.distributed_c10d.Work) and running.wait() and float(total) == 1.0
     group.barrier().wait()
-    fabric.cut()
+    fabric.abort()
 
 
 def test_unused_gpus_produce_a_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     logged: list[str] = []
-    session: Any = SimpleNamespace(device_type="cpu", say=logged.append)
+    session: Any = SimpleNamespace(device_type="cpu", log=logged.append)
     run = Run(Mock(session=session))
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     assert run.device.type == "cpu" and not logged

@@ -174,7 +174,7 @@ def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None
         rank.gpu.compute(0.030)
         loop._commit()
         rank.now_s = rank.gpu.busy_until_s
-    assert [call.args[1] for call in session.page.count_step.call_args_list] == [0, 30_000_000, 30_000_000]
+    assert [call.args[1] for call in session.segment.count_step.call_args_list] == [0, 30_000_000, 30_000_000]
 
 
 @pytest.mark.parametrize("name", ["record", "query", "elapsed_time"])

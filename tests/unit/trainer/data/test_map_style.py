@@ -13,7 +13,7 @@ from torch.utils.data import (
 )
 
 from keepstep.errors import UsageError
-from keepstep.trainer.data.batches import Served, clone
+from keepstep.trainer.data.batches import TrackedBatch, clone
 from keepstep.trainer.data.map_style import Cursor
 from keepstep.trainer.data.samplers import set_sampler_rank, sharding_samplers
 from keepstep.trainer.state import generators, serialization
@@ -189,7 +189,7 @@ def test_generator_shared_by_sampler_and_augmentation_resumes_exactly():
 
 def test_in_place_batch_change_is_detected_and_does_not_affect_a_clone():
     batch = {"x": torch.zeros(3), "rest": [torch.ones(2), ("name", torch.arange(3))]}
-    kept, served = clone(batch), Served(batch, {})
+    kept, served = clone(batch), TrackedBatch(batch, {})
     assert served.is_intact()
     batch["rest"][1][1].add_(1)
     assert served.is_changed()
@@ -199,7 +199,7 @@ def test_in_place_batch_change_is_detected_and_does_not_affect_a_clone():
 @pytest.mark.parametrize("times", [1, 2])
 def test_batch_whose_entry_was_replaced_counts_as_changed(times):
     batch = {"x": torch.zeros(3)}
-    served = Served(batch, {})
+    served = TrackedBatch(batch, {})
     for _ in range(times):  # the second tensor may reuse the original's ID
         batch["x"] = batch["x"] * 2
     assert served.is_changed()
@@ -207,11 +207,11 @@ def test_batch_whose_entry_was_replaced_counts_as_changed(times):
 
 def test_batch_with_a_removed_non_tensor_entry_counts_as_changed():
     batch = {"x": torch.zeros(3), "texts": ["a"]}
-    served = Served(batch, {})
+    served = TrackedBatch(batch, {})
     batch.pop("texts")
     assert served.is_changed()
 
 
 def test_opaque_batch_is_not_considered_intact():
-    served = Served([torch.zeros(3).numpy()], {})
+    served = TrackedBatch([torch.zeros(3).numpy()], {})
     assert not served.is_changed() and not served.is_intact()

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from keepstep.trainer.distributed import gloo
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.process_group import ElasticGroup
-from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.registry import GroupRegistry, Place
 from keepstep.trainer.runtime.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.trainer.distributed.slow_broadcast import tensor_of
@@ -35,12 +35,12 @@ BROADCAST_SCRIPT = Path(__file__).with_name("slow_broadcast.py")
 
 def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> ElasticGroup:
     """Return a connected elastic group inside a step, without a session."""
-    registry = Groups(size)
+    registry = GroupRegistry(size)
     group = ElasticGroup(registry, "default", list(range(size)), rank, size)
     registry.members.append(group)
     registry.follow(fabric)
     group.connected(fabric.connect(store, rank, size, 60.0), 0)
-    registry.settle(place=Place.STEP)
+    registry.set_state(place=Place.STEP)
     return group
 
 
@@ -88,7 +88,7 @@ def test_abort_unblocks_all_ranks_in_a_collective(monkeypatch: pytest.MonkeyPatc
         for thread in running:
             thread.start()
         time.sleep(rng.uniform(0.0, 0.01))
-        cutting = [threading.Thread(target=group.registry.fabric.cut) for group in groups]  # type: ignore[union-attr]
+        cutting = [threading.Thread(target=group.registry.fabric.abort) for group in groups]  # type: ignore[union-attr]
         for thread in cutting:
             thread.start()
         for thread in running:
@@ -113,7 +113,7 @@ def test_slow_receive_does_not_time_out() -> None:
     assert not receiver.registry.poisoned
     for group in (receiver, sender):
         assert group.registry.fabric is not None
-        group.registry.fabric.cut()
+        group.registry.fabric.abort()
 
 
 @contextlib.contextmanager
@@ -141,7 +141,7 @@ def mid_message(
     yield group, work
 
 
-@pytest.mark.usefixtures("nursery")
+@pytest.mark.usefixtures("prefork")
 @pytest.mark.parametrize("waits_in", ["Python", "C++"])
 @pytest.mark.parametrize("sender", [0, 1])
 def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender: int, waits_in: str) -> None:
@@ -149,7 +149,7 @@ def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender
     with mid_message(tmp_path, sender) as (group, work):
         inner, fabric = work._operation.work, group.registry.fabric
         assert fabric is not None
-        fabric.cut()
+        fabric.abort()
         freed = threading.Thread(target=wait_and_detach, args=(group, work, waits_in), daemon=True)
         freed.start()
         freed.join(FREE_S)
@@ -158,7 +158,7 @@ def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender
         assert not inner.is_completed(), "gloo completed the operation, so no waiter had to be released"
 
 
-@pytest.mark.usefixtures("nursery")
+@pytest.mark.usefixtures("prefork")
 @pytest.mark.parametrize("sender", [0, 1])
 def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: int) -> None:
     """If the peer's whole node died, a survivor's failure report is the first sign of it."""
@@ -166,19 +166,19 @@ def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: i
     with mid_message(tmp_path, sender, failures.put) as (group, work):
         assert failures.get(timeout=5.0) == "lost the connection to a rank at 127.0.0.1"
         assert group.registry.poisoned and not work._operation.work.is_completed()
-        group.registry.fabric.cut()
+        group.registry.fabric.abort()
         group.registry.drain()
 
 
 def test_peer_exit_outside_a_step_is_not_a_failure() -> None:
-    registry = Groups(2)
+    registry = GroupRegistry(2)
     fabric = GlooFabric("127.0.0.1")
     registry.follow(fabric)
     for place, is_settled in ((Place.OUTSIDE, False), (Place.AFTER_BARRIER, False), (Place.CLOSING, True)):
-        registry.settle(place=place)
+        registry.set_state(place=place)
         assert fabric.on_hangup("10.0.0.2") is is_settled
         assert not registry.poisoned
-    registry.settle(place=Place.STEP)
+    registry.set_state(place=Place.STEP)
     assert fabric.on_hangup("10.0.0.2") and registry.poisoned
 
 

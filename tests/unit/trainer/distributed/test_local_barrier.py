@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.trainer.distributed.barriers import LocalBarrier
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 GENERATION = 7
 WAIT_S = 20.0
@@ -20,7 +20,7 @@ WAIT_S = 20.0
 def segments(tmp_path: Path) -> list[str]:
     paths = [str(tmp_path / f"worker-{number}.page") for number in range(3)]
     for number, path in enumerate(paths):
-        Page.create(path, number, 4096).close()
+        WorkerSegment.create(path, number, 4096).close()
     return paths
 
 

@@ -31,7 +31,7 @@ def start(count: int, run_rank: Callable[[int], Any]) -> list[threading.Thread]:
 def end(groups: list[ElasticGroup]) -> None:
     for group in groups:
         assert group.registry.fabric is not None
-        group.registry.fabric.cut()
+        group.registry.fabric.abort()
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 6])

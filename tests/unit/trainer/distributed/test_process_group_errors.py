@@ -11,8 +11,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.distributed.process_group import ElasticGroup
-from keepstep.trainer.distributed.registry import Groups, Place
-from keepstep.trainer.validation.late_backward import refuse_later_backward
+from keepstep.trainer.distributed.registry import GroupRegistry, Place
+from keepstep.trainer.validation.late_backward import reject_late_backward
 
 
 class ReducingDataset(Dataset):
@@ -33,10 +33,10 @@ class ReducingDataset(Dataset):
 @pytest.fixture
 def group() -> ElasticGroup:
     """A group in warm-up mode, which needs no peers."""
-    registry = Groups(2)
+    registry = GroupRegistry(2)
     group = ElasticGroup(registry, "world", [0, 1], 0, 2)
     registry.add(group)
-    registry.settle(solo=True)
+    registry.set_state(solo=True)
     return group
 
 
@@ -45,7 +45,7 @@ def group() -> ElasticGroup:
 def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(
     solo: bool, group: ElasticGroup
 ) -> None:
-    group.registry.settle(place=Place.STEP, solo=solo)
+    group.registry.set_state(place=Place.STEP, solo=solo)
     with pytest.raises(UsageError, match="allreduce in a DataLoader's worker process"):
         next(iter(DataLoader(ReducingDataset(group), num_workers=1, multiprocessing_context="fork")))
 
@@ -62,14 +62,14 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
     group: ElasticGroup,
 ) -> None:
     """Otherwise an asynchronous checkpoint would save placeholder values."""
-    group.registry.settle(place=Place.STEP, solo=False)
+    group.registry.set_state(place=Place.STEP, solo=False)
     group.registry.poison("a peer has died")
     value = torch.ones(1)
     with pytest.raises(StepInterrupted, match="this step is aborted"):
         group.allreduce([value], dist.AllreduceOptions())
     assert value == 1
 
-    group.registry.settle(place=Place.AFTER_BARRIER)  # code after the barrier runs once, to completion
+    group.registry.set_state(place=Place.AFTER_BARRIER)  # code after the barrier runs once, to completion
     group.allreduce([value], dist.AllreduceOptions())
     assert value == 2, "faked as if the other rank were a copy"
     with (
@@ -80,16 +80,16 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
 
 
 def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
-    group.registry.settle(place=Place.STEP, solo=False)
+    group.registry.set_state(place=Place.STEP, solo=False)
     group.shutdown()
     with pytest.raises(UsageError, match=r"ranks \[0, 1\] is not connected\. .*only after the loop"):
         group.allreduce([torch.ones(1)], dist.AllreduceOptions())
 
 
 def test_collective_in_finish_is_rejected_unless_group_has_one_rank() -> None:
-    registry = Groups(2)
+    registry = GroupRegistry(2)
     world, alone = (ElasticGroup(registry, "", ranks, 0, len(ranks)) for ranks in ([0, 1], [0]))
-    registry.settle(place=Place.FINISH)
+    registry.set_state(place=Place.FINISH)
     value = torch.full((1,), 3.0)
     with pytest.raises(UsageError, match=r"allreduce inside run.finish\(\): only rank 0 runs"):
         world.allreduce([value], dist.AllreduceOptions())
@@ -104,7 +104,7 @@ class TwoNetworks:
         self.networks = [torch.nn.Linear(2, 2) for _ in range(2)]
         self.optimizers = [torch.optim.SGD(network.parameters(), lr=0.1) for network in self.networks]
         self.committed = False
-        refuse_later_backward(self.optimizers, lambda: self.committed)
+        reject_late_backward(self.optimizers, lambda: self.committed)
 
     def backward(self, which: int) -> None:
         self.networks[which](torch.ones(1, 2)).sum().backward()
@@ -134,5 +134,5 @@ def test_two_updates_after_all_backward_passes_form_one_step() -> None:
 
 def test_single_optimizer_installs_no_hooks() -> None:
     network = torch.nn.Linear(2, 2)
-    refuse_later_backward([torch.optim.SGD(network.parameters(), lr=0.1)], lambda: True)
+    reject_late_backward([torch.optim.SGD(network.parameters(), lr=0.1)], lambda: True)
     network(torch.ones(1, 2)).sum().backward()

@@ -16,7 +16,7 @@ from keepstep.core.timeouts import Workload
 from keepstep.core.types import Generation
 from keepstep.trainer.distributed.gloo import GlooFabric, fold, unfold
 from keepstep.trainer.distributed.process_group import ElasticGroup
-from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.registry import GroupRegistry, Place
 from keepstep.trainer.recovery import recovery
 from tests.unit.trainer.store_server import StoreServer
 
@@ -40,7 +40,7 @@ class Ranks:
         self.groups: list[ElasticGroup] = []
         self.sessions: list[Any] = []
         for rank, worker in enumerate(workers):
-            registry = Groups(size)
+            registry = GroupRegistry(size)
             fabric = GlooFabric("127.0.0.1")
             registry.follow(fabric)
             self.groups.append(ElasticGroup(registry, "default", list(range(size)), rank, size))
@@ -52,7 +52,7 @@ class Ranks:
                     fabric=fabric,
                     local_barrier=None,
                     identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
-                    page=SimpleNamespace(generation=number, workload=Workload()),
+                    segment=SimpleNamespace(generation=number, workload=Workload()),
                     link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
                 )
             )
@@ -67,12 +67,12 @@ class Ranks:
     def connect(self, rank: int) -> None:
         recovery.rendezvous(self.sessions[rank], self.generation)
         recovery.connect_group(self.sessions[rank], self.groups[rank])
-        self.groups[rank].registry.settle(place=Place.STEP)
+        self.groups[rank].registry.set_state(place=Place.STEP)
 
     def close(self) -> None:
         for session in self.sessions:
             session.store.close()
-            session.fabric.cut()
+            session.fabric.abort()
 
 
 def test_store_requests_per_rank_are_constant(agent: StoreServer) -> None:

@@ -103,13 +103,13 @@ class Groups(list[Any]):
 
 
 class Session(SimpleNamespace):
-    """A fake session with one parameter. `leave` raises SystemExit with the reason."""
+    """A fake session with one parameter. `terminate` raises SystemExit with the reason."""
 
     def __init__(self, parameter: str, **more: Any) -> None:
         protected = SimpleNamespace(parameters=lambda: {parameter: None}, whole_tensors=dict)
-        super().__init__(protected=protected, groups=Groups(), worker=0, rehearsing=False, **more)
+        super().__init__(protected=protected, groups=Groups(), worker=0, warming_up=False, **more)
 
-    def leave(self, reason: str) -> None:
+    def terminate(self, reason: str) -> None:
         raise SystemExit(reason)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import torch
 
 from keepstep.trainer.distributed.process_group import ElasticGroup
-from keepstep.trainer.distributed.registry import Groups
+from keepstep.trainer.distributed.registry import GroupRegistry
 from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.distributed.work import DoneWork
 
@@ -19,9 +19,9 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
         held.append(tensors[0].fill_(1))  # like a gloo thread that has not been scheduled again
         return DoneWork(tensors)
 
-    groups = Groups(2)
+    groups = GroupRegistry(2)
     groups.replay_log = ReplayLog()
-    groups.settle(solo=False)
+    groups.set_state(solo=False)
     group = ElasticGroup(groups, "world", [0, 1], 0, 2)
     group.inner = SimpleNamespace(broadcast=broadcast)
     kept = torch.zeros(50_000)
@@ -32,7 +32,7 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
 
 
 def test_a_peer_that_exits_first_is_a_failure_only_while_a_collective_is_pending() -> None:
-    groups = Groups(2)
+    groups = GroupRegistry(2)
     assert not groups._on_hangup("node1") and not groups.poisoned
     groups.outstanding.append(SimpleNamespace(is_completed=lambda: False))
     assert groups._on_hangup("node1") and groups.poisoned

@@ -63,5 +63,5 @@ def test_wait_time_is_counted_for_all_but_the_late_rank(waits_in: str, clock: st
     if clock == "the host's":
         assert {group.registry.waits.take(7) for group in groups} == {7}
     for group in groups:
-        group.registry.fabric.cut()  # type: ignore[union-attr]
+        group.registry.fabric.abort()  # type: ignore[union-attr]
         group.registry.detach()

@@ -12,7 +12,7 @@ import numpy
 import pytest
 import torch
 
-from keepstep.client.step_reports import HEAD, read_reports
+from keepstep.client.step_reports import HEADER_FIELDS, read_reports
 from keepstep.errors import UsageError
 from keepstep.trainer.loop.reports import Reports
 
@@ -41,7 +41,7 @@ def test_line_after_partial_write_starts_on_a_new_line(
     assert '"step": 0' in first and len(half) == 10 and last.startswith('{"step": 3')
 
 
-@pytest.mark.parametrize("name", [*HEAD, "final", "fingerprint", "resumed"])
+@pytest.mark.parametrize("name", [*HEADER_FIELDS, "final", "fingerprint", "resumed"])
 def test_reserved_name_is_rejected(name: str, tmp_path: Path) -> None:
     reports = Reports(str(tmp_path), 0)
     with pytest.raises(UsageError, match=rf"run\.report\({name}=.*Choose another name"):

@@ -30,7 +30,7 @@ def equal(one, other):
 
 
 @pytest.fixture(scope="module")
-def identical(tmp_path_factory, nursery):
+def identical(tmp_path_factory, prefork):
     """Map each job to whether both ranks matched the baseline exactly. One pair of processes runs all jobs."""
     path = tmp_path_factory.mktemp("ranks")
     with ExitStack() as ranks:

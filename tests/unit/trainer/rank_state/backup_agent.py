@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.peers.service import Peers
+from keepstep.agent.peers.service import PeerService
 from keepstep.agent.peers.store import GenerationStore
-from keepstep.agent.workers.membership import Announcements
+from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 
@@ -27,9 +27,9 @@ async def serve(node: str, host: str, token: str, port: int) -> None:
         advertise=host,
         peer_port=port,
     )
-    known = Announcements()
+    known = Membership()
     known.accept(Announce(generation=Generation(number=0, ranks=(0, 1), fresh=True), reason="test"))
-    peers = Peers(config, known, GenerationStore(), lambda worker: None, lambda: 0)
+    peers = PeerService(config, known, GenerationStore(), lambda worker: None, lambda: 0)
     await peers.open()
     print(peers.address, flush=True)
     await asyncio.to_thread(sys.stdin.read)  # until the parent exits

@@ -21,16 +21,16 @@ from keepstep.core.actions import Announce
 from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
-from keepstep.trainer.distributed.store import AgentStore, StoreCut
-from keepstep.trainer.rank_state.backup_client import Keeper
+from keepstep.trainer.distributed.store import AgentStore, StoreAborted
+from keepstep.trainer.rank_state.backup_client import BackupClient
 from keepstep.trainer.rank_state.chunks import ChunkFiles
 from keepstep.trainer.rank_state.fetch import download
 from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.trainer.runtime.peer_client import Directory, Route
+from keepstep.trainer.runtime.peer_client import PeerDirectory, Route
 from keepstep.wire import chunks
 from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.messages import PeerFetch
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 TOKEN = "t" * 32
 HOST = Path(__file__).parent / "backup_agent.py"
@@ -97,12 +97,12 @@ class Rank:
             page_path=str(folder / "page"),
             run_dir=str(folder),
         )
-        self.directory = Directory(self.identity)
-        self.page = Page.create(self.identity.page_path, 1, 1 << 20)
+        self.directory = PeerDirectory(self.identity)
+        self.page = WorkerSegment.create(self.identity.page_path, 1, 1 << 20)
         self.events: list[Any] = []
         self.messages: list[str] = []
         self.interrupted = False
-        self.backup = Keeper(
+        self.backup = BackupClient(
             self,
             self.page,
             limit_s,
@@ -111,7 +111,7 @@ class Rank:
         )
         self.step = 0
 
-    def say(self, text: str) -> None:
+    def log(self, text: str) -> None:
         self.messages.append(text)
 
     def announce(self, *agents: Agent, backup_node: str = "", number: int = 0) -> None:
@@ -125,7 +125,7 @@ class Rank:
                 keepers={"a": backup_node} if backup_node else {},
             )
         )
-        self.backup.turn(self.directory.keeper)
+        self.backup.set_route(self.directory.backup)
 
     def barrier(self, payload: bytes | None = None) -> bool:
         """Run one step's commit barrier as the training loop does. Return whether the record was backed up."""
@@ -133,7 +133,7 @@ class Rank:
         payload = b"record %d" % self.step + bytes(3000) if payload is None else payload
         self.backup.send("gate", self.step, self.lineage(self.step), payload)
         self.page.write_record("gate", self.step, self.lineage(self.step), payload)
-        return self.backup.await_kept()
+        return self.backup.wait_for_backup()
 
     @staticmethod
     def lineage(step: int) -> str:
@@ -253,17 +253,17 @@ def test_generation_uses_the_store_on_the_node_it_names(rank: Rank, agent: Any) 
     assert stores[1].get("key") == b"value" and stores[1].add("n", 2) == 2
     with pytest.raises(ProtectionError, match="store on z, and nobody said where that is"):
         rank.directory.dial_store(Generation(number=0, ranks=(0, 1), store="z"))
-    outcome: list[StoreCut] = []
+    outcome: list[StoreAborted] = []
 
     def wait() -> None:
         try:
             stores[0].get_within("never", 60.0)
-        except StoreCut as error:
+        except StoreAborted as error:
             outcome.append(error)
 
     waiting = threading.Thread(target=wait)
     waiting.start()
-    stores[0].cut()
+    stores[0].abort()
     waiting.join(WAIT_S)
     assert len(outcome) == 1
     for store in stores:
@@ -284,13 +284,13 @@ def test_abort_ends_a_connection_attempt_to_an_unresponsive_store(rank: Rank) ->
             route = Route("b", format_address(*full.getsockname()))
             try:
                 store.connect(lambda own: rank.directory.dial(route, "store", own, 60.0))
-            except StoreCut as error:
+            except StoreAborted as error:
                 outcome.append(error)
 
         waiting = threading.Thread(target=connect)
         waiting.start()
         time.sleep(0.2)
-        store.cut()
+        store.abort()
         waiting.join(WAIT_S)
         assert not waiting.is_alive() and len(outcome) == 1
         for filler in fillers:

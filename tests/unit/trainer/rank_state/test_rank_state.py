@@ -17,12 +17,12 @@ from torch import nn
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
 from keepstep.trainer.rank_state.recorder import Recorder, decode_record
-from keepstep.trainer.runtime.checks import HELD_BEFORE_PASSED, Checks
+from keepstep.trainer.runtime.checks import SUCCESSES_TO_PASS, Checks
 from keepstep.trainer.state import serialization
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.tensor_bytes import device_bytes, host_bytes
 from keepstep.wire.chunks import CHUNK_BYTES, chunk_directory, digests_of, read_chunk
-from keepstep.wire.shared_memory import KEPT_RECORDS, Page
+from keepstep.wire.shared_memory import KEPT_RECORDS, WorkerSegment
 
 LIMIT_BYTES = 64 << 10
 
@@ -34,15 +34,15 @@ class Rank:
         self.events: list[object] = []
         self.protected = Protected()
         self.protected.add_per_rank(**objects)
-        self.page = Page.create(str(path), 0, LIMIT_BYTES)
+        self.page = WorkerSegment.create(str(path), 0, LIMIT_BYTES)
         self.recorder = Recorder(self.page, self.protected, LIMIT_BYTES, Checks(0, self.events.append, print))
 
     def start(self, step: int) -> None:
         self.recorder.write_start(step, f"{step:032x}", None, 0)
-        self.recorder.remember(step)
+        self.recorder.save_snapshot(step)
 
     def barrier(self, step: int) -> None:
-        self.recorder.write_gate(step, f"{step:032x}", None, 0)
+        self.recorder.write_barrier(step, f"{step:032x}", None, 0)
 
     def newest(self) -> bytes:
         payload = self.page.records()[0].payload
@@ -115,7 +115,7 @@ def test_large_state_is_stored_only_where_it_changes_and_restored_for_a_retry(ma
         decode_record(rank.newest())["per_rank"]["state"]
     ) == serialization.to_bytes(state)
 
-    rank.recorder.put_back(4)
+    rank.recorder.rollback(4)
     assert serialization.to_bytes(state) == original and state["tensor"] is tensor and state["array"] is array
 
 
@@ -152,7 +152,7 @@ def test_scarce_shared_memory_suspends_protection(make: Make, monkeypatch: pytes
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=64 << 20, free=34 << 20))
         rank.start(0)
     assert "Enlarge /dev/shm" in rank.events[0].reason and rank.stored_bytes() == 0
-    for step in range(HELD_BEFORE_PASSED):
+    for step in range(SUCCESSES_TO_PASS):
         rank.barrier(step + 1)
     assert [type(event) for event in rank.events] == [SelfCheckFailed, SelfCheckPassed]
 

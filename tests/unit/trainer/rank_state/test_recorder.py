@@ -10,26 +10,26 @@ from keepstep.errors import UsageError
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.runtime.checks import Checks
 from keepstep.trainer.state.registry import Protected
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 
 def test_rollback_applies_only_to_its_own_step_and_not_after_a_transfer(tmp_path: Path) -> None:
     own = {"seen": 1}
     protected = Protected()
     protected.add_per_rank(own=own)
-    page = Page.create(str(tmp_path / "page"), 0, 1 << 20)
+    page = WorkerSegment.create(str(tmp_path / "page"), 0, 1 << 20)
     recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
 
-    recorder.remember(5)
+    recorder.save_snapshot(5)
     own["seen"] = 2
-    recorder.put_back(4)
+    recorder.rollback(4)
     assert own["seen"] == 2, "the snapshot is of another step"
-    recorder.put_back(5)
+    recorder.rollback(5)
     assert own["seen"] == 1
 
     own["seen"] = 3  # state from a replica, at the same step
     recorder.forget()
-    recorder.put_back(5)
+    recorder.rollback(5)
     assert own["seen"] == 3
 
 
@@ -40,7 +40,7 @@ def test_state_that_outgrew_the_limit_is_rejected_when_the_loop_starts(
     own = {"cache": b""}
     protected = Protected()
     protected.add_per_rank(own=own)
-    page = Page.create(str(tmp_path / "page"), 0, 1 << 20)
+    page = WorkerSegment.create(str(tmp_path / "page"), 0, 1 << 20)
     recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
     own["cache"] = bytes(1 << 17)
     with pytest.raises(UsageError, match=r"the limit is 65536.*largest: per rank own"):

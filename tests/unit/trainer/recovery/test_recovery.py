@@ -14,10 +14,10 @@ import pytest
 
 from keepstep.core.types import Generation, Lineage, Vote
 from keepstep.core.worker.events import (
+    AbortGroups,
     Connected,
     CopyCompleted,
     CopyStarted,
-    CutGroups,
     Interrupted,
     VotesCounted,
     WorkerAction,
@@ -25,7 +25,7 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import UsageError
-from keepstep.trainer.distributed.store import StoreCut
+from keepstep.trainer.distributed.store import StoreAborted
 from keepstep.trainer.recovery import recovery
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
@@ -43,7 +43,7 @@ class SupersededSession:
         self.store: Any = None
         self.local_barrier = None
         self.retired_stores: list[Any] = []
-        self.page, self.groups, self.copying, self.cut = Mock(), Mock(), threading.Event(), Mock()
+        self.segment, self.groups, self.copying, self.abort = Mock(), Mock(), threading.Event(), Mock()
 
         def dial(own: Callable[[socket.socket], None]) -> socket.socket:
             with socket.socket() as sock:
@@ -68,7 +68,7 @@ class SupersededSession:
 def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
     session: Any = SupersededSession()
     session.announce(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
-    with pytest.raises(StoreCut):
+    with pytest.raises(StoreAborted):
         recovery.open_fabric(session, OLDER)
 
 
@@ -78,11 +78,11 @@ def test_fabric_of_superseded_generation_is_aborted_on_creation(
     monkeypatch.setattr(recovery, "make_fabric", Mock())
     session: Any = SupersededSession(lambda: session.announce(NEWER))
     recovery.open_fabric(session, OLDER)
-    session.cut.assert_called_once()
+    session.abort.assert_called_once()
 
     baseline: Any = SupersededSession()
     recovery.open_fabric(baseline, OLDER)
-    baseline.cut.assert_not_called()
+    baseline.abort.assert_not_called()
 
 
 class ReceivingSession(SupersededSession):
@@ -100,7 +100,7 @@ class ReceivingSession(SupersededSession):
         self.dispatch(VotesCounted(generation=OLDER.number, votes=(held, empty)))
 
     def dispatch(self, event: WorkerEvent) -> None:
-        self.todo += [action for action in self.machine.step(event) if not isinstance(action, CutGroups)]
+        self.todo += [action for action in self.machine.step(event) if not isinstance(action, AbortGroups)]
 
     def next_action(self) -> WorkerAction:
         assert self.todo, "recovery would block forever"
@@ -119,7 +119,7 @@ def test_generation_announced_between_copy_and_its_report_is_joined(
     def receive(action: object) -> Any:
         for event in (CopyStarted(), CopyCompleted(), Interrupted(generation=NEWER)):
             session.dispatch(event)
-        raise StoreCut("the store was aborted")
+        raise StoreAborted("the store was aborted")
 
     def connect(self: object, generation: Generation) -> None:
         entered.append(generation)

@@ -35,7 +35,7 @@ def run_initial_check(*, observing: bool) -> list[SpareChecked]:
     """Return the events of a worker whose first check fails. Raises SystemExit if the worker exits."""
     events: list[SpareChecked] = []
 
-    def leave(reason: str, *, status: int) -> None:
+    def terminate(reason: str, *, status: int) -> None:
         assert [event.ok for event in events] == [False], "reported before the exit"
         raise SystemExit(status)
 
@@ -45,8 +45,8 @@ def run_initial_check(*, observing: bool) -> list[SpareChecked]:
         device_type="cpu",
         groups=SimpleNamespace(observing=observing),
         link=SimpleNamespace(send=events.append),
-        say=print,
-        leave=leave,
+        log=print,
+        terminate=terminate,
     )
     spare_check.SpareCheck(session, [CheckFault(slot=2)]).run_initial_check()  # type: ignore[arg-type]
     return events

@@ -12,9 +12,9 @@ import pytest
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.runtime.checks import HELD_BEFORE_PASSED, Checks
+from keepstep.trainer.runtime.checks import SUCCESSES_TO_PASS, Checks
 from keepstep.trainer.state.registry import Protected
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 LINEAGE = "0" * 32
 
@@ -27,13 +27,13 @@ class Rank:
         self.own = {"text": ""}
         protected = Protected()
         protected.add_per_rank(own=self.own)
-        self.page = Page.create(str(folder / "page"), 7, 1 << 20)
+        self.segment = WorkerSegment.create(str(folder / "page"), 7, 1 << 20)
         self.recorder = Recorder(
-            self.page, protected, limit, Checks(7, self.events.append, lambda text: None)
+            self.segment, protected, limit, Checks(7, self.events.append, lambda text: None)
         )
 
     def step(self, number: int) -> None:
-        self.recorder.write_gate(number, LINEAGE, None, 0)
+        self.recorder.write_barrier(number, LINEAGE, None, 0)
 
 
 def test_oversized_record_is_rejected_early_and_ends_protection_later(
@@ -46,7 +46,7 @@ def test_oversized_record_is_rejected_early_and_ends_protection_later(
         rank.step(2)
     rank.own["text"] = ""
     rank.step(9)
-    assert rank.events == [] and rank.page.sums().record_bytes > 0
+    assert rank.events == [] and rank.segment.sums().record_bytes > 0
     rank.own["text"] = "x" * 100_000
     for number in range(10, 13):
         rank.step(number)
@@ -65,11 +65,11 @@ def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(rank.page, "write_record", full)
+        patch.setattr(rank.segment, "write_record", full)
         for number in (2, 3):
             rank.step(number)
     assert [type(event) for event in rank.events] == [SelfCheckFailed]
-    for number in range(4, 4 + HELD_BEFORE_PASSED - 1):
+    for number in range(4, 4 + SUCCESSES_TO_PASS - 1):
         rank.step(number)
     assert len(rank.events) == 1, "one success must not clear the failure"
     rank.step(99)

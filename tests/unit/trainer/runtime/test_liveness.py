@@ -13,7 +13,7 @@ import sys
 import time
 from pathlib import Path
 
-from keepstep.agent.watchdog.liveness import deadly_signal
+from keepstep.agent.watchdog.liveness import detect_fatal_signal
 
 HEAVY_BYTES = 1 << 30
 HEAVY = f"""
@@ -39,19 +39,19 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
             assert all(len(connection.recv(64)) > len(b"hello") for connection in connections)
             assert heavy.stdout is not None and heavy.stdout.readline() == b"ready\n"
             assert not select.select(connections, [], [], 0.1)[0]
-            assert asyncio.run(deadly_signal(heavy.pid)) is None, "the process is still alive"
+            assert asyncio.run(detect_fatal_signal(heavy.pid)) is None, "the process is still alive"
 
             gone = os.pidfd_open(heavy.pid)
             killed_s = time.monotonic()
             heavy.kill()
             assert select.select(connections, [], [], 10)[0]
             assert not select.select([gone], [], [], 0)[0], "invalid test: the process has already exited"
-            assert asyncio.run(deadly_signal(heavy.pid)) == signal.SIGKILL
+            assert asyncio.run(detect_fatal_signal(heavy.pid)) == signal.SIGKILL
             detected_s = time.monotonic() - killed_s
             select.select([gone], [], [], 10)
             print(f"felt after {detected_s:.4f} s, gone after {time.monotonic() - killed_s:.4f} s")
             os.close(gone)
-        assert asyncio.run(deadly_signal(heavy.pid)) is None, "the process no longer exists"
+        assert asyncio.run(detect_fatal_signal(heavy.pid)) is None, "the process no longer exists"
         for connection in connections:
             connection.close()
 

@@ -16,11 +16,11 @@ from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.runtime.checks import Checks
 from keepstep.trainer.state import serialization
 from keepstep.trainer.state.registry import Protected
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 
 def recorder_of(folder: Path, protected: Protected) -> Recorder:
-    page = Page.create(str(folder / "page"), 0, 1 << 20)
+    page = WorkerSegment.create(str(folder / "page"), 0, 1 << 20)
     return Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
 
 
@@ -42,10 +42,10 @@ def transfer(source: Protected, target: Protected) -> None:
 def test_registered_tensor_counts_a_retried_step_once(tmp_path: Path) -> None:
     total, loss = torch.zeros(1), torch.tensor(3.0, requires_grad=True)
     recorder = recorder_of(tmp_path, register(total=total))
-    recorder.remember(0)
+    recorder.save_snapshot(0)
     for _ in range(2):  # two failures in one step
         total += loss  # scripts often forget to detach it
-        recorder.put_back(0)
+        recorder.rollback(0)
         assert total == 0
     total += 3
     other = torch.zeros(1)
@@ -79,12 +79,12 @@ def test_list_length_is_restored_by_transfer_and_retry(tmp_path: Path) -> None:
     protected = register(history=history)
     recorder = recorder_of(tmp_path, protected)
     history.append(0.5)
-    recorder.remember(1)
+    recorder.save_snapshot(1)
     history += [0.25, {"worse": 1}]
     other: list[Any] = [7.0]
     transfer(protected, register(history=other))
     assert other == [0.5, 0.25, {"worse": 1}]
-    recorder.put_back(1)
+    recorder.rollback(1)
     assert history == [0.5]
 
 
@@ -93,9 +93,9 @@ def test_per_rank_list_is_rolled_back(tmp_path: Path) -> None:
     protected = Protected()
     protected.add_per_rank(own=own)
     recorder = recorder_of(tmp_path, protected)
-    recorder.remember(0)
+    recorder.save_snapshot(0)
     own.append(1)
-    recorder.put_back(0)
+    recorder.rollback(0)
     assert own == []
 
 
@@ -153,10 +153,10 @@ def test_retry_restores_nested_counters_in_place(tmp_path: Path) -> None:
     protected = register(log=mine.log)
     recorder = recorder_of(tmp_path, protected)
     before = serialization.to_bytes(protected.values())
-    recorder.remember(0)
+    recorder.save_snapshot(0)
     for _ in range(2):
         mine.count()
-        recorder.put_back(0)
+        recorder.rollback(0)
         mine.assert_references_intact()
         assert serialization.to_bytes(protected.values()) == before
 
@@ -182,9 +182,9 @@ def test_transfer_and_retry_preserve_set_iteration_order(tmp_path: Path) -> None
     transfer(source, target)
     assert list(theirs) == order
     recorder = recorder_of(tmp_path, source)
-    recorder.remember(0)
+    recorder.save_snapshot(0)
     mine.add(4)
-    recorder.put_back(0)
+    recorder.rollback(0)
     assert list(mine) == order
     assert source.others["log"]["b"] is frozen
 
@@ -195,10 +195,10 @@ def test_retry_does_not_overwrite_objects_assigned_by_the_failed_step(tmp_path: 
     held = dict(log)
     protected = register(log=log)
     recorder = recorder_of(tmp_path, protected)
-    recorder.remember(0)
+    recorder.save_snapshot(0)
     log["last"], log["list"], log["best"] = data, defaults, log["first"]
     del log["first"]
-    recorder.put_back(0)
+    recorder.rollback(0)
     assert data.tolist() == [1, 1]
     assert defaults == [1, 2]
     assert [log["first"], log["best"]] == [[5], [6]]

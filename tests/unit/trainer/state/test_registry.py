@@ -469,5 +469,9 @@ def test_digest_does_not_depend_on_memory_layout():
 
 
 def test_combined_digest_ignores_order_but_not_names():
-    assert fingerprint.combined({"a": "1", "b": "2"}) == fingerprint.combined({"b": "2", "a": "1"})
-    assert fingerprint.combined({"a": "1", "b": "2"}) != fingerprint.combined({"a": "2", "b": "1"})
+    assert fingerprint.combine_digests({"a": "1", "b": "2"}) == fingerprint.combine_digests(
+        {"b": "2", "a": "1"}
+    )
+    assert fingerprint.combine_digests({"a": "1", "b": "2"}) != fingerprint.combine_digests(
+        {"a": "2", "b": "1"}
+    )

@@ -21,7 +21,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from keepstep.errors import UsageError
 from keepstep.trainer.distributed import process_group
-from keepstep.trainer.distributed.registry import Groups, Place
+from keepstep.trainer.distributed.registry import GroupRegistry, Place
 from keepstep.trainer.parallel import wrappers
 from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.state import fingerprint
@@ -189,8 +189,8 @@ def test_pipeline_stages_differ_by_their_names(of_all_ranks):
 @contextmanager
 def elastic_world(rank):
     """Yield the process group registry of a spare that builds the model without peers."""
-    registry = Groups(WORLD)
-    registry.settle(place=Place.SETUP, solo=True)
+    registry = GroupRegistry(WORLD)
+    registry.set_state(place=Place.SETUP, solo=True)
     process_group.register(registry, devices=["cpu"])
     with world(rank, process_group.BACKEND_NAME):
         yield registry
@@ -279,7 +279,7 @@ def test_meshless_group_without_the_new_rank_is_rejected():
 def registration_errors(kind):
     """Return the errors from registering an optimizer with all, part and none of its wrapped model."""
     with elastic_world(1):
-        wrappers.note_new_ones()
+        wrappers.track_ddp_wrappers()
         model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8))
         model[0].register_buffer("angles", torch.ones(1), persistent=False)  # the script recreates it
         if kind == "ddp":
@@ -288,7 +288,7 @@ def registration_errors(kind):
             mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("replicate", "shard"))
             fully_shard(model[0], mesh=mesh)
             wrapped = fully_shard(model, mesh=mesh)
-        assert wrappers.find_wrappers(wrappers.with_built([model[1]])) == [wrapped]
+        assert wrappers.find_wrappers(wrappers.with_wrappers([model[1]])) == [wrapped]
         found = []
         for modules in ({"model": model}, {"norm": model[1]}, {}):
             protected = Protected()

@@ -184,8 +184,8 @@ CASES = {
 def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, bool], Any]:
     messages: list[str] = []
     session: Any = SimpleNamespace(
-        protected=Protected(), rehearsing=False, generation_number=0, rank=0, messages=messages,
-        say=messages.append, identity=SimpleNamespace(run_dir=folder),
+        protected=Protected(), warming_up=False, generation_number=0, rank=0, messages=messages,
+        log=messages.append, identity=SimpleNamespace(run_dir=folder),
     )  # fmt: skip
     (folder / "reports").mkdir()
     report = folder / "reports" / "unregistered-0.jsonl"

@@ -11,9 +11,9 @@ from torch.optim import SGD, Optimizer, lr_scheduler
 
 from keepstep.errors import UsageError
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.validation.update_inputs import Unnamed, notice_schedulers
+from keepstep.trainer.validation.update_inputs import RegistrationChecker, track_schedulers
 
-notice_schedulers()  # as `keepstep.init` does
+track_schedulers()  # as `keepstep.init` does
 
 
 class Script:
@@ -23,17 +23,17 @@ class Script:
         self.model = nn.Linear(2, 2)
         self.optimizer: Optimizer = SGD(self.model.parameters(), lr=0.1, momentum=0.9)
 
-    def begin(self, **named: Any) -> Unnamed:
+    def begin(self, **named: Any) -> RegistrationChecker:
         protected = Protected()
         protected.add(model=self.model, optimizer=self.optimizer, **named)
-        return Unnamed(protected)
+        return RegistrationChecker(protected)
 
-    def update(self, checker: Unnamed, *optimizers: Optimizer) -> None:
+    def update(self, checker: RegistrationChecker, *optimizers: Optimizer) -> None:
         """Run these updates with the checks that the commit barrier makes."""
         self.model(torch.ones(1, 2)).sum().backward()
         for optimizer in optimizers:
-            checker.refuse_states()
-            checker.meet(optimizer)
+            checker.check_states()
+            checker.check_optimizer(optimizer)
             optimizer.step()
 
 
@@ -89,8 +89,8 @@ def test_unregistered_plateau_scheduler_is_rejected(others: tuple[str, ...]) -> 
     plateau = lr_scheduler.ReduceLROnPlateau(script.optimizer)
     named = {name: getattr(lr_scheduler, name)(script.optimizer, 1) for name in others}
     with pytest.raises(UsageError, match=r"ReduceLROnPlateau is not protected.*run\.protect\(scheduler="):
-        script.begin(**named).meet(script.optimizer)
-    script.begin(plateau=plateau, **named).meet(script.optimizer)
+        script.begin(**named).check_optimizer(script.optimizer)
+    script.begin(plateau=plateau, **named).check_optimizer(script.optimizer)
 
 
 def test_second_scheduler_is_rejected_unless_it_belongs_to_another_optimizer() -> None:
@@ -98,8 +98,8 @@ def test_second_scheduler_is_rejected_unless_it_belongs_to_another_optimizer() -
     first, second = (lr_scheduler.StepLR(script.optimizer, size) for size in (1, 2))
     foreign = lr_scheduler.StepLR(elsewhere.optimizer, 1)
     with pytest.raises(UsageError, match="StepLR is not protected"):
-        script.begin(scheduler=first).meet(script.optimizer)
-    script.begin(scheduler=[first, second]).meet(script.optimizer)
+        script.begin(scheduler=first).check_optimizer(script.optimizer)
+    script.begin(scheduler=[first, second]).check_optimizer(script.optimizer)
     assert foreign.optimizer is elsewhere.optimizer
 
 
@@ -115,7 +115,7 @@ def test_schedulers_are_protected_with_the_object_that_holds_them() -> None:
     warmup, decay, chained = (lr_scheduler.ConstantLR(script.optimizer) for _ in range(3))
     sequence = lr_scheduler.SequentialLR(script.optimizer, [warmup, decay], [3])
     whole = lr_scheduler.ChainedScheduler([sequence, chained], script.optimizer)
-    script.begin(scheduler=whole).meet(script.optimizer)
-    script.begin(scheduler=Prepared(whole)).meet(script.optimizer)
+    script.begin(scheduler=whole).check_optimizer(script.optimizer)
+    script.begin(scheduler=Prepared(whole)).check_optimizer(script.optimizer)
     with pytest.raises(UsageError, match="ChainedScheduler is not protected"):
-        script.begin(scheduler=sequence, chained=chained).meet(script.optimizer)
+        script.begin(scheduler=sequence, chained=chained).check_optimizer(script.optimizer)
