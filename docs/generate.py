@@ -28,7 +28,7 @@ from keepstep.controller.metrics import EventCounters, JobMetrics
 from keepstep.core.events import AgentJoined, Ticked
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
-from keepstep.launcher.health_sources import CLASSES
+from keepstep.launcher.health_sources import SOURCE_CLASSES
 from keepstep.ledger.store import Ledger
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
@@ -133,13 +133,15 @@ def metrics() -> str:
 
 
 def sources() -> str:
-    return table(("Source", "Requires"), [(code(name), escape(one.needs)) for name, one in CLASSES.items()])
+    return table(
+        ("Source", "Requires"), [(code(name), escape(one.needs)) for name, one in SOURCE_CLASSES.items()]
+    )
 
 
 def signals() -> str:
     rows = [
         (code(name), "any" if kind == ANY else code(kind), escape(meaning), matching_rules(name, kind))
-        for name, source in CLASSES.items()
+        for name, source in SOURCE_CLASSES.items()
         for kind, meaning in source.kinds.items()
     ]
     return table(("Source", "Kind", "Meaning", "Rule"), rows)

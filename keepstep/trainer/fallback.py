@@ -1,7 +1,7 @@
-"""A job on a PyTorch that lacks what protection needs: it trains, unprotected, and says so.
+"""The unprotected API, used if the installed PyTorch lacks a feature that protection requires.
 
-Under `keepstep run` the ranks find each other through the job's own store; a worker's death then ends the
-job, as without Keepstep. Only promised parts of PyTorch are used here.
+Under `keepstep run` the ranks rendezvous through the job's store. A worker failure then ends the job, as it
+would without Keepstep. This module uses only public PyTorch APIs.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ from keepstep.core.types import Generation
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer import passthrough
-from keepstep.trainer.distributed.gloo import await_rest
+from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.runtime import devices
-from keepstep.trainer.runtime.agent_client import Identity, Link
-from keepstep.trainer.runtime.exit_status import leave_status
-from keepstep.trainer.runtime.peer_client import Directory
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
+from keepstep.trainer.runtime.exit_status import install_status_writer
+from keepstep.trainer.runtime.peer_client import PeerDirectory
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.wire.messages import Fenced
-from keepstep.wire.shared_memory import Page, Phase
+from keepstep.wire.shared_memory import Phase, WorkerSegment
 from keepstep.wire.tls import TlsFiles
 
-REASON = "a piece of PyTorch is missing"  # set by whoever found out
+REASON = "a required PyTorch feature is missing"  # set by the caller that selects the fallback
 CHECK = "torch"
 
 
 class Run:
-    """The same face as the protected run, with nothing behind it."""
+    """An unprotected run with the same interface as `keepstep.trainer.api.Run`."""
 
     is_protected = False
     live = True
@@ -48,7 +48,7 @@ class Run:
 
     @property
     def rank(self) -> int:
-        """The rank that this process plays."""
+        """The global rank of this process."""
         return dist.get_rank()
 
     @property
@@ -64,30 +64,32 @@ class Run:
         return torch.device("cpu")
 
     def protect(self, *, per_rank: dict[str, Any] | None = None, **objects: Any) -> None:
-        """Nothing is kept."""
+        """Do nothing: an unprotected run restores no state."""
 
     def on_promote(self, work: Callable[[int], None]) -> Callable[[int], None]:
-        """Nobody is ever promoted."""
+        """Return `work` without registering it: an unprotected run promotes no workers."""
         return work
 
     def steps(
         self, loader: Any = None, *, epochs: int | None = None, until: int | None = None
     ) -> Iterator[passthrough.PlainStep]:
-        """The loop as under plain torchrun."""
+        """Return an unprotected training loop."""
         if loader is None and until is None:
-            raise UsageError("run.steps() without an end: name a loader and epochs=, or until=.")
+            raise UsageError("run.steps() requires a loader or until=<number of steps>.")
         if self._looped:
-            raise UsageError("run.steps() a second time: a run has one loop; put all its phases into it.")
+            raise UsageError(
+                "run.steps() was called twice. A run has one loop: put all training phases in it."
+            )
         self._looped = True
         if loader is not None and epochs is None and until is None:
             epochs = 1
         return iter(passthrough.PlainLoop(loader, epochs, until))
 
     def report(self, **values: Any) -> None:
-        """Reports belong to protected runs."""
+        """Do nothing: only protected runs write reports."""
 
     def finish(self, work: Callable[[], None]) -> None:
-        """Do `work` on rank 0."""
+        """Run `work` on rank 0."""
         if dist.get_rank() == 0:
             work()
 
@@ -101,7 +103,7 @@ def init(
     symmetric: bool = False,
     on_rank_change: Callable[[int, int], None] | None = None,
 ) -> Run:
-    """Take the place of `dist.init_process_group`. Raises UsageError for a second call."""
+    """Initialize torch.distributed without protection. Raises UsageError on a second call."""
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
@@ -115,70 +117,74 @@ def init(
     return _current
 
 
-def _end_groups() -> None:
-    """gloo's threads must not outlive the interpreter's teardown; a model may hold the group beyond its end."""
-    await_rest()
+def _destroy_groups() -> None:
+    """Destroy the process group once gloo's threads are idle.
+
+    They must not be active during interpreter teardown, and a model may keep the group alive after it is
+    destroyed.
+    """
+    wait_until_idle()
     if dist.is_initialized():
         dist.destroy_process_group()
 
 
 class _Worker:
-    """Waits for its rank as every worker does, and then goes its own way."""
+    """A minimal worker that waits for its rank from the agent and takes no part in recovery."""
 
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
         tls = TlsFiles.from_environment()
-        self._directory = Directory(self._identity, None if tls is None else tls.client())
-        self._named = threading.Event()
+        self._directory = PeerDirectory(self._identity, None if tls is None else tls.client())
+        self._assigned = threading.Event()
         self._generation: Generation | None = None
-        self._page = Page.open(self._identity.page_path)
-        self._link = Link(self._identity, self._hear, self._orphaned)
+        self._segment = WorkerSegment.open(self._identity.page_path)
+        self._link = AgentClient(self._identity, self._on_message, self._orphaned)
 
     def start(self, backend: str | None) -> None:
-        """Report, park, and make the group of all ranks."""
+        """Report that this worker is unprotected, wait for a rank and create the default process group."""
         worker = self._identity.worker
         sys.stderr.write(f"keepstep: worker {worker} runs unprotected: {REASON}\n")
         sys.stderr.flush()
-        leave_status(self._identity.page_path)
-        self._page.enter(Phase.PARKED)
+        install_status_writer(self._identity.page_path)
+        self._segment.enter(Phase.PARKED)
         self._link.start()
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))
         self._link.send(WorkerIdle(worker=worker, readiness="warm", pid=os.getpid()))
-        while not self._named.wait(1.0):  # the link ends this process when its agent is gone
+        while not self._assigned.wait(1.0):  # the agent client exits the process if the agent is lost
             pass
         generation = self._generation
         assert generation is not None
         rank = generation.rank_of(worker)
         assert rank is not None
-        self._page.generation = generation.number
-        self._page.enter(Phase.SETUP)
+        self._segment.generation = generation.number
+        self._segment.enter(Phase.SETUP)
         store = AgentStore(f"g{generation.number}/unprotected/")
         store.connect(self._directory.dial_store(generation))
         set_rank_environment(rank)
         dist.init_process_group(backend, store=store, rank=rank, world_size=self._link.welcome.world_size)
-        atexit.register(_end_groups)
+        atexit.register(_destroy_groups)
 
-    def _hear(self, message: Any) -> None:
+    def _on_message(self, message: Any) -> None:
         match message:
             case Announce(generation=generation):
                 self._directory.note(message)
                 if self._generation is None and self._identity.worker in generation.members:
                     if not generation.fresh:
-                        self._leave("an unprotected worker cannot take over a rank", EXIT_FENCED)
+                        self._exit_worker("an unprotected worker cannot take over a rank", EXIT_FENCED)
                     self._generation = generation
-                    self._named.set()
+                    self._assigned.set()
             case Fenced(reason=reason):
-                self._leave(reason, EXIT_FENCED)
+                self._exit_worker(reason, EXIT_FENCED)
             case Release() if self._generation is None:
-                self._leave("the job has finished", 0)
+                self._exit_worker("the job has finished", 0)
             case _:
                 pass
 
     def _orphaned(self, alone_s: float) -> None:
-        self._leave(f"it has had no agent for {alone_s:.0f} s", EXIT_ORPHANED)
+        self._exit_worker(f"no agent for {alone_s:.0f} s", EXIT_ORPHANED)
 
-    def _leave(self, reason: str, status: int) -> None:
-        sys.stderr.write(f"keepstep: worker {self._identity.worker} leaves: {reason}\n")
+    def _exit_worker(self, reason: str, status: int) -> None:
+        sys.stderr.write(f"keepstep: worker {self._identity.worker} exits: {reason}\n")
         sys.stderr.flush()
-        self._page.exit_status = status
+        self._segment.exit_status = status
         os._exit(status)

@@ -1,6 +1,6 @@
-"""The same script without Keepstep: under torchrun, plain python, or KEEPSTEP_DISABLE=1.
+"""Run a script unprotected: under torchrun, plain python, or KEEPSTEP_DISABLE=1.
 
-Nothing is protected and nothing changes: the loop serves batches, the blocks let exceptions pass.
+The loop only yields batches, and exceptions propagate out of its blocks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from keepstep.trainer.distributed.gloo import keep_until_exit
 
 
 def start(backend: str | None, reason: str) -> None:
-    """Initialise torch.distributed as torchrun's environment says, or alone; says once that it is unprotected."""
+    """Initialize torch.distributed from torchrun's environment, or with one rank. Rank 0 prints a notice."""
     if "RANK" in os.environ and "WORLD_SIZE" in os.environ:
         dist.init_process_group(backend)
     else:
@@ -45,7 +45,7 @@ class PlainStep:
         self.batch = batch
 
     def aside(self) -> AbstractContextManager[None]:
-        """Nothing has to be repeated here."""
+        """Return a context manager that does nothing."""
         return nullcontext()
 
     def __enter__(self) -> Any:
@@ -54,17 +54,17 @@ class PlainStep:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Exceptions pass."""
+        """Let exceptions propagate."""
 
 
 class PlainLoop:
-    """Counts updates through the same optimizer hook, so that step.number and `until` mean the same.
+    """An unprotected loop that counts updates like the protected one, so `step.number` and `until` agree.
 
-    An update that a GradScaler skips is one, too: no hook hears of it.
+    An update that a GradScaler skips also counts, although no optimizer hook runs for it.
     """
 
     def __init__(self, loader: Any, epochs: int | None, until: int | None) -> None:
-        self._batches = self._walk(loader, epochs)
+        self._batches = self._iterate(loader, epochs)
         self._until = until
         self._updates = 0
         self._seen = 0
@@ -75,7 +75,7 @@ class PlainLoop:
         self._scaled_step = torch.amp.GradScaler.step
         torch.amp.GradScaler.step = self._counted(self._scaled_step)  # type: ignore[method-assign]
 
-    def _walk(self, loader: Any, epochs: int | None) -> Iterator[Any]:
+    def _iterate(self, loader: Any, epochs: int | None) -> Iterator[Any]:
         epoch, set_epoch = 0, epoch_setter(loader)
         while epochs is None or epoch < epochs:
             if loader is None:

@@ -1,7 +1,8 @@
-"""A step that is lost ends at the next module that the script calls, in mid-backward, or at the next collective: the rest is void.
+"""End an aborted step early: at the next module call, during backward, or at the next collective.
 
-The hook stands in the way of modules only while a step is lost: a healthy one pays nothing for it. A backward has a few
-fixed marks, since it runs in C++ and may be far from its next collective: DDP's last bucket ends with the backward itself.
+The module hook is only installed while a step is aborted, so healthy steps pay nothing for it. Backward has a
+few permanent hooks, because it runs in C++ and may be far from its next collective: DDP's last bucket only
+completes at the end of backward.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from keepstep.errors import StepInterrupted
 if TYPE_CHECKING:
     from torch.utils.hooks import RemovableHandle
 
-MARKS = 16  # each costs a microsecond or two a step
+MAX_BACKWARD_HOOKS = 16  # each costs a microsecond or two a step
 _CALL = nn.Module._call_impl.__code__
 
 
@@ -30,20 +31,21 @@ class StepStatus(Protocol):
     poisoned: bool
 
     @property
-    def in_lost_step(self) -> bool: ...
+    def in_aborted_step(self) -> bool: ...
 
 
-def leave_lost_step(groups: StepStatus) -> None:
-    """Raise StepInterrupted when the calling thread is the script's own and computes a lost step."""
-    if groups.in_lost_step and threading.current_thread() is threading.main_thread():
-        raise StepInterrupted("the job recovers: the rest of this step is void")
+def interrupt_if_aborted(groups: StepStatus) -> None:
+    """Raise StepInterrupted if called on the main thread in an aborted step."""
+    if groups.in_aborted_step and threading.current_thread() is threading.main_thread():
+        raise StepInterrupted("the job is recovering; this step is aborted")
 
 
-def end_forwards(interruption: StepInterrupted) -> None:
-    """Call the hooks that end a forward in any case (`always_call=True`) for each module that was left by it.
+def run_always_call_hooks(interruption: StepInterrupted) -> None:
+    """Run the `always_call=True` forward hooks of every module that `interruption` unwound.
 
-    PyTorch does so for an Exception, and this is none. In such a hook activation checkpointing ends what it has begun
-    (`torch.distributed._composable.checkpoint`): the next step's would be taken for that.
+    PyTorch does this only for an Exception, and StepInterrupted is a BaseException. Activation checkpointing
+    (`torch.distributed._composable.checkpoint`) cleans up in such a hook; otherwise its state would leak into
+    the next step.
     """
     left, trace = [], interruption.__traceback__
     while trace is not None:
@@ -59,32 +61,32 @@ def end_forwards(interruption: StepInterrupted) -> None:
                     hook(module, names["args"], *more, names["result"])
 
 
-def mark_backward(parameters: Iterable[Tensor], groups: StepStatus) -> None:
-    """Have a backward ask, too, whenever it has the gradient of one of at most MARKS parameters, spread over all.
+def install_backward_hooks(parameters: Iterable[Tensor], groups: StepStatus) -> None:
+    """Make backward check for an aborted step at up to MAX_BACKWARD_HOOKS evenly spaced parameters.
 
-    Not to DTensors: their layers communicate one by one.
+    DTensors are skipped, because each of their layers runs a collective anyway.
     """
 
     def arrived(_: Tensor) -> None:
         if groups.poisoned:
-            leave_lost_step(groups)
+            interrupt_if_aborted(groups)
 
     trained = [
         one for one in parameters if one.is_leaf and one.requires_grad and not isinstance(one, DTensor)
     ]
-    for parameter in trained[:: -(-len(trained) // MARKS) or 1]:
+    for parameter in trained[:: -(-len(trained) // MAX_BACKWARD_HOOKS) or 1]:
         parameter.register_post_accumulate_grad_hook(arrived)
 
 
 class EarlyExit:
-    """Has every module ask first, while a step is lost."""
+    """Interrupts an aborted step at the next module call."""
 
     def __init__(self, groups: StepStatus) -> None:
         self._groups = groups
         self._handle: RemovableHandle | None = None
 
-    def stand(self, lost: bool) -> None:
-        """Whether the step under way, if there is one, is lost. From any thread."""
+    def set_aborted(self, lost: bool) -> None:
+        """Install the hook if the current step is aborted, or remove it. Safe to call from any thread."""
         if lost and self._handle is None:
             self._handle = register_module_forward_pre_hook(self._before_module)
         elif not lost and self._handle is not None:
@@ -92,4 +94,4 @@ class EarlyExit:
             self._handle = None
 
     def _before_module(self, module: Any, arguments: Any) -> None:
-        leave_lost_step(self._groups)
+        interrupt_if_aborted(self._groups)

@@ -1,8 +1,9 @@
-"""The gate: an all-reduce of one number before `optimizer.step()` that decides whether a step commits.
+"""The commit barrier: an all-reduce of one number before `optimizer.step()` that decides whether a step
+commits.
 
-It lives in a global optimizer pre-step hook, so the user's `optimizer.step()` stays as it is. To
-return is to commit; to raise StepInterrupted is to serve the step again. Vote and reconnection
-happen in here.
+It runs in a global optimizer step pre-hook, so the script's `optimizer.step()` call is unchanged. If the hook
+returns, the step commits. If it raises StepInterrupted, the step is retried. Reconnecting and voting also
+happen in the hook.
 """
 
 from __future__ import annotations
@@ -12,27 +13,27 @@ from typing import Any, Protocol
 
 import torch
 
-from keepstep.core.worker.events import ApplyUpdate, EnterGate, GatePassed, GradientsCompleted
+from keepstep.core.worker.events import ApplyUpdate, BarrierPassed, EnterBarrier, GradientsCompleted
 from keepstep.errors import UsageError
 from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.distributed.barriers import FarGate
-from keepstep.trainer.distributed.interrupt import mark_backward
+from keepstep.trainer.distributed.barriers import NetworkBarrier
+from keepstep.trainer.distributed.interrupt import install_backward_hooks
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.scalers import Scalers
 from keepstep.trainer.loop.step_hooks import BarrierHook
-from keepstep.trainer.loop.warmup import Rehearsal
-from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.loop.warmup import Warmup
+from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome
 from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.validation.late_backward import refuse_later_backward
-from keepstep.trainer.validation.update_inputs import Unnamed
+from keepstep.trainer.validation.late_backward import reject_late_backward
+from keepstep.trainer.validation.update_inputs import RegistrationChecker
 from keepstep.wire.shared_memory import Phase
 
-_GRADIENTS_COMPLETED, _GATE_PASSED = GradientsCompleted(), GatePassed()  # of every step
+_GRADIENTS_COMPLETED, _BARRIER_PASSED = GradientsCompleted(), BarrierPassed()  # reused in every step
 
 
 class BarrierLoop(Protocol):
@@ -40,15 +41,15 @@ class BarrierLoop(Protocol):
 
     in_block: bool
 
-    def before_gate(self, closed_gates: int) -> None: ...
+    def before_barrier(self, final_barriers: int) -> None: ...
 
     def recover(self) -> Outcome: ...
 
     def interrupt(self, outcome: Outcome) -> None: ...
 
 
-class Gate:
-    """This rank's gate, and the hook that leads every optimizer through it."""
+class CommitBarrier:
+    """This rank's commit barrier, and the hook that makes every optimizer enter it."""
 
     def __init__(
         self,
@@ -57,32 +58,32 @@ class Gate:
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: MigrationSource,
         recorder: Recorder,
         exchange: StateExchange,
-        rehearsal: Rehearsal,
+        warmup: Warmup,
     ) -> None:
         self._session = session
         self._loop = loop
         self._progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         self._recorder = recorder
         self._exchange = exchange
-        self._rehearsal = rehearsal
-        self.passed = False  # in the block that is open
+        self._warmup = warmup
+        self.passed = False  # in the current block
         self._known: set[int] = set()
-        self._unnamed = Unnamed(session.protected)
+        self._registration = RegistrationChecker(session.protected)
         self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
         self.scalers = Scalers(session.protected)
-        self.scalers.lead(lambda: loop.in_block, self.reach, session.unsupported)
-        mark_backward(session.protected.parameters().values(), session.groups)
-        refuse_later_backward(
+        self.scalers.install(lambda: loop.in_block, self.reach, session.unsupported)
+        install_backward_hooks(session.protected.parameters().values(), session.groups)
+        reject_late_backward(
             session.protected.optimizers.values(), lambda: loop.in_block and self.passed, session.unsupported
         )
 
     def _unrestorable_tensors(self) -> list[torch.Tensor]:
-        """Parameters and large buffers: no copy of them is kept for retrying a step."""
+        """Return the parameters and large buffers, of which no copy is kept for retrying a step."""
         if not self._loop.in_block:
             return []
         protected, limit = self._session.protected, self._recorder.small_bytes
@@ -94,14 +95,14 @@ class Gate:
     def _before_update(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: Any) -> Any:
         if not self._loop.in_block:
             place = self._session.groups.place
-            # A checkpoint ahead of the first step makes the optimizer's state by an empty update (`get_state_dict`).
+            # Before the first step, `get_state_dict` creates the optimizer's state with an empty update.
             at_start = place is Place.SETUP or (
                 place is Place.ASIDE and self._session.machine.step_count == 0
             )
             after_loop = place in (Place.AFTER_BREAK, Place.CLOSING)
             if self._session.live and not at_start and not after_loop:
                 self._session.unsupported(
-                    "optimizer.step() outside `with step:`: nobody could serve it again to a replacement. "
+                    "optimizer.step() outside `with step:`: it could not be retried after a failure. "
                     "Move it into the block."
                 )
             return None
@@ -111,21 +112,21 @@ class Gate:
         if closure is None:
             self.reach()
             return None
-        wrapped = self._gated(closure)
+        wrapped = self._with_barrier(closure)
         if len(args) > 1:
             return (args[0], wrapped, *args[2:]), kwargs
         return args, {**kwargs, "closure": wrapped}
 
     def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
         try:
-            self._unnamed.refuse_states()
+            self._registration.check_states()
             if id(optimizer) not in self._known:
-                self._unnamed.meet(optimizer)
+                self._registration.check_optimizer(optimizer)
                 self._known.add(id(optimizer))
         except UsageError as error:
             self._session.unsupported(str(error))
 
-    def _gated(self, closure: Any) -> Any:
+    def _with_barrier(self, closure: Any) -> Any:
         calls = 0
 
         def run() -> Any:
@@ -143,60 +144,64 @@ class Gate:
 
         return run
 
-    # ---- the gate itself ------------------------------------------------------------------------
+    # ---- the barrier ----------------------------------------------------------------------------
 
-    def reach(self, closed_gates: int | None = None) -> None:
-        """Pass the gate once in this block. Raises StepInterrupted when the step is served again.
+    def reach(self, final_barriers: int | None = None) -> None:
+        """Pass the barrier, once per block. Raises StepInterrupted if the step must be retried.
 
-        `closed_gates`: for the gates after the last step, how many will have been passed with this one.
+        For a barrier after the last step, `final_barriers` is the number of such barriers including this one.
         """
         if self.passed:
-            return  # a container and its parts, or a later optimizer of the same block
+            return  # a wrapped optimizer, or a later optimizer in the same block
         session = self._session
-        if not session.rehearsing:
+        if not session.warming_up:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
-            self._pass(self._progress.closed_gates if closed_gates is None else closed_gates)
-            if session.machine.generation is generation:  # else it was a recovery
-                session.page.count_gate(time.monotonic_ns() - began_ns)
+            self._pass(self._progress.final_barriers if final_barriers is None else final_barriers)
+            if session.machine.generation is generation:  # do not count time spent in a recovery
+                session.segment.count_barrier(time.monotonic_ns() - began_ns)
         else:
-            self._rehearsal.at_gate()
+            self._warmup.at_barrier()
         self.passed = True
         self.hook.barrier_passed()
 
-    def _pass(self, closed_gates: int) -> None:
+    def _pass(self, final_barriers: int) -> None:
         session, loop = self._session, self._loop
         if isinstance(session.fabric, NcclFabric) and not session.groups.poisoned:
             self._wait_for_device(session.fabric)
         if session.groups.finish_outstanding():
-            loop.before_gate(closed_gates)
-            if self._lender.active:
-                self._lender.tell_due()
-            actions = session.tell(_GRADIENTS_COMPLETED)
+            loop.before_barrier(final_barriers)
+            if self._migration_source.active:
+                self._migration_source.request_switch()
+            actions = session.dispatch(_GRADIENTS_COMPLETED)
             entry = actions[0] if actions else None
-            if isinstance(entry, EnterGate) and (passed := self._reduce(entry.pending)) is not None:
-                actions = session.tell(GatePassed(pending=passed) if passed else _GATE_PASSED)
+            if isinstance(entry, EnterBarrier) and (passed := self._reduce(entry.pending)) is not None:
+                actions = session.dispatch(BarrierPassed(pending=passed) if passed else _BARRIER_PASSED)
                 if actions and isinstance(actions[-1], ApplyUpdate):
                     if self._exchange.offers:
                         self._exchange.withdraw()
-                    if self._lender.active:
-                        self._lender.after_gate(passed, self._recorder, self._progress.closed_gates)
-                    session.groups.settle(place=Place.AFTER_GATE)
+                    if self._migration_source.active:
+                        self._migration_source.after_barrier(
+                            passed, self._recorder, self._progress.final_barriers
+                        )
+                    session.groups.set_state(place=Place.AFTER_BARRIER)
                     if self._faults.ordered:
                         self._faults.at("after_gate")
-                    session.groups.waits.end(session.page.phase_since_ns)
-                    session.page.enter(Phase.UPDATE)
+                    session.groups.waits.end(session.segment.phase_since_ns)
+                    session.segment.enter(Phase.UPDATE)
                     if self._faults.ordered:
                         self._faults.begin_update()
                     return
         outcome = loop.recover()
         if outcome is Outcome.ROLL:
-            session.groups.settle(place=Place.AFTER_GATE)
-            session.page.enter(Phase.UPDATE)
+            session.groups.set_state(place=Place.AFTER_BARRIER)
+            session.segment.enter(Phase.UPDATE)
             return
         loop.interrupt(outcome)
 
     def _wait_for_device(self, fabric: NcclFabric) -> None:
-        """The step's one host wait. A rank whose GPU work failed or was aborted must not enter the barrier."""
+        """Wait for the GPU, once per step. A rank whose GPU work failed or was aborted must not enter the
+        barrier.
+        """
         groups = self._session.groups
         try:
             groups.waits.on_stream(lambda: fabric.synchronize(one.work for one in groups.outstanding))
@@ -206,26 +211,30 @@ class Gate:
                 raise
 
     def _reduce(self, pending: int) -> int | None:
-        """The all-reduce: the largest contribution. None when it failed (the failure was told)."""
+        """Run the all-reduce and return the maximum, or None after a failure, which has already been
+        reported.
+        """
         session = self._session
         groups = session.groups
-        session.page.enter(Phase.GATE)
-        if session.node_gate is not None:
-            value = session.node_gate.reduce(pending, lambda: groups.poisoned or session.released)
+        session.segment.enter(Phase.GATE)
+        if session.local_barrier is not None:
+            value = session.local_barrier.reduce(pending, lambda: groups.poisoned or session.released)
             if self._faults.ordered:
-                self._faults.miss_gate()
+                self._faults.miss_barrier()
             return None if groups.poisoned else value
         world = groups.members[0]
         if world.inner is None:
             return None
         try:
-            gate = world.far_gate = world.far_gate or FarGate(world.inner, world.getRank(), world.size())
-            world.wait_for(gate.contribute(pending))
+            barrier = world.network_barrier = world.network_barrier or NetworkBarrier(
+                world.inner, world.getRank(), world.size()
+            )
+            world.wait_for(barrier.contribute(pending))
         except RuntimeError as error:
-            groups.poison(f"gate: {str(error).splitlines()[0][:200]}")
+            groups.poison(f"commit barrier: {str(error).splitlines()[0][:200]}")
             if groups.observing and not groups.poisoned:
-                raise  # recovery is for protected jobs
+                raise  # an unprotected job does not recover
             return None
         if self._faults.ordered:
-            self._faults.miss_gate()
-        return None if groups.poisoned else gate.largest
+            self._faults.miss_barrier()
+        return None if groups.poisoned else barrier.largest

@@ -1,8 +1,7 @@
-"""The training loop of one rank: what is served, when it is served again, where steps begin and end.
+"""The training loop of one rank, behind `for step in run.steps(...)`.
 
-`for step in run.steps(...)` walks through here. The order of one iteration: recover if something
-failed; at a step's boundary hand state to those who wait for it and take the record; fetch the
-batch; let the script run its asides and its block.
+Each iteration first recovers from any failure. At a step boundary it then offers state to waiting workers and
+writes the state record. Finally it fetches a batch, and the script runs its asides and its block.
 """
 
 from __future__ import annotations
@@ -17,19 +16,19 @@ from keepstep.core.worker.events import BlockEnded, ServeState
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.data.base import DataCursor
-from keepstep.trainer.data.batches import Served, clone
-from keepstep.trainer.distributed.interrupt import end_forwards
+from keepstep.trainer.data.batches import TrackedBatch, clone
+from keepstep.trainer.distributed.interrupt import run_always_call_hooks
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.loop.commit_barrier import Gate
-from keepstep.trainer.loop.digests import Proof
+from keepstep.trainer.loop.commit_barrier import CommitBarrier
+from keepstep.trainer.loop.digests import DigestWriter
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
-from keepstep.trainer.loop.warmup import Rehearsal
-from keepstep.trainer.migration.source import Lender
-from keepstep.trainer.migration.target import Shadow
+from keepstep.trainer.loop.warmup import Warmup
+from keepstep.trainer.migration.source import MigrationSource
+from keepstep.trainer.migration.target import MigrationTarget
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.recovery.recovery import Outcome, Recovery, tell_resumed
+from keepstep.trainer.recovery.recovery import Outcome, Recovery, report_resumed
 from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime import error_classifier
 from keepstep.trainer.runtime.faults import Faults
@@ -39,10 +38,10 @@ from keepstep.trainer.state.accelerate_state import protect_accelerators
 from keepstep.trainer.state.generators import is_generator, set_state_of, state_of
 from keepstep.trainer.state.tensor_bytes import read_ahead
 from keepstep.trainer.step import Step
-from keepstep.trainer.validation.weight_mutation import Strays
+from keepstep.trainer.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.shared_memory import Phase
 
-ALL_CLOSED = 1 << 30  # somebody passed every gate there is
+ALL_FINAL_BARRIERS = 1 << 30  # another rank has passed all final barriers
 _BLOCK_ENDED = BlockEnded()
 
 LATE_CHANGE = (
@@ -53,7 +52,7 @@ LATE_CHANGE = (
 
 
 class Loop:
-    """Serves steps to one script: a session has one loop in its life."""
+    """Yields steps to the script, and retries them after a failure. A session has one loop."""
 
     def __init__(
         self,
@@ -62,59 +61,65 @@ class Loop:
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: MigrationSource,
         cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
-        take_over: Callable[[], None],
+        on_promoted: Callable[[], None],
     ) -> None:
         self.session = session
         self.reports = reports
         self.progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
-        self.recorder = Recorder(session.page, session.protected, limit, session.checks)
-        self.recorder.on_record = session.keeper.send
-        self.exchange = StateExchange(session, self.recorder, faults, self.stand_at)
-        self._strays = Strays(session)
+        self.recorder = Recorder(session.segment, session.protected, limit, session.checks)
+        self.recorder.on_record = session.backup.send
+        self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
+        self._weight_checker = WeightMutationChecker(session)
         self.recovery = Recovery(
             session,
             self.exchange.receive,
-            self._serve_standing,
+            self._serve_as_donor,
             self.exchange.replicas,
             progress=progress,
             faults=faults,
-            lender=lender,
+            migration_source=migration_source,
         )
-        shadow = Shadow(session, self.recorder, faults, self.stand_at)
-        self.rehearsal = Rehearsal(
-            session, self, shadow, progress=progress, reports=reports, cursor=cursor, become_rank=become_rank
+        migration_target = MigrationTarget(session, self.recorder, faults, self.set_position)
+        self.warmup = Warmup(
+            session,
+            self,
+            migration_target,
+            progress=progress,
+            reports=reports,
+            cursor=cursor,
+            become_rank=become_rank,
         )
-        self.gate = Gate(
+        self.barrier = CommitBarrier(
             session,
             self,
             progress=progress,
             faults=faults,
-            lender=lender,
+            migration_source=migration_source,
             recorder=self.recorder,
             exchange=self.exchange,
-            rehearsal=self.rehearsal,
+            warmup=self.warmup,
         )
         if session.device_type == "cuda":
-            timing.install(session, self.gate)
-        self.proof = Proof(session, reports)
+            timing.install(session, self.barrier)
+        self.digests = DigestWriter(session, reports)
         self.in_block = False
         self._cursor = cursor
         registered = (*session.protected.others.values(), *session.protected.per_rank.values())
         self._registered_generators = list(filter(is_generator, registered)) if cursor is not None else []
         self._until = until
-        self._take_over = take_over
-        self._took_over = False
-        self._served: list[Served] = []  # since the last commit
-        self._replay: deque[Served] = deque()
-        self._trailing: list[Served] = []  # served after the last update, until the loop has ended
+        self._on_promoted = on_promoted
+        self._just_promoted = False
+        self._served: list[TrackedBatch] = []  # since the last commit
+        self._replay: deque[TrackedBatch] = deque()
+        self._trailing: list[TrackedBatch] = []  # served after the last update, until the loop has ended
         self._start_cursor: dict[str, Any] | None = None
         self._clones_batches = False
         self._micro = 0
@@ -124,61 +129,61 @@ class Loop:
         self._described = False
         if self._cursor is not None:
             for text in self._cursor.warnings(session.world_size):
-                session.say(text)
+                session.log(text)
 
     @property
     def barrier_passed(self) -> bool:
-        return self.gate.passed
+        return self.barrier.passed
 
     @property
     def _steps_done(self) -> int:
-        """Committed steps of the script: without the gates after its last one."""
-        return self.session.machine.step_count - self.progress.closed_gates
+        """The number of committed steps, excluding the barriers after the last step."""
+        return self.session.machine.step_count - self.progress.final_barriers
 
-    # ---- serving --------------------------------------------------------------------------------
+    # ---- iteration ------------------------------------------------------------------------------
 
     def next_step(self) -> Step:
-        """The next iteration of the script's loop. Raises StopIteration when training is over."""
+        """Return the next step. Raises StopIteration when training is over."""
         session = self.session
         if self.in_block:
-            raise UsageError("the loop goes on inside `with step:`: leave the block before the next step.")
-        if session.rehearsing:
-            rehearsed = self.rehearsal.next_step()
-            if rehearsed is not None:
-                return rehearsed
+            raise UsageError("the next step was requested inside `with step:`. Leave the block first.")
+        if session.warming_up:
+            warmup_step = self.warmup.next_step()
+            if warmup_step is not None:
+                return warmup_step
             self._micro = 0
-            self._took_over = True
+            self._just_promoted = True
         while True:
-            session.page.enter(Phase.BETWEEN)
-            self._turn()
-            if self._took_over:  # it is the rank now, state and all, and has not served a step yet
-                self._took_over = False
-                self._take_over()
-            if self.progress.closed_gates:  # this worker took over a rank that had finished
+            session.segment.enter(Phase.BETWEEN)
+            self._recover_and_rewind()
+            if self._just_promoted:  # the rank's state is restored, and no step has run yet
+                self._just_promoted = False
+                self._on_promoted()
+            if self.progress.final_barriers:  # this worker took over a rank that had finished
                 self.progress.final_step = self._steps_done
-                self.proof.at_end(self.progress.final_step)
+                self.digests.at_end(self.progress.final_step)
                 raise StopIteration
             try:
-                step = self._serve()
+                step = self._next_batch_step()
             except StepInterrupted:  # in a collective of the loader
                 self.progress.rewind_due = True
                 continue
             if step is not None:
                 return step
-            if self.pass_empty_gate():
+            if self.pass_final_barrier():
                 raise StopIteration
 
-    def _turn(self) -> None:
+    def _recover_and_rewind(self) -> None:
         """Recover if something failed since the last block, and rewind to the step's start."""
         session = self.session
-        while session.must_turn:
+        while session.needs_recovery:
             if self.recover() is Outcome.REDO:
                 self.progress.rewind_due = True
-            session.page.enter(Phase.BETWEEN)  # it waits no longer: others may, for its first batch
+            session.segment.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
         if self.progress.rewind_due:
             self.progress.rewind_due = False
-            self._put_back()
-            self.gate.scalers.forget_step()
+            self._restore_step_start()
+            self.barrier.scalers.forget_step()
             self._micro = 0
             replayable = self._cursor is None or self._cursor.replayable
             if not all(replayable and served.is_intact() for served in self._served):
@@ -187,12 +192,12 @@ class Loop:
         if self._replay:
             self._offer(self._start_cursor)
 
-    def _put_back(self) -> None:
-        self._strays.before_redo()
-        self.recorder.put_back(self.session.machine.step_count)
+    def _restore_step_start(self) -> None:
+        self._weight_checker.before_retry()
+        self.recorder.rollback(self.session.machine.step_count)
 
-    def _serve(self) -> Step | None:
-        """The next batch as a step; None at the end of the loop."""
+    def _next_batch_step(self) -> Step | None:
+        """Return the next batch as a step, or None at the end of the loop."""
         if self._replay:
             served = self._replay.popleft()
             rng.restore(served.rng)
@@ -205,18 +210,18 @@ class Loop:
             return None
         if self._cursor is None:
             fetched = self.recorder.start_rng if not self._served else rng.capture()
-            self._served.append(Served(None, fetched))
+            self._served.append(TrackedBatch(None, fetched))
             return self._make_step(None)
         try:
             batch = self._call_loader(self._cursor.next_batch)
         except StopIteration:
             return None
         generators = (*self._registered_generators, *self._cursor.generators)
-        self._served.append(Served(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
+        self._served.append(TrackedBatch(batch, rng.capture(), [(one, state_of(one)) for one in generators]))
         return self._make_step(batch)
 
     def _fetch_again(self) -> None:
-        """What the lost step was served may not be what it was: take it from the loader once more."""
+        """Rewind the loader to the start of the step, because the cached batches may have been modified."""
         assert self._start_cursor is not None
         self._restore_cursor(self._start_cursor)
         rng.restore(self.recorder.start_rng)
@@ -236,11 +241,11 @@ class Loop:
         if not self._cursor.communicates:
             return method(*args, **kwargs)
         groups = self.session.groups
-        groups.settle(place=Place.ASIDE)
+        groups.set_state(place=Place.ASIDE)
         try:
             return method(*args, **kwargs)
         finally:
-            groups.settle(place=Place.OUTSIDE)
+            groups.set_state(place=Place.OUTSIDE)
 
     def _make_step(self, batch: Any, *, retry: bool = False) -> Step:
         if self._cursor is not None:
@@ -250,8 +255,11 @@ class Loop:
         served = clone(batch) if self._clones_batches else batch
         return Step(self, number=number, micro=micro, index=self._batches + micro, batch=served)
 
-    def _place(self) -> dict[str, Any] | None:
-        """Where the loop stands behind the batches served so far. None: without a loader, and one for each step."""
+    def _position(self) -> dict[str, Any] | None:
+        """Return the data position after the batches fetched so far.
+
+        Returns None if there is no loader and every step had one batch.
+        """
         if self._cursor is not None:
             return self._cursor.state()
         if self._batches == self._steps_done and len(self._served) <= 1:
@@ -259,49 +267,51 @@ class Loop:
         return {"served": self._batches + len(self._served)}
 
     def _boundary(self) -> None:
-        """Between two steps: state may be copied from here on, and the record is taken."""
+        """Start a new step: offer the state to waiting workers and write the state record."""
         session, machine = self.session, self.session.machine
-        cursor = self._start_cursor = self._place()
+        cursor = self._start_cursor = self._position()
         if session.serving is not None:
             self._offer(cursor)
-        if self._lender.active:
-            self._lender.lend(cursor, self.progress.closed_gates)
+        if self._migration_source.active:
+            self._migration_source.offer_state(cursor, self.progress.final_barriers)
         if self._faults.ordered:
             self._faults.at("between")
         with read_ahead(self.recorder.own_buffers().values() if session.device_type == "cuda" else ()):
             self.exchange.replicas.at_boundary()
             self.recorder.write_start(
-                machine.step_count, machine.lineage.digest, cursor, self.progress.closed_gates
+                machine.step_count, machine.lineage.digest, cursor, self.progress.final_barriers
             )
         if not self._described and is_due(machine.step_count, self.progress.resumption_due):
             self._described = True
             describe_state(session, self.recorder)
         if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
             self._warned_late = True
-            session.say(LATE_CHANGE)
-        self.recorder.remember(machine.step_count)
-        self._strays.step_begins()
+            session.log(LATE_CHANGE)
+        self.recorder.save_snapshot(machine.step_count)
+        self._weight_checker.step_begins()
 
-    def _serve_standing(self, action: ServeState) -> None:
-        """A donor computes nothing: whoever needs its state copies it at once, as the step under way found it."""
+    def _serve_as_donor(self, action: ServeState) -> None:
+        """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
         if self._served:
-            self._put_back()
+            self._restore_step_start()
             rng.restore(self.recorder.start_rng)
             cursor = self._start_cursor
         else:
-            cursor = self._place()
-        self.exchange.offer(action, cursor, self.progress.closed_gates)
+            cursor = self._position()
+        self.exchange.offer(action, cursor, self.progress.final_barriers)
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
         session = self.session
         if session.serving is not None:
             action, session.serving = session.serving, None
-            self.exchange.offer(action, cursor, self.progress.closed_gates)
+            self.exchange.offer(action, cursor, self.progress.final_barriers)
 
-    def stand_at(self, step: int, cursor: dict[str, Any] | None, closed_gates: int, *, own: bool) -> None:
-        """Take over where the record of `step` stands: the data cursor and the gates passed after the loop."""
-        self.progress.closed_gates = closed_gates
-        self._strays.forget()
+    def set_position(
+        self, step: int, cursor: dict[str, Any] | None, final_barriers: int, *, own: bool
+    ) -> None:
+        """Move the loop to `step`, with the data cursor and final barrier count of its state record."""
+        self.progress.final_barriers = final_barriers
+        self._weight_checker.forget()
         self._trailing.clear()
         self._served.clear()
         self._replay.clear()
@@ -309,56 +319,56 @@ class Loop:
         self._micro = 0
         if self._cursor is not None and cursor is not None:
             self._restore_cursor(cursor, verify=own)
-        self._batches = step - closed_gates if cursor is None else cursor["served"]
-        self.gate.scalers.forget_step()
+        self._batches = step - final_barriers if cursor is None else cursor["served"]
+        self.barrier.scalers.forget_step()
 
     # ---- the block ------------------------------------------------------------------------------
 
     def enter_block(self) -> None:
-        """`with step:` begins."""
+        """Enter `with step:`."""
         if self.in_block:
-            raise UsageError("`with step:` inside another one: one block is one step.")
+            raise UsageError("`with step:` blocks cannot be nested: each block is one step.")
         self.in_block = True
-        self.gate.passed = False
+        self.barrier.passed = False
         session = self.session
-        if not session.rehearsing:
-            session.page.enter(Phase.STEP)
-            session.groups.settle(place=Place.STEP)
+        if not session.warming_up:
+            session.segment.enter(Phase.STEP)
+            session.groups.set_state(place=Place.STEP)
             if self._faults.ordered:
                 self._faults.begin_block()
 
     def leave_block(self, error: BaseException | None) -> bool:
-        """`with step:` ends. True: the exception is swallowed, the step is served again."""
+        """Leave `with step:`. Return True to suppress `error` and retry the step."""
         self.in_block = False
         session = self.session
         if self._faults.ordered:
             self._faults.end_block()
-        if session.rehearsing:
-            if error is None and self.gate.passed:
-                self.rehearsal.committed()
+        if session.warming_up:
+            if error is None and self.barrier.passed:
+                self.warmup.committed()
             return isinstance(error, StepInterrupted)
         if error is not None:
-            return self._unwound(error)
+            return self._handle_block_error(error)
         if not self._clones_batches and self._served and self._served[-1].is_changed():
             self._clones_batches = True
-            session.say("the script changes its batches in place: it is served copies from now on")
-        if self.gate.passed:
+            session.log("the script modifies its batches in place; it gets copies from now on")
+        if self.barrier.passed:
             self._commit()
         elif session.groups.poisoned:
             self.progress.rewind_due = True
         else:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
-        session.groups.settle(place=Place.OUTSIDE)
+        session.groups.set_state(place=Place.OUTSIDE)
         return False
 
-    def _unwound(self, error: BaseException) -> bool:
+    def _handle_block_error(self, error: BaseException) -> bool:
         session = self.session
         groups = session.groups
-        groups.settle(place=Place.OUTSIDE)
+        groups.set_state(place=Place.OUTSIDE)
         self.reports.drop()
         if isinstance(error, StepInterrupted):
-            return True  # the gate has recovered; `rewind_due` says how
-        if isinstance(error, UsageError) or self.gate.passed:
+            return True  # the barrier has recovered and set `rewind_due`
+        if isinstance(error, UsageError) or self.barrier.passed:
             return False
         if not isinstance(error, Exception | SystemExit):
             return False
@@ -370,45 +380,47 @@ class Loop:
             return True
         return False
 
-    def before_gate(self, closed_gates: int) -> None:
-        """All own collectives succeeded: the record leaves the process, then the rank contributes."""
+    def before_barrier(self, final_barriers: int) -> None:
+        """Back up the state record and write the report. Called once all of this rank's collectives have
+        succeeded.
+        """
         session = self.session
         after = session.next_lineage
-        if self.in_block and not self.gate.hook.changed_weights:
-            self.recorder.check_before_gate()
-            self._strays.before_gate()
-        cursor = self._place()
+        if self.in_block and not self.barrier.hook.changed_weights:
+            self.recorder.check_before_barrier()
+            self._weight_checker.before_barrier()
+        cursor = self._position()
         self.exchange.replicas.at_barrier()
-        self.recorder.write_gate(after.step, after.digest, cursor, closed_gates)
+        self.recorder.write_barrier(after.step, after.digest, cursor, final_barriers)
         if self.reports.waiting:
             assert session.rank is not None
             self.reports.flush(session.rank, after.step - 1, session.generation_number)
-        session.keeper.await_kept()
+        session.backup.wait_for_backup()
         if self._faults.ordered:
             self._faults.at("gate")
 
     def recover(self) -> Outcome:
-        """From a safe point of the user's thread to a new generation."""
+        """Recover into a new generation. Call only at a safe point of the training thread."""
         self.reports.drop()
         self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
         self.recovery.in_step = bool(self._served)
         return self.recovery.run()
 
     def interrupt(self, outcome: Outcome) -> None:
-        """The gate recovered without a commit: unwind the block. Raises StepInterrupted."""
+        """Unwind the block with StepInterrupted, after a recovery that did not commit the step."""
         self.progress.rewind_due = outcome is Outcome.REDO
-        raise StepInterrupted(f"step {self.session.machine.step_count} is served again ({outcome.value})")
+        raise StepInterrupted(f"step {self.session.machine.step_count} will be retried ({outcome.value})")
 
     def _commit(self) -> None:
-        """The block ended after a passed gate: bookkeeping is done, the step counts."""
+        """Count the step as complete, at the end of a block that passed the commit barrier."""
         session = self.session
-        session.page.enter(Phase.BLOCK_END)
+        session.segment.enter(Phase.BLOCK_END)
         self.recorder.write_block_end()
         if self._faults.ordered:
             self._faults.at("block_end")
-        session.tell(_BLOCK_ENDED)
+        session.dispatch(_BLOCK_ENDED)
         session.groups.failed = ""
-        session.page.step = session.machine.step_count
+        session.segment.step = session.machine.step_count
         self._batches += len(self._served)
         self._served.clear()
         self._replay.clear()
@@ -419,38 +431,38 @@ class Loop:
         if self._faults.ordered:
             self._faults.note_block_time()
         if self._committed_ns:
-            session.page.count_step(spent_ns, computed_ns)
+            session.segment.count_step(spent_ns, computed_ns)
         self._committed_ns = now_ns
-        if self.progress.resumption_due and not session.must_turn:
+        if self.progress.resumption_due and not session.needs_recovery:
             self.progress.resumption_due = False
-            tell_resumed(session, self.reports)
-        self._strays.committed()
-        self.proof.after_commit()
+            report_resumed(session, self.reports)
+        self._weight_checker.committed()
+        self.digests.after_commit()
 
     # ---- asides ---------------------------------------------------------------------------------
 
     def enter_aside(self, place: Place) -> None:
         """Enter `with step.aside():`."""
         if self.in_block:
-            raise UsageError("step.aside() inside `with step:`: it stands before the block.")
-        if self.session.rehearsing:
-            self.rehearsal.ran_aside = True
+            raise UsageError("step.aside() inside `with step:`: move it before the block.")
+        if self.session.warming_up:
+            self.warmup.ran_aside = True
             return
         if self.exchange.offers:  # an evaluation may swap other weights in
-            self.session.page.enter(Phase.WAITING)
+            self.session.segment.enter(Phase.WAITING)
             self.exchange.await_copies()
-        self.session.page.enter(Phase.ASIDE)
-        self.session.groups.settle(place=place)
+        self.session.segment.enter(Phase.ASIDE)
+        self.session.groups.set_state(place=place)
         self._faults.at("aside")
 
     def leave_aside(self, error: BaseException | None) -> bool:
         """Leave `with step.aside():`. Return whether to suppress `error`."""
-        if self.session.rehearsing:
+        if self.session.warming_up:
             return False
         groups = self.session.groups
-        groups.settle(place=Place.OUTSIDE)
+        groups.set_state(place=Place.OUTSIDE)
         if isinstance(error, StepInterrupted):
-            end_forwards(error)
+            run_always_call_hooks(error)
         if error is None or isinstance(error, StepInterrupted):
             return True
         if isinstance(error, Exception) and (groups.poisoned or groups.find_failure() is not None):
@@ -460,58 +472,58 @@ class Loop:
 
     # ---- the end --------------------------------------------------------------------------------
 
-    def pass_empty_gate(self) -> bool:
-        """A gate after the last step, without an update: nobody leaves before all are there.
+    def pass_final_barrier(self) -> bool:
+        """Pass a barrier after the last step, without an update, so that no rank exits early.
 
-        False when it was interrupted and something else may have to be served first.
+        Returns False if it was interrupted, in which case a step may have to be retried first.
         """
         session = self.session
-        session.groups.settle(place=Place.CLOSING)
+        session.groups.set_state(place=Place.CLOSING)
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()
         self._replay.clear()
-        self.gate.passed = False
-        self._offer(self._place())
+        self.barrier.passed = False
+        self._offer(self._position())
         steps = self._steps_done
-        first = self.progress.closed_gates == 0
-        session.page.loop_exit_step = steps
+        first = self.progress.final_barriers == 0
+        session.segment.loop_exit_step = steps
         try:
             if first:
                 self._redeliver(retried)
-            self.gate.reach(closed_gates=self.progress.closed_gates + 1)
-            self.progress.closed_gates += 1
-            session.tell(_BLOCK_ENDED)
-            session.page.step = session.machine.step_count
-            session.groups.settle(place=Place.CLOSING)
-            self._serve_to_the_last()
+            self.barrier.reach(final_barriers=self.progress.final_barriers + 1)
+            self.progress.final_barriers += 1
+            session.dispatch(_BLOCK_ENDED)
+            session.segment.step = session.machine.step_count
+            session.groups.set_state(place=Place.CLOSING)
+            self._serve_remaining_targets()
         except StepInterrupted:
-            session.page.loop_exit_step = None
-            session.groups.settle(place=Place.OUTSIDE)
+            session.segment.loop_exit_step = None
+            session.groups.set_state(place=Place.OUTSIDE)
             self.progress.rewind_due = False
             return False
         except Released:
-            self.progress.closed_gates = ALL_CLOSED
+            self.progress.final_barriers = ALL_FINAL_BARRIERS
         if first:
             self.progress.final_step = steps
-            self.proof.at_end(steps)
-        session.page.enter(Phase.DONE)
+            self.digests.at_end(steps)
+        session.segment.enter(Phase.DONE)
         return True
 
-    def _redeliver(self, trailing: list[Served]) -> None:
+    def _redeliver(self, trailing: list[TrackedBatch]) -> None:
         """Join the loader's collectives for the batches that a replacement fetches before it leaves the loop."""
         if self._cursor is None or not self._cursor.communicates:
             return
-        with contextlib.suppress(StepInterrupted):  # the gate recovers
+        with contextlib.suppress(StepInterrupted):  # the barrier below recovers
             for served in trailing:
                 self._call_loader(self._cursor.deliver, served.batch, retry=True)
-        self.session.groups.settle(place=Place.CLOSING)
+        self.session.groups.set_state(place=Place.CLOSING)
 
-    def _serve_to_the_last(self) -> None:
-        """A rank that has finished stays a source until those who copy from it are done."""
+    def _serve_remaining_targets(self) -> None:
+        """Keep a finished rank available as a source until its targets have copied the state."""
         session = self.session
-        while session.must_turn or session.serving is not None:
-            if session.must_turn:
+        while session.needs_recovery or session.serving is not None:
+            if session.needs_recovery:
                 self.recover()
             elif session.serving is not None:
-                self._offer(self._place())
+                self._offer(self._position())
                 self.exchange.await_copies()

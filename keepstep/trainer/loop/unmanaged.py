@@ -65,17 +65,17 @@ class UnmanagedUpdates:
         self._hook = register_optimizer_step_post_hook(self._after_update)
 
     def obstacle(self) -> str | None:
-        """Why a loop that starts now cannot be protected, or None."""
-        if self._session.rehearsing:
+        """Return why a loop that starts now cannot be protected, or None."""
+        if self._session.warming_up:
             return None
         if _open_joins and self._session.world_size > 1:
             return UNDER_JOIN
-        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.obstacle()
+        return LONG_WARMUP if self.count > MAX_WARMUP_UPDATES else resets.unsupported_reason()
 
     def start_unprotected_loop(self, reason: str) -> None:
         """Stay in the setup phase for the rest of the job."""
-        self._session.groups.journal = None
-        self._session.groups.settle(place=Place.SETUP)
+        self._session.groups.replay_log = None
+        self._session.groups.set_state(place=Place.SETUP)
         self._session.checks.passed(LOOP)  # a warm-up's reason no longer applies
         self._session.checks.failed(LOOP, reason, self.count)
 
@@ -83,7 +83,7 @@ class UnmanagedUpdates:
         """Stop counting: the updates so far were part of the setup."""
         self._hook.remove()
         if self.count:
-            self.count = self._session.page.step = 0
+            self.count = self._session.segment.step = 0
             self._session.checks.passed(LOOP)
 
     def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
@@ -95,9 +95,9 @@ class UnmanagedUpdates:
             self._reports.flush(session.rank, self.count, session.generation_number)
         # Several optimizers that step in each iteration make one update.
         updates = self._by_optimizer[optimizer] = self._by_optimizer.get(optimizer, 0) + 1
-        self.count = session.page.step = max(self.count, updates)
+        self.count = session.segment.step = max(self.count, updates)
         if self.count > MAX_WARMUP_UPDATES:
-            session.groups.journal = None
+            session.groups.replay_log = None
 
 
 def _initializes_state() -> bool:

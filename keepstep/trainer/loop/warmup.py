@@ -1,4 +1,6 @@
-"""What a spare's loop serves before it plays a rank: steps in the sandbox, then the one in which it follows a source."""
+"""The steps that a spare runs before it has a rank: local warm-up steps, then one that follows a migration
+source.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +11,13 @@ from torch.nn.parallel import DistributedDataParallel
 from keepstep.errors import StepInterrupted
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.loop.reports import Reports
-from keepstep.trainer.migration.target import Shadow
-from keepstep.trainer.parallel.wrappers import find_wrappers, with_built
+from keepstep.trainer.migration.target import MigrationTarget
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.step import Step, StepLoop
 
-REHEARSED_STEPS = 2  # DDP settles its buckets at the start of the second iteration: one is not enough
+WARMUP_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
 UNGUARDED_ASIDE = (
     "warning: this replacement warmed up by running step.aside() for steps 0 and 1 with untrained weights, and "
     "the script did not check run.live. If those asides write checkpoints, guard the writes with `if run.live:`."
@@ -23,20 +25,26 @@ UNGUARDED_ASIDE = (
 
 
 def _steps_needed() -> int:
-    """With `static_graph=True` DDP does not look for their order before the second, and settles them in the third."""
-    wrappers = find_wrappers(with_built())
+    """Return the number of warm-up steps. With `static_graph=True`, DDP only rebuilds its buckets in the
+    third.
+    """
+    wrappers = find_wrappers(with_wrappers())
     static = any(isinstance(one, DistributedDataParallel) and one.static_graph for one in wrappers)
-    return REHEARSED_STEPS + static
+    return WARMUP_STEPS + static
 
 
-class Rehearsal:
-    """The sandbox's steps. `become_rank`: park until there is a rank; False: first follow its living player."""
+class Warmup:
+    """Yields the warm-up steps.
+
+    `become_rank` blocks until the worker is assigned a rank. It returns False if the worker must first follow
+    that rank's current worker, in a migration.
+    """
 
     def __init__(
         self,
         session: Session,
         loop: StepLoop,
-        shadow: Shadow,
+        migration_target: MigrationTarget,
         *,
         progress: Progress,
         reports: Reports,
@@ -49,25 +57,25 @@ class Rehearsal:
         self._loop = loop
         self._cursor = cursor
         self._become_rank = become_rank
-        self._shadow = shadow
+        self._migration_target = migration_target
         self.ran_aside = False
         self._done = 0
-        self._needed = REHEARSED_STEPS
+        self._needed = WARMUP_STEPS
         self._micro = 0
         self._step: Step | None = None
 
     def next_step(self) -> Step | None:
-        """The next step of the sandbox; None once the worker plays a rank."""
-        self._shadow.conclude()
-        while self._done >= self._needed and not self._shadow.due:
+        """Return the next warm-up step, or None once the worker runs a rank."""
+        self._migration_target.verify_update()
+        while self._done >= self._needed and not self._migration_target.due:
             self._micro = 0
             if self._cursor is not None:
                 self._cursor.restart()
             self._reports.drop()
             if self._become_rank():
-                self._shadow.settle()
+                self._migration_target.restore_rank_state()
                 if self.ran_aside and not self._progress.script_reads_live:
-                    self._session.say(UNGUARDED_ASIDE)
+                    self._session.log(UNGUARDED_ASIDE)
                 return None
         batch = None
         if self._cursor is not None:
@@ -82,14 +90,16 @@ class Rehearsal:
         self._step = Step(self._loop, number=self._done, micro=micro, index=micro, batch=batch)
         return self._step
 
-    def at_gate(self) -> None:
-        """In the step that follows a source: its gradients come in here. Raises StepInterrupted."""
+    def at_barrier(self) -> None:
+        """In a migration, follow the source and receive its gradients. Raises StepInterrupted if that ends
+        early.
+        """
         assert self._step is not None
-        if self._done >= self._needed and not self._shadow.stand_in(self._step):
-            raise StepInterrupted("this worker was given a rank meanwhile")
+        if self._done >= self._needed and not self._migration_target.follow(self._step):
+            raise StepInterrupted("this worker was assigned a rank during its warm-up")
 
     def committed(self) -> None:
-        """A block with an update has ended."""
+        """Count a block that ended with an update."""
         self._done += 1
         self._needed = _steps_needed()
         self._micro = 0

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def uses_nccl(session: Session) -> bool:
-    """NCCL traffic is not encrypted, so a job with TLS must ask for it."""
+    """Return whether to transfer state over NCCL. It is not encrypted, so a job with TLS must opt in."""
     transport = session.link.welcome.state_transport
     wanted = transport == "nccl" or (transport == "auto" and TlsFiles.from_environment() is None)
     return wanted and session.device_type == "cuda"
@@ -71,10 +71,10 @@ def fetch(
         return set()
     tensors = [on_device[piece] for piece in pieces]
     if failure := _copy(session, faults, target).receive(tensors):
-        session.say(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
+        session.log(f"warning: the NCCL state transfer failed ({failure}); falling back to TCP")
         return set()
     size_mb = sum(tensor.nbytes for tensor in tensors) / 1e6
-    session.say(f"received {size_mb:.1f} MB of state from worker {source} over NCCL")
+    session.log(f"received {size_mb:.1f} MB of state from worker {source} over NCCL")
     return set(pieces)
 
 

@@ -1,8 +1,8 @@
-"""From a failure to the next step: connect, vote, and what the verdict asks of this worker.
+"""Recover from a failure: reconnect, vote, and carry out this worker's part of the recovery plan.
 
-Runs on the user's thread, at a safe point. Any of it may fail or be overtaken by a newer
-generation; then it starts again from the newest one. What to do is the machine's decision; how a
-worker's state looks is `keepstep.trainer.recovery.state_sync`'s affair.
+This runs on the training thread, at a safe point. If a stage fails or a newer generation is announced, it
+restarts with the latest generation. The state machine makes the decisions, and
+`keepstep.trainer.recovery.state_sync` transfers the state.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from keepstep.trainer.cuda.eager_setup import EagerSetup
 from keepstep.trainer.cuda.monitor import monitored_fabric
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed import ddp
-from keepstep.trainer.distributed.barriers import NodeGate
+from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.reports import Reports
-from keepstep.trainer.migration.source import Lender
+from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.parallel import resets
-from keepstep.trainer.parallel.wrappers import with_built
+from keepstep.trainer.parallel.wrappers import with_wrappers
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime import timeouts
 from keepstep.trainer.runtime.faults import Faults
@@ -53,7 +53,7 @@ from keepstep.wire.shared_memory import Phase
 
 
 class Outcome(enum.Enum):
-    """What the user's thread does after recovery."""
+    """How the training thread continues after a recovery."""
 
     REDO = "redo"
     ROLL = "roll"
@@ -61,8 +61,8 @@ class Outcome(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Copied:
-    """What a state transfer did."""
+class TransferResult:
+    """The result of a state transfer."""
 
     bytes: int
     seconds: float
@@ -71,40 +71,40 @@ class Copied:
 
 
 def open_fabric(session: Session, generation: Generation) -> None:
-    """Make store and gloo device of `generation`; drops those of the older one."""
+    """Create the store and the fabric of `generation`, replacing those of the previous one."""
     older = session.store
     store = AgentStore(f"g{generation.number}/")
     with session.lock:
         if older is not None:
             older.close()
             session.retired_stores.append(older)  # torch's C++ side may still hold it
-        session.store = store  # from here on a newer generation frees whoever waits for its connection
+        session.store = store  # from here on, a newer generation aborts the connection attempt
         if not session.is_current(generation):
-            store.cut()
+            store.abort()
     store.connect(session.directory.dial_store(generation))
     fabric = make_fabric(session)
     with session.lock:
-        if session.node_gate is not None:
-            session.node_gate.close()
-            session.node_gate = None
+        if session.local_barrier is not None:
+            session.local_barrier.close()
+            session.local_barrier = None
         session.fabric = fabric
         session.groups.follow(fabric)
-        session.page.generation = generation.number
+        session.segment.generation = generation.number
         session.copying.clear()
         if not session.is_current(generation):
-            session.cut("a newer generation was announced")
+            session.abort("a newer generation was announced")
 
 
 def make_fabric(session: Session) -> GlooFabric:
-    """The inner groups' transport of this process: NCCL beside gloo where the script asked for a GPU."""
+    """Create the transport for inner groups: gloo, plus NCCL if the script uses a GPU."""
     host = session.link.welcome.advertise
     if session.device_type == "cuda":
         return monitored_fabric(session, host)
     return GlooFabric(host)
 
 
-def meet(session: Session, generation: Generation) -> None:
-    """Wait for all members and learn where they are. Raises what the store raises."""
+def rendezvous(session: Session, generation: Generation) -> None:
+    """Wait for all members and exchange their addresses. Store errors propagate."""
     store, fabric, identity = session.store, session.fabric, session.identity
     assert store is not None
     assert fabric is not None
@@ -112,19 +112,19 @@ def meet(session: Session, generation: Generation) -> None:
     members = generation.members
     timeouts.publish(session, store)
     store.set(f"member/{members.index(session.worker)}", json.dumps(own))
-    pages = {}
-    for member, told in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
-        other = json.loads(told)
+    segments = {}
+    for member, data in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
+        other = json.loads(data)
         if member != session.worker:
             fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])
         if other["node"] == identity.node:
-            pages[member] = str(other["page"])
-    playing = session.worker in generation.ranks
-    if playing and pages.keys() >= set(generation.ranks):
-        others = [pages[worker] for worker in generation.ranks if worker != session.worker]
-        gate = NodeGate(generation.number, identity.page_path, others)
+            segments[member] = str(other["page"])
+    has_rank = session.worker in generation.ranks
+    if has_rank and segments.keys() >= set(generation.ranks):
+        others = [segments[worker] for worker in generation.ranks if worker != session.worker]
+        barrier = LocalBarrier(generation.number, identity.page_path, others)
         with session.lock:
-            session.node_gate = gate
+            session.local_barrier = barrier
 
 
 def connect_group(session: Session, group: Any) -> None:
@@ -139,8 +139,8 @@ def connect_group(session: Session, group: Any) -> None:
             timeouts.timeout_s(session, "connect"),
             group.backend_options,
         )
-    group.connected(inner, session.page.generation)
-    if session.node_gate is None:  # else the agent sees every rank's end
+    group.connected(inner, session.segment.generation)
+    if session.local_barrier is None:  # on a single node, the agent sees every rank's exit
         session.fabric.watch()
 
 
@@ -153,8 +153,8 @@ def report_inexact(session: Session, reason: str) -> None:
         )
 
 
-def tell_resumed(session: Session, reports: Reports) -> None:
-    """The first committed step of a generation: told to the controller, and stamped in the reports."""
+def report_resumed(session: Session, reports: Reports) -> None:
+    """Report the first committed step of a generation to the controller and in the reports file."""
     assert session.rank is not None
     line = {
         "resumed": True,
@@ -169,37 +169,38 @@ def tell_resumed(session: Session, reports: Reports) -> None:
 
 
 class Recovery:
-    """Carries out what the machine queued until training can go on."""
+    """Executes the state machine's queued actions until training can continue."""
 
     def __init__(
         self,
         session: Session,
-        receive: Callable[[ReceiveState], Copied],
+        receive: Callable[[ReceiveState], TransferResult],
         serve: Callable[[ServeState], None],
         replicas: ReplicaChecker | None = None,
         *,
         progress: Progress,
         faults: Faults,
-        lender: Lender,
+        migration_source: MigrationSource,
     ) -> None:
         self._progress = progress
         self._faults = faults
-        self._lender = lender
+        self._migration_source = migration_source
         self._replicas = replicas
         self._session = session
         self._receive = receive
         self._serve = serve
         self._connect_s = 0.0
         self._eager_setup = EagerSetup(session)
-        self.in_step = False  # whether a step was begun that is served again now
+        self.in_step = False  # whether the recovery interrupted a step that must be retried
 
     def run(self) -> Outcome:
-        """Recover. Returns how the user's thread goes on; raises Released when everybody has finished."""
+        """Recover, and return how to continue. Raises Released if all ranks have finished."""
         session = self._session
-        session.page.enter(Phase.WAITING)
+        session.segment.enter(Phase.WAITING)
         while True:
-            # Each time: a generation may have been announced between a copy's end and our word of it.
-            session.tell(SafePointReached())
+            # Repeated in each iteration: a generation may be announced between the end of a copy and its
+            # report.
+            session.dispatch(SafePointReached())
             action = session.next_action()
             match action:
                 case Connect(generation=generation):
@@ -215,10 +216,10 @@ class Recovery:
                     return Outcome.REDO
                 case ApplyUpdate():
                     return Outcome.ROLL
-                case LoadCheckpoint(verdict=verdict):
+                case LoadCheckpoint(recovery_plan=recovery_plan):
                     # The controller restarts every rank from the script's own checkpoint.
-                    session.say(f"rollback: {verdict.reason}")
-                    session.strand()
+                    session.log(f"rollback: {recovery_plan.reason}")
+                    session.await_restart()
 
     def _generation(self) -> Generation:
         generation = self._session.machine.generation
@@ -226,12 +227,15 @@ class Recovery:
         return generation
 
     def _attempt(self, work: Callable[..., None], generation: Generation, *arguments: Any) -> bool:
-        """`work(generation, ...)`; a failure is a complaint unless a newer generation explains it."""
+        """Run `work(generation, ...)` and return whether it succeeded.
+
+        A failure is reported, unless a newer generation explains it.
+        """
         session = self._session
         try:
             work(generation, *arguments)
         except UsageError:
-            raise  # the script's fault: trying again would not help
+            raise  # a script error: retrying would not help
         except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
             if isinstance(session.fabric, NcclFabric):
                 session.fabric.check_device()  # no new generation would repair this worker's own GPU
@@ -239,50 +243,50 @@ class Recovery:
             reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
             with session.lock:
                 if session.is_current(generation):
-                    session.say(f"recovery failed: {reason}")
-                    session.tell(CollectiveFailed(reason=reason))
+                    session.log(f"recovery failed: {reason}")
+                    session.dispatch(CollectiveFailed(reason=reason))
             return False
         return True
 
     def _connect(self, generation: Generation) -> None:
         session = self._session
         started_s = time.monotonic()
-        lent = generation.planned and session.worker in generation.donors
-        if lent:
-            self._lender.prove()
-        elif self._lender.active:
-            self._lender.end()
-        session.groups.settle(poisoned=True)
+        is_source = generation.planned and session.worker in generation.donors
+        if is_source:
+            self._migration_source.offer_checksums()
+        elif self._migration_source.active:
+            self._migration_source.end()
+        session.groups.set_state(poisoned=True)
         if session.fabric is not None:
-            session.fabric.cut()
+            session.fabric.abort()
             session.fabric.wait_aborted()
         session.groups.drain()
         self._eager_setup.remember()
         session.groups.detach()
         if session.fabric is not None:
             session.fabric.release()
-        modules = with_built(session.protected.modules.values())
+        modules = with_wrappers(session.protected.modules.values())
         resets.reset(modules)
-        ddp.hand_over(modules)
+        ddp.install_bucket_groups(modules)
         open_fabric(session, generation)
         assert session.store is not None
-        ddp.tell_layouts(session.store)
+        ddp.publish_layouts(session.store)
         self._eager_setup.publish(session.store)
         if self._replicas is not None:
             self._replicas.before_rendezvous(session.store)
-        meet(session, generation)
+        rendezvous(session, generation)
         if self._replicas is not None:
             self._replicas.after_rendezvous(session.store)
         ddp.adopt_layouts(session.store)
-        if session.worker in generation.ranks:  # a donor only lends its state
+        if session.worker in generation.ranks:  # a donor only serves its state
             for group in session.groups:
                 connect_group(session, group)
             self._eager_setup.create_communicators(session.store)
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
-                session.groups.settle(poisoned=False)
-                session.tell(Connected(generation=generation.number))
+                session.groups.set_state(poisoned=False)
+                session.dispatch(Connected(generation=generation.number))
 
     def _vote(self, generation: Generation, vote: Vote) -> None:
         session = self._session
@@ -293,23 +297,23 @@ class Recovery:
         members = generation.members
         store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
         votes, limit_s = [], timeouts.timeout_s(session, "vote")
-        for member, told in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
-            other = codec.decode(told)
+        for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
+            other = codec.decode(data)
             if not isinstance(other, Vote) or other.worker != member:
-                raise ProtectionError(f"member {member} voted with a {type(other).__name__}")
+                raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
             votes.append(other)
-        session.tell(VotesCounted(generation=generation.number, votes=tuple(votes)))
-        verdict = session.machine.verdict
-        if verdict is None or not session.is_current(generation):
+        session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
+        recovery_plan = session.machine.recovery_plan
+        if recovery_plan is None or not session.is_current(generation):
             return
         self._progress.resumption_due = True
         session.link.send(
             RecoveryPlanned(
                 worker=session.worker,
                 generation=generation.number,
-                target=verdict.target,
-                course=verdict.courses[session.worker].value,
-                reason=verdict.reason,
+                target=recovery_plan.target,
+                course=recovery_plan.courses[session.worker].value,
+                reason=recovery_plan.reason,
                 connect_s=self._connect_s,
                 vote_s=time.monotonic() - started_s,
                 recomputed=0 if generation.planned and not self.in_step else None,
@@ -332,4 +336,4 @@ class Recovery:
         )
         report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:
-            session.say("no record of this rank was found: the continuation is not bit for bit")
+            session.log("this rank's per-rank state was not found; training continues, but not bit-exactly")

@@ -1,8 +1,8 @@
-"""Where the agents of other nodes are, and how this worker connects to one of them.
+"""Addresses of other nodes' agents, and connections from this worker to them.
 
-The newest announcement tells the addresses. A connection is made by a dialler, which shows every socket to
-its owner *before* it blocks, so that another thread can cut it at any moment. Both sides prove the job's
-token (`keepstep.wire.auth`); TLS lies beneath it where the session has a context for it.
+The addresses come from the latest announcement. A dial function passes each socket to its owner before
+blocking on it, so that another thread can abort it at any time. Both sides authenticate with the job's token
+(`keepstep.wire.auth`), over TLS if it is configured.
 """
 
 from __future__ import annotations
@@ -23,70 +23,78 @@ from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelc
 
 CONNECT_TIMEOUT_S = 10.0
 
-Own = Callable[[socket.socket], None]  # told of each socket before anything blocks on it
-Dial = Callable[[Own], socket.socket]
+SocketCallback = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
+Dial = Callable[[SocketCallback], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One other node's agent."""
+    """The name and address of another node's agent."""
 
     node: str
     address: str
 
 
-class Directory:
-    """What the newest announcement says about the other nodes. Read and written from any thread."""
+class PeerDirectory:
+    """The other nodes, according to the latest announcement. Safe to use from any thread."""
 
     def __init__(self, identity: Identity, tls: ssl.SSLContext | None = None) -> None:
         self._identity = identity
         self._tls = tls
         self._number = -1
         self._peers: Mapping[str, str] = {}
-        self._keepers: Mapping[str, str] = {}
+        self._backup_nodes: Mapping[str, str] = {}
 
     def note(self, announce: Announce) -> None:
-        """A later word about the same generation counts as well: an agent may have moved to another port."""
+        """Apply an announcement, even a repeated one for the same generation: an agent's port may have
+        changed.
+        """
         if announce.generation.number >= self._number:
             self._number = announce.generation.number
-            self._peers, self._keepers = announce.peers, announce.keepers
+            self._peers, self._backup_nodes = announce.peers, announce.keepers
 
     @property
-    def keeper(self) -> Route | None:
-        """Whose agent keeps this worker's records; None when no other node does."""
-        node = self._keepers.get(self._identity.node, "")
+    def backup(self) -> Route | None:
+        """The backup node for this worker's per-rank state, or None if there is none."""
+        node = self._backup_nodes.get(self._identity.node, "")
         address = self._peers.get(node, "")
         return Route(node, address) if address and node != self._identity.node else None
 
     def dial_store(self, generation: Generation) -> Dial:
-        """How to reach the store of a generation: over this node's own agent, or that of the node it names."""
+        """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
         identity, node = self._identity, generation.store
         if node in ("", identity.node):
-            return lambda own: _dial_own_agent(identity, own)
+            return lambda on_socket: _dial_own_agent(identity, on_socket)
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(
-                f"generation {generation.number} keeps its store on {node}, and nobody said where that is"
+                f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
-        return lambda own: self.dial(Route(node, address), "store", own)
+        return lambda on_socket: self.dial(Route(node, address), "store", on_socket)
 
     def dial(
-        self, route: Route, role: Literal["store", "keep"], own: Own, timeout_s: float = CONNECT_TIMEOUT_S
+        self,
+        route: Route,
+        role: Literal["store", "keep"],
+        on_socket: SocketCallback,
+        timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> socket.socket:
-        """An authenticated connection to another node's agent. Raises OSError, ProtectionError or WireError."""
+        """Open an authenticated connection to another node's agent. Raises OSError, ProtectionError,
+        WireError.
+        """
         identity = self._identity
         host, port = parse_address(route.address)
         family, kind, protocol, _, remote = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         sock = socket.socket(family, kind, protocol)
         try:
-            own(sock)
+            on_socket(sock)
             sock.settimeout(timeout_s)
             sock.connect(remote)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             if self._tls is not None:
                 sock = self._tls.wrap_socket(sock, server_hostname=host)
-                own(sock)
+                on_socket(sock)
             hello = PeerHello(
                 version=PROTOCOL_VERSION,
                 node=identity.node,
@@ -94,20 +102,20 @@ class Directory:
                 role=role,
                 worker=identity.worker,
             )
-            _introduce(sock, identity.token, hello)
+            _handshake(sock, identity.token, hello)
         except BaseException:
             sock.close()
             raise
         return sock
 
 
-def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
-    """The caller's half of the handshake. Raises WireError (no such agent) or ProtectionError (refused)."""
+def _handshake(sock: socket.socket, token: str, hello: PeerHello) -> None:
+    """Run the client side of the handshake. Raises WireError (bad peer) or ProtectionError (rejected)."""
     banner = b""
     while len(banner) < auth.BANNER_BYTES:
         part = sock.recv(auth.BANNER_BYTES - len(banner))
         if not part:
-            raise WireError("who answers there closed the connection at once")
+            raise WireError("the peer closed the connection before the handshake")
         banner += part
     auth.check_banner(banner)
     greeting = auth.greet(token, banner, codec.encode(hello))
@@ -115,17 +123,17 @@ def _introduce(sock: socket.socket, token: str, hello: PeerHello) -> None:
     answer = framing.recv_frame(sock)
     if answer is None:
         raise WireError("the agent closed the connection: does it have this job's token?")
-    message = codec.decode(auth.message_of(token, banner, greeting, answer))
+    message = codec.decode(auth.verify_reply(token, banner, greeting, answer))
     if isinstance(message, Fenced):
-        raise ProtectionError(f"the agent refused worker {hello.worker}: {message.reason}")
+        raise ProtectionError(f"the agent rejected worker {hello.worker}: {message.reason}")
     if not isinstance(message, PeerWelcome):
-        raise WireError(f"{type(message).__name__} is no answer to a hello")
+        raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
 
 
-def _dial_own_agent(identity: Identity, own: Own) -> socket.socket:
+def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        own(sock)
+        on_socket(sock)
         sock.settimeout(CONNECT_TIMEOUT_S)
         sock.connect(identity.socket_path)
         framing.send_frame(sock, codec.encode(identity.hello("store")))

@@ -1,14 +1,13 @@
-"""A target that prepares itself stands back: it must not take the processor from those who train.
+"""CPU scheduling for migration targets and for gloo's threads.
 
-It lowers its priority where it may raise it again, which the kernel allows to few; elsewhere it keeps to one core.
-Threads and processes inherit either, so whatever it has started meanwhile comes forward with it. Where Linux shares
-the processor among sessions first (sched(7), autogroup), a priority counts within its own session only: every worker
-has one, whose weight anybody may lower and restore.
+A target that is preparing must not take CPU time from the training ranks. It lowers its priority if it has
+the privilege to raise it again, and otherwise pins itself to one core. New threads and processes inherit
+either setting, so they are restored too. With autogroup (sched(7)), a priority only counts within a session.
+Every worker has its own session, whose nice value any user may change and restore.
 
-Threads that take the core from nobody when they wake (sched(7), SCHED_BATCH), with the same share of it as ever.
-
-gloo's threads wake each other many times in one collective. Where every core is busy, a step is shorter when whoever
-wakes another may finish first; where one is idle, the woken thread goes there anyway.
+gloo's threads run under SCHED_BATCH, so they get the same CPU share but do not preempt others on wakeup. They
+wake each other many times per collective. If all cores are busy, a step is faster when the waking thread can
+finish first. If a core is idle, the woken thread runs there anyway.
 """
 
 from __future__ import annotations
@@ -22,86 +21,86 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-BACK = 5  # a third of the weight of those who train: where cores are few it must still get ready
+NICE_INCREMENT = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")
-INSISTS_S, PAUSE_S = (
+RETRY_FOR_S, PAUSE_S = (
     10.0,
     0.05,
-)  # the kernel takes such a word from ordinary users ten times a second, of all together
-PASSES = 5  # over all threads: one that starts another may be found before that one
+)  # unprivileged autogroup writes are limited to ten per second, system-wide
+PASSES = 5  # over all threads, since new ones may start during a pass
 
 
-class _Bound(NamedTuple):
-    """A property of each thread, by thread id, and its value before and meanwhile."""
+class _Setting(NamedTuple):
+    """A per-thread scheduling setting: accessors by thread id, and its original and lowered values."""
 
     read: Callable[[int], Any]
     write: Callable[[int, Any], None]
     before: Any
-    meanwhile: Any
+    lowered: Any
 
 
-_bound: _Bound | None = None
-_weight = 0  # of the session, as it should be: a nice value
+_setting: _Setting | None = None
+_session_nice = 0  # the desired nice value of the session
 
 
-def step_back() -> None:
-    """This process and its children yield to others from now on."""
-    global _bound
-    if _bound is None:
-        _bound = _lower_priority() if _may_come_forward() else _one_core()
-        _change(_bound, _bound.before, _bound.meanwhile)
-        _weigh_session(BACK)
+def deprioritize() -> None:
+    """Lower the CPU priority of this process and its children."""
+    global _setting
+    if _setting is None:
+        _setting = _lower_priority() if _can_raise_priority() else _one_core()
+        _change(_setting, _setting.before, _setting.lowered)
+        _set_session_nice(NICE_INCREMENT)
 
 
-def step_forward() -> None:
-    """As it was before `step_back`, whatever has been started since."""
-    global _bound
-    bound, _bound = _bound, None
-    if bound is not None:
-        _change(bound, bound.meanwhile, bound.before)
-        _weigh_session(0)
+def restore_priority() -> None:
+    """Undo `deprioritize`, including for threads and processes started since."""
+    global _setting
+    setting, _setting = _setting, None
+    if setting is not None:
+        _change(setting, setting.lowered, setting.before)
+        _set_session_nice(0)
 
 
-def _weigh_session(nice: int) -> None:
-    """At once or, where the kernel wants a pause first, a moment later; nobody waits for it."""
-    global _weight
-    if os.getsid(0) == os.getpid():  # else it is not this worker's own
-        _weight = nice
-        if not _written(nice):
-            threading.Thread(target=_insist, args=(nice,), name="keepstep-niceness", daemon=True).start()
+def _set_session_nice(nice: int) -> None:
+    """Set the session's nice value. If the kernel rate-limits the write, retry in the background."""
+    global _session_nice
+    if os.getsid(0) == os.getpid():  # otherwise the session is shared with other processes
+        _session_nice = nice
+        if not _try_write(nice):
+            threading.Thread(target=_retry_write, args=(nice,), name="keepstep-niceness", daemon=True).start()
 
 
-def _written(nice: int) -> bool:
+def _try_write(nice: int) -> bool:
     try:
         AUTOGROUP.write_text(str(nice))
     except BlockingIOError:
         return False
     except OSError:
-        pass  # this kernel has no such thing
+        pass  # no autogroup support
     return True
 
 
-def _insist(nice: int) -> None:
-    until_s = time.monotonic() + INSISTS_S
-    while _weight == nice and time.monotonic() < until_s:
+def _retry_write(nice: int) -> None:
+    until_s = time.monotonic() + RETRY_FOR_S
+    while _session_nice == nice and time.monotonic() < until_s:
         time.sleep(PAUSE_S)
-        if _written(nice):
+        if _try_write(nice):
             return
 
 
-def _lower_priority() -> _Bound:
+def _lower_priority() -> _Setting:
     before = os.getpriority(os.PRIO_PROCESS, 0)
     read, write = partial(os.getpriority, os.PRIO_PROCESS), partial(os.setpriority, os.PRIO_PROCESS)
-    return _Bound(read, write, before, min(before + BACK, 19))
+    return _Setting(read, write, before, min(before + NICE_INCREMENT, 19))
 
 
-def _one_core() -> _Bound:
+def _one_core() -> _Setting:
     cores = os.sched_getaffinity(0)
-    return _Bound(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
+    return _Setting(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
 
 
-def _may_come_forward() -> bool:
-    """Found out on a thread of its own, since a thread's priority is its own."""
+def _can_raise_priority() -> bool:
+    """Return whether a lowered priority can be raised again. Tested on a temporary thread."""
     allowed = [False]
 
     def attempt() -> None:
@@ -117,21 +116,21 @@ def _may_come_forward() -> bool:
     return allowed[0]
 
 
-def _change(bound: _Bound, old: Any, new: Any) -> None:
-    """Who has another value than `old` has it for reasons of its own."""
+def _change(setting: _Setting, old: Any, new: Any) -> None:
+    """Change the setting from `old` to `new` in all threads. Threads with any other value keep it."""
     for _ in range(PASSES if old != new else 0):
         changed = False
         for thread in _threads("self"):
-            with contextlib.suppress(OSError):  # it has ended
-                if bound.read(thread) == old:
-                    bound.write(thread, new)
+            with contextlib.suppress(OSError):  # the thread has exited
+                if setting.read(thread) == old:
+                    setting.write(thread, new)
                     changed = True
         if not changed:
             return
 
 
 def _threads(process: str) -> Iterator[int]:
-    """The threads of a process and of all its descendants."""
+    """Yield the thread ids of a process and all its descendants."""
     with contextlib.suppress(OSError):
         for task in list(Path("/proc", process, "task").iterdir()):
             yield int(task.name)
@@ -141,10 +140,10 @@ def _threads(process: str) -> Iterator[int]:
 
 @contextlib.contextmanager
 def batch_threads() -> Iterator[None]:
-    """Threads that the caller starts in here are such, by inheritance. A policy that the user has chosen stays."""
-    with contextlib.ExitStack() as back:
+    """Make threads started in this block inherit SCHED_BATCH, unless the user has chosen a policy."""
+    with contextlib.ExitStack() as restore:
         with contextlib.suppress(OSError):  # a sandbox may forbid it
             if os.sched_getscheduler(0) == os.SCHED_OTHER:
                 os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
-                back.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
+                restore.callback(os.sched_setscheduler, 0, os.SCHED_OTHER, os.sched_param(0))
         yield

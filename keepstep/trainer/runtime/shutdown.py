@@ -1,4 +1,4 @@
-"""How a worker's process ends: whose fault it was, told to the agent before the process is gone."""
+"""A worker's exit hooks: classify why the process ends, and report it to the agent first."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.runtime import error_classifier
-from keepstep.trainer.runtime.error_origin import is_internal
-from keepstep.trainer.runtime.error_origin import script_location as own_line
-from keepstep.trainer.runtime.exit_status import leave_status
+from keepstep.trainer.runtime.error_origin import is_internal, script_location
+from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
 from keepstep.trainer.runtime.timeouts import timeout_s
@@ -27,11 +26,11 @@ from keepstep.wire.signals import STACKS_SIGNAL
 
 NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
 INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
-STDERR = 2  # whatever sys.stderr is by then
+STDERR = 2  # the descriptor, since sys.stderr may be replaced
 
 
 def _register_stacks() -> TextIO | None:
-    """Where the agent finds the Python stacks of all threads. The signal is for a process that does not answer."""
+    """Open the file for stack dumps, and register the signal that dumps an unresponsive process."""
     path = os.environ.get("KEEPSTEP_STACKS")
     if not path:
         return None
@@ -41,51 +40,54 @@ def _register_stacks() -> TextIO | None:
 
 
 def _trace_crashes() -> None:
-    """A fatal signal leaves a traceback on stderr, as an exception does; a script's own faulthandler stays as it is."""
+    """Print a traceback to stderr on a fatal signal, unless the script has enabled faulthandler itself."""
     if not faulthandler.is_enabled():
         faulthandler.enable(file=STDERR)
 
 
-def decides_on_rubbish(session: Session, progress: Progress) -> bool:
-    """Whether what the script has computed last is void: an end that it draws from that is none."""
+def has_invalid_results(session: Session, progress: Progress) -> bool:
+    """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
-    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.swallowed > 0)
+    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.poisoned_collectives > 0)
 
 
-class Ends:
-    """Installed once per session: an exception hook and an exit hook."""
+class ExitHooks:
+    """The exception hook and exit hook of a worker. Installed once per session."""
 
     def __init__(self, session: Session, progress: Progress) -> None:
         self._session = session
         self._progress = progress
         self._failed = False
-        self._older_hook = sys.excepthook
+        self._previous_hook = sys.excepthook
         sys.excepthook = self._on_exception
         atexit.register(self._on_exit)
         self._stacks = _register_stacks()
         _trace_crashes()
-        leave_status(session.identity.page_path)
+        install_status_writer(session.identity.page_path)
 
     def dump_stacks(self) -> None:
-        """Write down where every thread stands: evidence. Whoever calls holds the interpreter, so nobody moves."""
+        """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""
         if self._stacks is not None:
             faulthandler.dump_traceback(self._stacks, all_threads=True)
 
     def _on_exception(
         self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
     ) -> None:
-        # torch's own hook, which calls this one, holds stderr back; a process that ends here must not lose it.
+        # torch's hook, which calls this one, buffers stderr. That output would be lost if the process exited
+        # here.
         with contextlib.redirect_stderr(sys.__stderr__):
-            self._tell(kind, error, trace)
+            self._handle_exception(kind, error, trace)
 
-    def _tell(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    def _handle_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
         self._failed = True
         session = self._session
         if isinstance(error, Released):
             self._failed = False
             return
         if isinstance(error, UsageError):
-            self._refused(error, trace)
+            self._report_usage_error(error, trace)
             return
         groups = session.groups
         if (
@@ -95,26 +97,26 @@ class Ends:
             and (failure := error_classifier.lost_peer(error))
         ):
             groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
-            session.strand()
-        self._older_hook(kind, error, trace)
+            session.await_restart()
+        self._previous_hook(kind, error, trace)
         hardware = error_classifier.is_hardware(error)
         internal = not hardware and not session.groups.failed and is_internal(error)
         if internal and not isinstance(error, ProtectionError):
-            session.say(INTERNAL)
+            session.log(INTERNAL)
         sys.stderr.flush()
         sys.stdout.flush()
-        if session.rehearsing or session.rank is None:
-            # A spare that fails alone is replaced; the training goes on without it.
-            session.leave("the rehearsal failed", status=EXIT_WARMUP_FAILED)
+        if session.warming_up or session.rank is None:
+            # A failed spare is replaced without affecting training.
+            session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
-            session.leave(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
+            session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
         if session.groups.poisoned or self._progress.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
-                else "user code outside a step choked on a poisoned step"
+                else "user code outside a step raised an exception after a poisoned step"
             )
-            session.leave(reason, status=EXIT_PEER_LOST)
+            session.terminate(reason, status=EXIT_PEER_LOST)
         self._report(error, hardware=hardware, internal=internal)
 
     def device_failed(self, error: Exception) -> NoReturn:
@@ -122,9 +124,9 @@ class Ends:
         session = self._session
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
         if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
-            session.leave(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
+            session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
         self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
-        session.leave(reason, status=1)
+        session.terminate(reason, status=1)
 
     def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
         session = self._session
@@ -135,42 +137,44 @@ class Ends:
                 traceback="".join(traceback.format_exception(error))[-60_000:],
                 hardware=hardware,
                 internal=internal,
-                step=session.page.step,
-                published=session.page.published,
+                step=session.segment.step,
+                published=session.segment.published,
             )
         )
         if hardware:
-            session.end_now(EXIT_HARDWARE)
+            session.exit_now(EXIT_HARDWARE)
 
-    def _refused(self, error: UsageError, trace: TracebackType | None) -> None:
-        text = f"{own_line(trace)}: {error}"
+    def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
+        text = f"{script_location(trace)}: {error}"
         sys.stderr.write(f"{REFUSED}{text}\n")
         sys.stderr.flush()
         sys.stdout.flush()
         self._session.link.deliver(UsageRejected(worker=self._session.worker, message=text))
-        self._session.end_now(EXIT_USAGE)
+        self._session.exit_now(EXIT_USAGE)
 
     def _ended_early(self) -> None:
-        """The script ends before its loop has: by `sys.exit`, or by its last line. Python tells nobody with which status."""
+        """Report a script that exits before its loop has finished. Python does not expose the exit status
+        here.
+        """
         session = self._session
-        if decides_on_rubbish(session, self._progress):
-            session.leave("the script ended itself over a step that is void", status=EXIT_PEER_LOST)
+        if has_invalid_results(session, self._progress):
+            session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
         if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
-            session.say(NO_LOOP)
+            session.log(NO_LOOP)
         session.link.deliver(
             ScriptEnded(
                 worker=session.worker,
-                step=session.page.step,
-                published=session.page.published,
+                step=session.segment.step,
+                published=session.segment.published,
             )
         )
 
     def _on_exit(self) -> None:
         session = self._session
-        if not (self._failed or self._progress.closed_gates or session.released) and session.live:
+        if not (self._failed or self._progress.final_barriers or session.released) and session.live:
             self._ended_early()
-        if not self._failed and self._progress.closed_gates:
-            session.page.finished_step = self._progress.final_step
+        if not self._failed and self._progress.final_barriers:
+            session.segment.finished_step = self._progress.final_step
             session.link.send(
                 WorkerFinished(
                     worker=session.worker,
@@ -181,11 +185,11 @@ class Ends:
         # gloo's threads must not outlive the interpreter's teardown.
         with session.lock:
             fabric = session.fabric
-        if isinstance(fabric, NcclFabric) and self._progress.closed_gates and session.store is not None:
+        if isinstance(fabric, NcclFabric) and self._progress.final_barriers and session.store is not None:
             limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
             fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
         if fabric is not None:
-            fabric.cut()
+            fabric.abort()
             fabric.wait_aborted()
         session.groups.drain()
         session.groups.detach()

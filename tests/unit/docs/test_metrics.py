@@ -19,7 +19,7 @@ from keepstep.controller.metrics import EventCounters
 from keepstep.core.actions import Announce
 from keepstep.core.events import NodeProgressed, Ticked
 from keepstep.core.types import Generation
-from keepstep.wire.shared_memory import _WORD_PHASE, Page
+from keepstep.wire.shared_memory import _WORD_PHASE, WorkerSegment
 from tests.support.needs import needs
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -36,9 +36,11 @@ NAME = re.compile(r"\bkeepstep_[a-z_]+")
 
 
 def test_unknown_worker_phase_is_exported_as_unknown(tmp_path: Path) -> None:
-    with Page.create(str(tmp_path / "page"), 7) as page:
-        page._words[_WORD_PHASE] = 99
-        workers = SimpleNamespace(living=lambda: [SimpleNamespace(number=7, segment=page, pid=os.getpid())])
+    with WorkerSegment.create(str(tmp_path / "page"), 7) as segment:
+        segment._words[_WORD_PHASE] = 99
+        workers = SimpleNamespace(
+            living=lambda: [SimpleNamespace(number=7, segment=segment, pid=os.getpid())]
+        )
         ranks, controller = SimpleNamespace(rank_of=lambda worker: 0), SimpleNamespace(lost_since_s=None)
         text = NodeMetrics("n", 2, workers, ranks, controller).text()  # type: ignore[arg-type]
         assert b'phase="unknown"' in text

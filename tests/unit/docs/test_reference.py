@@ -17,7 +17,7 @@ from keepstep.core.accounting.guarantee import Terms
 from keepstep.core.accounting.job_history import SILENT_S
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
-from keepstep.launcher.health_sources import CLASSES, build_source_runner
+from keepstep.launcher.health_sources import SOURCE_CLASSES, build_source_runner
 from keepstep.ledger.signing import INTERVAL_S
 from keepstep.tools.cost.tables import FORMULAS
 
@@ -51,17 +51,17 @@ def test_guarantee_rules_match_the_constants() -> None:
     for rule in (
         f"`--target` (default {terms.target:.0%})",
         f"`--credit` for a miss (default {terms.credit:.0%})",
-        f"in the last {classify.TORN_DOWN_S:g} s of a job that was told to stop",
+        f"in the last {classify.TEARDOWN_S:g} s of a job that was told to stop",
         "no end and no entry for a day, since a running controller writes one every hour",
         f"rejected the script before its {ORDINALS[classify.SETUP_STEPS + 1]} step",
         f"at the same step {CARDINALS[classify.SAME_FAILURES]} times, in new processes on more than one slot, and not by SIGKILL",
-        f"at most {CARDINALS[classify.MOST_RECOMPUTED]} step in progress was retried",
+        f"at most {CARDINALS[classify.MAX_RECOMPUTED]} step in progress was retried",
         f"an Xid (not {xids}) or a machine check within the last {CARDINALS[int(RECENT_S / 60)]} minutes",
     ):
         assert rule in text, rule
     assert "prints the head of the chain every hour" in " ".join(reference("ledger.md").split())
     resolved = re.findall(r"`([^`]+)`", row_of(reference("guarantee.md"), "| `live migration`"))
-    assert set(resolved) == {outcome.value for outcome in classify.KEPT}
+    assert set(resolved) == {outcome.value for outcome in classify.LOSSLESS_OUTCOMES}
 
 
 def test_every_cost_formula_is_listed_with_its_source() -> None:
@@ -79,7 +79,7 @@ def test_every_built_in_rule_is_listed() -> None:
 
 def test_every_signal_is_listed_with_its_rule() -> None:
     text = reference("signals.md")
-    for name, source in CLASSES.items():
+    for name, source in SOURCE_CLASSES.items():
         assert f"| `{name}` | {generate.escape(source.needs)} |" in text
         for kind, meaning in source.kinds.items():
             row = row_of(text, f"| `{name}` | {'any' if kind == ANY else f'`{kind}`'} |")
@@ -97,7 +97,7 @@ def test_settings_example_configures_every_source(tmp_path: Path, monkeypatch: p
     watch = build_source_runner(options, "n0", 2, tmp_path, lambda text, level: None)
     assert watch is not None
     sources = {runner.source.name: vars(runner.source) for runner in watch._runners}
-    assert tuple(sources) == SOURCES == tuple(CLASSES)
+    assert tuple(sources) == SOURCES == tuple(SOURCE_CLASSES)
     assert {found["_place"].visible for found in sources.values()} == {("4", "5")}
     assert str(sources["kernel"]["_path"]) == "/var/log/kern.log"
     assert sources["prometheus"]["_where"] == "http://localhost:9400/metrics"

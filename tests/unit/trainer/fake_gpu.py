@@ -1,4 +1,6 @@
-"""A GPU's compute stream on a clock that the test holds: of `torch.cuda` what is relied on, and no way to wait for it."""
+"""A fake compute stream on a test-controlled clock. It has the parts of `torch.cuda` in use, and no host
+wait.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +8,20 @@ from collections.abc import Callable
 
 
 class Gpu:
-    """`now_s` is the host's clock; `through_s`: when the stream is through with all that was queued."""
+    """`now_s` is the host's clock, and `busy_until_s` is when the stream finishes its queued work."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
         self.now_s = now_s
-        self.through_s = 0.0
+        self.busy_until_s = 0.0
         self.events = 0
         self.capturing = False
 
     def compute(self, seconds: float) -> None:
-        self.through_s = max(self.through_s, self.now_s()) + seconds
+        self.busy_until_s = max(self.busy_until_s, self.now_s()) + seconds
 
-    def stand_until(self, moment_s: float) -> None:
-        """The stream waits for another one."""
-        self.through_s = max(self.through_s, moment_s)
+    def wait_until(self, moment_s: float) -> None:
+        """Make the stream wait for another one until `moment_s`."""
+        self.busy_until_s = max(self.busy_until_s, moment_s)
 
     def Event(self, enable_timing: bool = False) -> Event:  # noqa: N802 - torch's name
         self.events += 1
@@ -40,7 +42,7 @@ class Event:
 
     def record(self, stream: Gpu) -> None:
         assert stream is self._gpu and not stream.capturing
-        self._passed_s = max(stream.through_s, stream.now_s())
+        self._passed_s = max(stream.busy_until_s, stream.now_s())
 
     def query(self) -> bool:
         return self._passed_s <= self._gpu.now_s()

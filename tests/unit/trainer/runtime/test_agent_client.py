@@ -1,4 +1,6 @@
-"""The line to the agent: it comes back by itself, says again what may have been lost, and gives up in time."""
+"""The agent client reconnects, resends messages that may have been lost, and gives up after the orphan
+timeout.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,7 @@ import pytest
 
 from keepstep.core.events import RecoveryPlanned, Resumed, ScriptFailed, WorkerIdle
 from keepstep.errors import ProtectionError
-from keepstep.trainer.runtime.agent_client import Identity, Link
+from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import ExitReasonReceived, Fenced, Fetch, Fetched, Hello, ReplayLogStored, Welcome
 
@@ -20,10 +22,10 @@ WAIT_S = 20.0
 
 
 class FakeAgent:
-    """Listens at a path, welcomes whoever says Hello, remembers what it heard."""
+    """Listens on a Unix socket, answers Hello with Welcome, and records the messages it receives."""
 
     def __init__(self, path: Path, *, orphan_timeout_s: float = 60.0, first: Any = None) -> None:
-        self.heard: queue.Queue[Any] = queue.Queue()
+        self.messages_seen: queue.Queue[Any] = queue.Queue()
         self.first = first or Welcome(
             job="j", world_size=2, record_bytes=4096, orphan_timeout_s=orphan_timeout_s, advertise="127.0.0.1"
         )
@@ -41,12 +43,12 @@ class FakeAgent:
                 hello = self._next(connection)
                 assert isinstance(hello, Hello)
                 self.connections.append(connection)
-                if hello.role == "pulse":  # on which nothing is said
+                if hello.role == "pulse":  # a liveness socket carries no messages
                     continue
-                self._spoken = connection
+                self._received = connection
                 framing.send_frame(connection, codec.encode(self.first))
                 while (message := self._next(connection)) is not None:
-                    self.heard.put(message)
+                    self.messages_seen.put(message)
             except OSError:
                 return
 
@@ -55,10 +57,10 @@ class FakeAgent:
         return None if frame is None else codec.decode(frame)
 
     def next(self) -> Any:
-        return self.heard.get(timeout=WAIT_S)
+        return self.messages_seen.get(timeout=WAIT_S)
 
     def send(self, message: Any) -> None:
-        framing.send_frame(self._spoken, codec.encode(message))
+        framing.send_frame(self._received, codec.encode(message))
 
     def die(self) -> None:
         self._listener.shutdown(socket.SHUT_RDWR)
@@ -69,7 +71,7 @@ class FakeAgent:
 
 
 class Worker:
-    """One link and what it was told."""
+    """An agent client and the messages it received."""
 
     def __init__(self, path: Path) -> None:
         self.messages: queue.Queue[Any] = queue.Queue()
@@ -77,7 +79,7 @@ class Worker:
         identity = Identity(
             socket_path=str(path), token="t", job="j", worker=3, node="n", slot=0, page_path="", run_dir=""
         )
-        self.link = Link(identity, self.messages.put, self.orphaned.put)
+        self.link = AgentClient(identity, self.messages.put, self.orphaned.put)
         self.link.start()
 
 
@@ -90,25 +92,25 @@ def resumed(generation: int) -> Resumed:
     return Resumed(worker=3, generation=generation, step=5)
 
 
-def test_a_new_agent_hears_the_newest_of_each_kind_in_the_old_order(path: Path) -> None:
+def test_reconnect_resends_latest_message_of_each_type_in_order(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
-    verdict = RecoveryPlanned(
+    rejection = RecoveryPlanned(
         worker=3, generation=1, target=4, course="keep", reason="", connect_s=0.0, vote_s=0.0
     )
-    journal = ReplayLogStored(worker=3, rank=0, data=b"j")
-    sent = [WorkerIdle(worker=3, readiness="warm"), journal, resumed(0), verdict, resumed(1)]
+    replay_log = ReplayLogStored(worker=3, rank=0, data=b"j")
+    sent = [WorkerIdle(worker=3, readiness="warm"), replay_log, resumed(0), rejection, resumed(1)]
     for message in sent:
         assert link.send(message)
     assert [agent.next() for _ in sent] == sent
     agent.die()
     agent = FakeAgent(path)
-    assert [agent.next() for _ in range(4)] == [sent[0], journal, verdict, resumed(1)]
-    agent.send(Fenced(reason="told over the new connection"))
+    assert [agent.next() for _ in range(4)] == [sent[0], replay_log, rejection, resumed(1)]
+    agent.send(Fenced(reason="sent over the new connection"))
     agent.die()
 
 
-def test_a_question_under_way_is_asked_again_and_answered_once(path: Path) -> None:
+def test_pending_fetch_is_resent_and_answered_once(path: Path) -> None:
     agent = FakeAgent(path)
     link = Worker(path).link
     answers: queue.Queue[Fetched] = queue.Queue()
@@ -126,32 +128,32 @@ def test_a_question_under_way_is_asked_again_and_answered_once(path: Path) -> No
     agent.die()
 
 
-def test_the_last_word_of_a_failing_script_waits_until_an_agent_has_heard_it(path: Path) -> None:
+def test_deliver_waits_for_acknowledgement_across_agent_restart(path: Path) -> None:
     agent = FakeAgent(path)
     worker = Worker(path)
     failed = ScriptFailed(worker=3, summary="ValueError", traceback="...")
     delivered = threading.Thread(target=lambda: worker.link.deliver(failed), daemon=True)
     delivered.start()
     assert agent.next() == failed
-    agent.die()  # and with it what it had read and not passed on
+    agent.die()  # loses what it had read but not forwarded
     agent = FakeAgent(path)
     assert agent.next() == failed
     delivered.join(0.2)
-    assert delivered.is_alive(), "nobody has said that it was heard"
+    assert delivered.is_alive(), "no agent has acknowledged it yet"
     agent.send(ExitReasonReceived())
     delivered.join(WAIT_S)
     assert not delivered.is_alive()
     agent.die()
 
 
-def test_without_an_agent_the_process_ends_after_its_time(path: Path) -> None:
+def test_orphan_timeout_fires_without_agent(path: Path) -> None:
     agent = FakeAgent(path, orphan_timeout_s=0.3)
     worker = Worker(path)
     agent.die()
     assert worker.orphaned.get(timeout=WAIT_S) == 0.3
 
 
-def test_a_refused_comeback_is_told_to_the_session(path: Path) -> None:
+def test_rejected_reconnect_is_passed_to_session(path: Path) -> None:
     agent = FakeAgent(path)
     worker = Worker(path)
     agent.die()
@@ -160,6 +162,6 @@ def test_a_refused_comeback_is_told_to_the_session(path: Path) -> None:
     agent.die()
 
 
-def test_an_agent_out_of_reach_at_the_start_is_one_line(path: Path) -> None:
+def test_unreachable_agent_at_startup_raises_protection_error(path: Path) -> None:
     with pytest.raises(ProtectionError, match="cannot be reached"):
         Worker(path)

@@ -1,4 +1,6 @@
-"""A record that cannot be kept costs protection, not the training; in the first steps it is refused."""
+"""A state record that cannot be saved is rejected in the first steps, and later ends protection but not
+training.
+"""
 
 from __future__ import annotations
 
@@ -10,29 +12,31 @@ import pytest
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
 from keepstep.trainer.rank_state.recorder import Recorder
-from keepstep.trainer.runtime.checks import HELD_BEFORE_PASSED, Checks
+from keepstep.trainer.runtime.checks import SUCCESSES_TO_PASS, Checks
 from keepstep.trainer.state.registry import Protected
-from keepstep.wire.shared_memory import Page
+from keepstep.wire.shared_memory import WorkerSegment
 
 LINEAGE = "0" * 32
 
 
 class Rank:
-    """A recorder with a dict of its own, and what its checks told."""
+    """A recorder with a per-rank dict, and the events that its checks sent."""
 
     def __init__(self, folder: Path, limit: int = 64 << 10) -> None:
-        self.told: list[object] = []
+        self.events: list[object] = []
         self.own = {"text": ""}
         protected = Protected()
         protected.add_per_rank(own=self.own)
-        self.page = Page.create(str(folder / "page"), 7, 1 << 20)
-        self.recorder = Recorder(self.page, protected, limit, Checks(7, self.told.append, lambda text: None))
+        self.segment = WorkerSegment.create(str(folder / "page"), 7, 1 << 20)
+        self.recorder = Recorder(
+            self.segment, protected, limit, Checks(7, self.events.append, lambda text: None)
+        )
 
     def step(self, number: int) -> None:
-        self.recorder.write_gate(number, LINEAGE, None, 0)
+        self.recorder.write_barrier(number, LINEAGE, None, 0)
 
 
-def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later(
+def test_oversized_record_is_rejected_early_and_ends_protection_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("keepstep.trainer.rank_state.recorder.MAX_STATE_BYTES", 1 << 16)
@@ -42,16 +46,16 @@ def test_a_record_above_the_limit_is_refused_at_first_and_costs_protection_later
         rank.step(2)
     rank.own["text"] = ""
     rank.step(9)
-    assert rank.told == [] and rank.page.sums().record_bytes > 0
+    assert rank.events == [] and rank.segment.sums().record_bytes > 0
     rank.own["text"] = "x" * 100_000
     for number in range(10, 13):
         rank.step(number)
-    [failed] = rank.told
+    [failed] = rank.events
     assert isinstance(failed, SelfCheckFailed) and failed.worker == 7 and failed.step == 10
     assert "the limit is 65536" in failed.reason and "per rank own" in failed.reason
 
 
-def test_a_full_memory_is_told_once_and_again_when_records_are_kept_for_a_while(
+def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rank = Rank(tmp_path)
@@ -61,12 +65,12 @@ def test_a_full_memory_is_told_once_and_again_when_records_are_kept_for_a_while(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(rank.page, "write_record", full)
+        patch.setattr(rank.segment, "write_record", full)
         for number in (2, 3):
             rank.step(number)
-    assert [type(event) for event in rank.told] == [SelfCheckFailed]
-    for number in range(4, 4 + HELD_BEFORE_PASSED - 1):
+    assert [type(event) for event in rank.events] == [SelfCheckFailed]
+    for number in range(4, 4 + SUCCESSES_TO_PASS - 1):
         rank.step(number)
-    assert len(rank.told) == 1, "not believed at once"
+    assert len(rank.events) == 1, "one success must not clear the failure"
     rank.step(99)
-    assert rank.told[1:] == [SelfCheckPassed(worker=7, check="record")]
+    assert rank.events[1:] == [SelfCheckPassed(worker=7, check="record")]
