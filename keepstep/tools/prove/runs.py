@@ -56,7 +56,7 @@ class Proof:
     identical: bool | None = None
     first_difference: Difference | None = None
     cause: str = ""
-    find_injections: list[Injection] = field(default_factory=list)
+    injections: list[Injection] = field(default_factory=list)
     incidents: list[dict[str, Any]] = field(default_factory=list)
     recomputed_steps: int = 0
     committed_steps_lost: int = 0
