@@ -36,6 +36,10 @@ TABLES = {
         "Step time relative to plain DDP, 0.8M parameters": "{ratio_0p8m:.3f}",
         "Step time relative to plain DDP, 16M parameters": "{ratio_16m:.3f}",
     },
+    "replica_check": {
+        "Share of step time, 0.8M parameters": "{check_share_0p8m:.2%}",
+        "Share of step time, 16M parameters": "{check_share_16m:.2%}",
+    },
     "acknowledgement": {
         "Time added per step by the backup acknowledgement (median)": "{gate_ack_ms:.2f} ms",
         "Step time of that job (median)": "{step_ms:.1f} ms",
