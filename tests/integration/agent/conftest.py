@@ -16,6 +16,7 @@ from websockets.asyncio.server import ServerConnection, serve
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
+from keepstep.controller.agents.connection import HEARTBEAT
 from keepstep.core.actions import Announce, StartWorker
 from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
@@ -43,9 +44,7 @@ class Node:
         self.agent: Agent
         self.running: asyncio.Task[None]
         self.url = ""
-        self.rejection_reason: tuple[int, str] | None = (
-            None  # if set, the close code and reason for every new agent
-        )
+        self.rejection_reason: tuple[int, str] | None = None  # close code and reason for every new agent
         self.rejected = 0
         self._server: Any = None
         self._connections: dict[str, ServerConnection] = {}
@@ -94,7 +93,7 @@ class Node:
         self._connections[hello.node] = socket
         self._connected.set()
         async for data in socket:
-            if not data:
+            if data == HEARTBEAT:
                 self.heartbeats_s.append(time.monotonic())
                 continue
             message = to_local_time(decode(data), time.monotonic())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import subprocess
@@ -214,9 +213,9 @@ def test_workers_of_another_protocol_version_are_left_running(node: Any) -> None
             # The controller has a different version.
             n.rejection_reason = (
                 4400,
-                "agent speaks protocol 1, this controller 2: install the same Keepstep",
+                "the agent uses protocol 1, the controller 2: install the same Keepstep version",
             )
-            await rejected(ProtectionError, "this controller 2: .*; workers 8 are left running")
+            await rejected(ProtectionError, "the controller 2: .*; workers 8 are left running")
 
             n.rejection_reason = None
             n.agent = Agent(n.agent._config)
@@ -302,7 +301,6 @@ def test_agent_sends_heartbeats_at_the_configured_interval(node: Any) -> None:
     async def scenario() -> None:
         async with node(IDLE_WORKER) as n:
             await n.until(lambda: len(n.heartbeats_s) >= 5, "no heartbeats")
-            with contextlib.suppress(IndexError):
-                assert n.heartbeats_s[4] - n.heartbeats_s[0] > 0.5, "far more often than every 0.25 s"
+            assert n.heartbeats_s[4] - n.heartbeats_s[0] > 0.5, "far more often than every 0.25 s"
 
     asyncio.run(scenario())

@@ -311,6 +311,6 @@ time.sleep(60)
             await n.start(0, 1)
             await n.announce(3, 0, 1)
             suspected = await n.event(WorkerSuspected)
-            assert suspected.worker == 0 and "in phase step while others wait" in suspected.reason
+            assert suspected.worker == 0 and "in phase step while other ranks wait" in suspected.reason
 
     asyncio.run(scenario())

@@ -35,13 +35,13 @@ INVALID_MESSAGES = {
     'FailureReported(worker=0, generation=0, reason="of another")': "worker 1 sent a message as worker 0",
     'FailureReported(worker=1, generation=7, reason="")': "generation 7 was never announced, the newest is 0",
     'FailureReported(worker=1, generation=0, reason="", step=-1)': "step cannot be -1",
-    'FingerprintTaken(worker=1, rank=2, step=1, shard="", digest="")': "there is no rank 2 in a world of 2",
+    'FingerprintTaken(worker=1, rank=2, step=1, shard="", digest="")': "there is no rank 2 with world size 2",
     'FingerprintTaken(worker=1, rank=0, step=1, shard="", digest="")': "runs rank 1 but sent a message for rank 0",
     'ReplayLogStored(worker=1, rank=0, data=b"")': "runs rank 1 but sent a message for rank 0",
     "StateReceived(worker=1, generation=0, transfer_s=0.1, bytes=-4, sources=())": "bytes cannot be -4",
     "Resumed(worker=1, generation=0, step=1 << 60)": "step cannot be 1152921504606846976",
     f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=1 << 60),))": "'parameters' cannot be 1152921504606846976",
-    f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=9, largest={{'w': 10}}),))": "larger than all of it",
+    f"StateDescribed({DESCRIBED}, parts=(StatePart({PART}, bytes=9, largest={{'w': 10}}),))": "larger than the whole part",
     "WorkerExited(worker=1, status=0)": "WorkerExited is not a valid message from a worker",
 }
 
@@ -99,7 +99,7 @@ def test_invalid_counter_is_blamed_only_on_its_worker(node: Any) -> None:
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
-            assert suspected.reason.startswith("it breaks the protocol") and suspected.published == 0
+            assert suspected.reason.startswith("protocol violation") and suspected.published == 0
             assert "published cannot be 9007199254740993" in suspected.reason
             await n.until(lambda: any(getattr(e, "steps", {}).get(0) == 3 for e in n.events), "progress")
             reported = [event for event in n.events if isinstance(event, NodeProgressed)]

@@ -61,4 +61,4 @@ def test_backfill_job_is_evicted_for_a_replacement_and_resumes(references: Path,
     assert finished["runs"] == 2 and finished["resumes_without_flag"] == 0
     assert finished["same"], "the resumed job must match an uninterrupted one"
     assert finished["loss_decrease"] > 1
-    assert "fill job 1 must leave slot 2 of node0: its spare is needed for rank 1" in ended.output
+    assert "evicting backfill job 1 from slot 2 of node0: its spare is needed for rank 1" in ended.output

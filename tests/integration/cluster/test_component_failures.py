@@ -89,8 +89,8 @@ def test_restarted_agent_adopts_the_running_workers(references: Path, tmp_path: 
         permit(tmp_path, 1000)
         assert_matches_baseline(job, baseline, incidents=2)
         reasons = [incident["reason"] for incident in job.ledger("incident_closed")]
-    assert "rank 1: worker 1 is gone while its agent was away" in reasons[0]
-    assert "rank 2: worker 2 was ended by SIGKILL" in reasons[1], "an adopted worker's exit must be detected"
+    assert "rank 1: worker 1 is gone while its agent was disconnected" in reasons[0]
+    assert "rank 2: worker 2 was killed by SIGKILL" in reasons[1], "an adopted worker's exit must be detected"
 
 
 def test_training_continues_while_the_controller_is_stopped_or_killed(
@@ -105,7 +105,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         time.sleep(5.0)  # the guaranteed duration, far longer than any heartbeat timeout
         job.signal_controller(signal.SIGCONT)
         advance_steps(job)
-        assert job.status()["incidents"] == 0 and "silent" not in job.controller.output
+        assert job.status()["incidents"] == 0 and "heartbeat" not in job.controller.output
         assert state_of(job, "node0") == "connected"
 
         another = subprocess.run(
@@ -129,7 +129,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         assert later is not None
         later.process.send_signal(signal.SIGSTOP)
         job.controller = job._start(job._command)
-        job.wait_until(lambda: "rank 2: worker 2 was ended" in job.controller.output, 30.0, "the death")
+        job.wait_until(lambda: "rank 2: worker 2 was killed" in job.controller.output, 30.0, "the death")
         later.process.send_signal(signal.SIGCONT)
         job.wait_until(lambda: stages(job) == ["running"], 60.0, "the backfill job to start", poll_s=0.1)
         live = {
@@ -152,15 +152,15 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         permit(tmp_path, 1000)
         assert_matches_baseline(job, baseline, incidents=2)
         incident, with_node = job.ledger("incident_closed")
-        assert "is lost with node spare0" in with_node["reason"]
+        assert "was lost with node spare0" in with_node["reason"]
         assert [victim["rank"] for victim in with_node["victims"]] == [1, 2]
         assert with_node["resolution"] == "rebuilt" and with_node["bit_exact"]
-        assert "rank 1: worker 1 was ended by SIGKILL" in incident["reason"]
+        assert "rank 1: worker 1 was killed by SIGKILL" in incident["reason"]
         assert incident["resolution"] == "rebuilt" and incident["bit_exact"]
         assert [victim["rank"] for victim in incident["victims"]] == [1, 2], (
             "the next controller must recover both ranks"
         )
-        assert "it goes on from entry" in job.controller.output
+        assert "resuming from ledger entry" in job.controller.output
         assert [note["incident"] for note in seen] == [1] and seen[0]["stands"]
 
         with LedgerReader(job.run.ledger) as ledger:
@@ -169,7 +169,10 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         third = subprocess.run(
             job._command, env=job.environment, cwd=tmp_path, capture_output=True, text=True, timeout=60
         )
-    assert third.returncode == 2 and "it has ended (exit code 0): choose another --log-dir" in third.stderr
+    assert (
+        third.returncode == 2
+        and "a run that has ended (exit code 0): choose another --log-dir" in third.stderr
+    )
 
 
 def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Path) -> None:
@@ -183,7 +186,7 @@ def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Pa
         assert node.agent is not None
         node.agent.process.send_signal(signal.SIGUSR1)
         assert node.agent.process.wait(30) == 128 + signal.SIGUSR1, node.agent.output
-        assert "this node's ranks have 0.3 s to move away, then it leaves" in node.agent.output
+        assert "draining this node, which leaves the job within 0.3 s" in node.agent.output
         node.start("--isolation-timeout", "2")
         job.wait_until(
             lambda: (
@@ -198,7 +201,7 @@ def test_isolated_node_stops_ranks_that_are_blocked_in_a_collective(tmp_path: Pa
         kill(job.controller.process)
         assert node.agent is not None
         assert node.agent.process.wait(60) == 75, node.agent.output
-        assert node.workers() == {} and "the controller was gone for 2 s" in node.agent.output
+        assert node.workers() == {} and "the controller was unreachable for 2 s" in node.agent.output
     assert list(Path("/dev/shm").glob(f"keepstep-{job.job}*")) == []
 
 
@@ -221,7 +224,7 @@ def test_printed_restart_command_includes_settings_from_the_environment(
     cd, _, command = shown.partition(" && ")
     second = Process(["sh", "-c", f"{cd} && exec env {command}"], tmp_path / "else", "second", plain)
     try:
-        wait_for(lambda: "it goes on from entry" in second.output, second)
+        wait_for(lambda: "resuming from ledger entry" in second.output, second)
         assert "8 ranks" in second.output
     finally:
         kill(second.process)

@@ -54,11 +54,9 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         for node in range(3):
             job.start(node)
         job.until(lambda: job.hot_spares() == 1, "a hot spare")
-        job.until(lambda: "node1 or node2 goes on with the job" in job.output(0), "two followers")
+        job.until(lambda: "node1 or node2 will take over the job" in job.output(0), "two followers")
         output = keepstep("status", "--run", str(job.run_dir(0)))
-        assert re.search("should the controller be lost, one of node., node. goes on in its place", output), (
-            output
-        )
+        assert re.search("if the controller fails, one of node., node. will replace it", output), output
         permit(tmp_path, 20)
         job.until(lambda: job.reached(10), "step 10")
         for process in (job.processes[0], *workers_of(job.run_dir(0)).values()):
@@ -72,16 +70,18 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         address = run_dir.address()
         assert address is not None
         old_status = keepstep("status", "--run", str(job.run_dir(0)))
-        assert f"the job goes on there:\n  keepstep status --join {address.url}" in old_status
+        assert f"the job continues there:\n  keepstep status --join {address.url}" in old_status
         with LedgerReader(run_dir.ledger) as ledger:
             (closed,) = [entry.value() for entry in ledger.entries() if entry.kind == "incident_closed"]
         assert closed["total_s"] > 2, "the incident must include the time without a controller"
 
         # Kill only the controller process. Its node restarts it from the same ledger.
         psutil.Process(address.pid).kill()
-        job.until(lambda: console(run_dir).count("it goes on from entry") == 2, "the same controller again")
+        job.until(
+            lambda: console(run_dir).count("resuming from ledger entry") == 2, "the same controller again"
+        )
         for node in (1, 2):
-            job.until(lambda: job.output(node).count("the controller is back") == 2, f"node {node}")  # noqa: B023
+            job.until(lambda: job.output(node).count("reconnected to the controller") == 2, f"node {node}")  # noqa: B023
 
         # A restarted launcher is given the old controller address and finds the new one.
         for node in (1, 2):
@@ -89,7 +89,7 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
             job.processes[node].wait()
             job.start(node)
             job.until(
-                lambda: f"the agent of node{node} is connected again" in console(run_dir),  # noqa: B023
+                lambda: f"the agent of node{node} has reconnected" in console(run_dir),  # noqa: B023
                 f"node {node}",
             )
 
@@ -97,10 +97,10 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         job.start(0)
         assert job.processes[0].wait(60) == 2, job.logs()
         error = job.output(0).splitlines()[-1]
-        assert "another node has taken its place" in error and "keepstep agent --join http" in error
+        assert "another node has replaced it" in error and "keepstep agent --join http" in error
 
         shown = keepstep("status", "--run", str(run_dir.path))
-        assert "running" in shown and "goes on in its place" not in shown, (
+        assert "running" in shown and "will replace it" not in shown, (
             "two nodes are too few for another failover"
         )
         permit(tmp_path, 1000)
@@ -120,7 +120,7 @@ def test_suspended_node_0_exits_when_resumed_after_failover(tmp_path: Path) -> N
     try:
         for node in range(3):
             job.start(node)
-        job.until(lambda: "node1 or node2 goes on with the job" in job.output(0), "two followers")
+        job.until(lambda: "node1 or node2 will take over the job" in job.output(0), "two followers")
         permit(tmp_path, 10)
         job.until(lambda: job.reached(9), "step 9")
         suspended = [psutil.Process(job.processes[0].pid), *workers_of(job.run_dir(0)).values()]
@@ -133,7 +133,7 @@ def test_suspended_node_0_exits_when_resumed_after_failover(tmp_path: Path) -> N
         assert job.processes[0].wait(30) == 75, job.logs()
         assert not workers_of(job.run_dir(0))
         run_dir = controller_dir(tmp_path)
-        assert run_dir is not None and "node0 is connected" not in console(run_dir)
+        assert run_dir is not None and "node0 has reconnected" not in console(run_dir)
         with LedgerReader(run_dir.ledger) as ledger:
             (closed,) = [entry.value() for entry in ledger.entries() if entry.kind == "incident_closed"]
         assert closed["total_s"] > 2, "the incident must include the stall"
@@ -157,7 +157,7 @@ def test_job_survives_two_consecutive_failovers(references: Path, tmp_path: Path
     layout = {"ranks_per_node": 1, "spare_nodes": 2, "spares": 2}
     with cluster(tmp_path, arguments, **layout, permitted=6, options=FAST_FAILOVER) as job:
         job.wait_for_spares(["hot", "hot"])
-        job.wait_until(lambda: "goes on with the job" in job.controller.output, 30, "followers")
+        job.wait_until(lambda: "will take over the job" in job.controller.output, 30, "followers")
         job.signal_controller(signal.SIGKILL)
         job.wait_until(lambda: controller_dir(tmp_path), 60, "another controller")
         permit(tmp_path, 20)

@@ -55,7 +55,9 @@ def test_follow_includes_new_nodes_and_survives_a_controller_restart(
             wait_for_text("starts", 2)
             job.signal_controller(signal.SIGKILL)
             job.controller.process.wait(10)
-            job.wait_until(lambda: "the controller is away" in stderr_file.read_text(), 30, "the warning")
+            job.wait_until(
+                lambda: "the controller is unavailable" in stderr_file.read_text(), 30, "the warning"
+            )
             (tmp_path / "continues").touch()
             job.controller = job._start(job._command)
             wait_for_text("continues", 2)
@@ -66,10 +68,10 @@ def test_follow_includes_new_nodes_and_survives_a_controller_restart(
         finally:
             follower.kill()
             follower.wait()
-    assert stderr_file.read_text().count("the controller is away") == 1
+    assert stderr_file.read_text().count("the controller is unavailable") == 1
     head_logs = logs(run)
     assert (head_logs.returncode, head_logs.stdout) == (0, "")
-    assert "without node0, late" in head_logs.stderr and head_logs.stderr.count("\n") == 1
+    assert "missing the logs of node0, late" in head_logs.stderr and head_logs.stderr.count("\n") == 1
     node_logs = logs(str(job.nodes["node0"].run_dir))
     assert node_logs.returncode == 0 and not node_logs.stderr
     for word in ("starts", "continues", "ends"):

@@ -52,7 +52,7 @@ def test_killed_node_is_replaced_bit_identically(
     took = [kill_to_next_new_step_s(reports, rank, killed_s) for rank in ranks]
     print("node loss to the next new step:", took)
     # The survivors' failure reports detected the loss, not a timeout. For timings see benchmarks/recovery.py.
-    assert "its agent's connection broke, and " in incident["reason"]
+    assert "its agent disconnected and " in incident["reason"]
     assert all(one is not None and one < MAX_RECOVERY_S for one in took), took
 
 
@@ -67,7 +67,7 @@ def test_node_with_all_processes_stopped_is_replaced(references: Path, tmp_path:
         job.nodes["node0"].resume()
         permit(tmp_path, 1000)
         assert_matches_baseline(job, baseline)
-        assert "has said nothing, and no step was finished" in job.ledger("incident_closed")[0]["reason"]
+        assert "sent no heartbeat and no step completed" in job.ledger("incident_closed")[0]["reason"]
 
 
 def test_observe_mode_reports_a_lost_node_without_recovering(tmp_path: Path) -> None:
@@ -82,7 +82,7 @@ def test_observe_mode_reports_a_lost_node_without_recovering(tmp_path: Path) -> 
         shown = keepstep("incidents", "show", "1", "--run", str(job.run.path))
         assert len(job.ledger("generation")) == 1
     assert f"node {lost.name} is lost" in shown or f"lost with node {lost.name}" in shown, shown
-    assert "would append generation 1 and promote worker" in shown and "observed only" in shown, shown
+    assert "would start generation 1 and promote worker" in shown and "observed only" in shown, shown
     assert_survivor_diagnostics(job, "node1" if lost.name == "node0" else "node0", tmp_path)
 
 
@@ -91,7 +91,7 @@ def assert_survivor_diagnostics(job: Cluster, survivor: str, folder: Path) -> No
     shutil.rmtree(job.nodes[survivor].folder)
     archive = folder / "bundle.tar.gz"
     shown_text = keepstep("incidents", "bundle", "1", "--run", str(job.run.path), "--out", str(archive))
-    assert survivor in shown_text.partition("evidence from ")[2].splitlines()[0].split(", "), shown_text
+    assert survivor in shown_text.partition("diagnostics from ")[2].splitlines()[0].split(", "), shown_text
     with tarfile.open(archive) as tar:
         files = {entry.name: tar.extractfile(entry) for entry in tar}
         tails = [
@@ -99,11 +99,7 @@ def assert_survivor_diagnostics(job: Cluster, survivor: str, folder: Path) -> No
         ]
     assert any(b"Traceback" in tail for tail in tails), list(files)
     shown_text = keepstep("logs", "--run", str(job.run.path))
-    assert (
-        "Traceback" in shown_text
-        and f"of {survivor}" in shown_text
-        and "only the last lines are here" in shown_text
-    ), shown_text
+    assert "Traceback" in shown_text and f"only the last lines of {survivor}" in shown_text, shown_text
 
 
 def test_replace_unit_node_moves_all_ranks_of_a_node_together(references: Path, tmp_path: Path) -> None:
@@ -127,7 +123,7 @@ def test_replace_unit_node_moves_all_ranks_of_a_node_together(references: Path, 
         assert code == 0, output
         assert {job.node_of_rank(rank).name for rank in (2, 3)} == {"node1"}
         code, output = run_cli_while_training(job.run.path, tmp_path / "permit", 60, "undrain", "spare0")
-        assert (code, output) == (0, "spare0 may be used again\n")
+        assert (code, output) == (0, "spare0 is back in service\n")
         job.wait_for_spares(["hot", "hot"])
 
         permit(tmp_path, 1000)
@@ -136,7 +132,7 @@ def test_replace_unit_node_moves_all_ranks_of_a_node_together(references: Path, 
         agent.process.send_signal(signal.SIGTERM)
         job.wait_until(lambda: agent.exit_code is not None, 60.0, "the agent to leave")
         assert agent.exit_code == 0, agent.output
-        assert "has left the job after SIGTERM, its ranks play elsewhere" in agent.output
+        assert "has left the job after SIGTERM, and its ranks were migrated" in agent.output
         assert_matches_baseline(job, baseline, incidents=3)
         died, *moves = job.ledger("incident_closed")
         ranks = [body["ranks"] for body in job.ledger("generation")]
@@ -172,7 +168,8 @@ def test_no_false_alarm_from_cpu_load_slow_checkpoint_or_stopped_controller(
         assert_matches_baseline(job, baseline, incidents=0)
         # A spare that is declared lost is replaced without an incident, so count the workers too.
         assert workers_started(job) == started and len(started) == 6
-        assert "is lost" not in job.controller.output and "is suspected" not in job.controller.output
+        for alarm in ("is lost", "was lost", "is considered failed"):
+            assert alarm not in job.controller.output
         steps = job.reports().lines[0]
     saved_s = next(b.time_s - a.time_s for a, b in pairwise(steps) if b.step == 80)
     assert saved_s > 30.0
@@ -209,7 +206,7 @@ def assert_doctor_passes(job: Cluster) -> None:
         timeout=60,
     )
     found = {check["name"]: check for check in json.loads(shown_text.stdout)["checks"]}
-    assert f"serves job {job.job}" in found[f"controller {job.url.removeprefix('http://')}"]["found"]
+    assert f"runs job {job.job}" in found[f"controller {job.url.removeprefix('http://')}"]["found"]
     assert found["clock"]["outcome"] == found["clocks of nodes"]["outcome"] == "ok", shown_text.stdout
     assert found["clocks of nodes"]["found"].startswith("3 nodes")
     assert found["network"]["outcome"] == "ok" and "3 of 3 links" in found["network"]["found"], (
@@ -231,7 +228,9 @@ def test_controller_waits_for_the_last_replica_when_all_ranks_are_stopped(
         workers = job.nodes["node0"].workers()
         for worker in (0, 1):
             workers[worker].suspend()
-        job.wait_until(lambda: "nobody else has its state" in job.controller.output, 30, "the last copy")
+        job.wait_until(
+            lambda: "holds the only copy of its state" in job.controller.output, 30, "the last copy"
+        )
         output = re.search(
             r"rank \d: worker (\d) is stopped.*kill -CONT (\d+) on node0", job.controller.output
         )

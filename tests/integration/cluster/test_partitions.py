@@ -6,6 +6,7 @@ Packets are dropped silently, as by a failed switch. No connection is refused or
 from __future__ import annotations
 
 import json
+import re
 import time
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,8 @@ from tests.integration.nodes import Cluster, Node, assert_matches_baseline, clus
 
 ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 EVERY_STEP = {"KEEPSTEP_FINGERPRINT": "steps"}
-# Heartbeats detect a partition within 2 s on an idle machine (benchmarks/recovery.py). Other checks take 30
-# s.
+# Heartbeats detect a partition within 2 s on an idle machine (benchmarks/recovery.py). Other checks take
+# 30 s.
 MAX_RECOVERY_S = 10.0
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -105,7 +106,7 @@ def test_node_with_a_one_way_partition_is_replaced(
         job.wait_for_spares(["hot", "hot"])
         # Wait for replication to settle: a message in flight at the partition would block the notice of
         # replacement.
-        job.wait_until(lambda: "goes on with the job" in job.controller.output, 30, "followers")
+        job.wait_until(lambda: "will take over the job" in job.controller.output, 30, "followers")
         permit(tmp_path, 1000)
         job.wait_for_step(10)
         cut_s = time.time()
@@ -121,9 +122,12 @@ def test_node_with_a_one_way_partition_is_replaced(
             job.wait_until(lambda: not node.workers(), 30, "the end of its workers")
         else:  # they cannot receive anything
             assert node.agent is not None and node.agent.process.wait(60) == 75, job.last_output()
-            assert "the controller was gone for 5 s" in node.agent.output and not node.workers()
+            assert "the controller was unreachable for 5 s" in node.agent.output and not node.workers()
         reason = job.ledger("incident_closed")[0]["reason"]
-    assert f"is lost with node {victim} (it was silent for" in reason and "cannot reach it either" in reason
+    assert (
+        f"was lost with node {victim} (it sent no heartbeat for" in reason
+        and "cannot reach it either" in reason
+    )
 
 
 def test_node_rejoins_only_with_new_workers_after_a_short_partition(references: Path, tmp_path: Path) -> None:
@@ -152,10 +156,13 @@ def test_node_rejoins_only_with_new_workers_after_a_short_partition(references: 
             lambda: not set(old) & set(node.workers()), 30, "the end of the old workers", poll_s=0.1
         )
         for number in old:
-            assert "leaves: " in (node.run_dir / "logs" / f"worker-{number}.stderr").read_text()
+            assert re.search("exit(s|ing): ", (node.run_dir / "logs" / f"worker-{number}.stderr").read_text())
         job.wait_for_spares(["hot", "hot"])
         assert sorted(worker_nodes(job)[number] for number in node.workers()) == ["node1", "node1"]
-        assert "node node1 is heard again; it was given up while it was silent" in job.controller.output
+        assert (
+            "node node1 is responding again; it was declared lost while its heartbeats were missing"
+            in job.controller.output
+        )
 
         job.wait_for_step(35)
         job.nodes["spare0"].kill()  # the rejoined node must supply the replacements
@@ -190,7 +197,7 @@ def test_node_stops_its_workers_in_a_long_partition_and_can_rejoin(references: P
         sleep_through_recovery(job, node)
         assert_recovered_quickly(job, node, cut_s)
         assert node.agent.process.wait(60) == 75, node.agent.output
-        assert "the controller was gone for 5 s" in node.agent.output
+        assert "the controller was unreachable for 5 s" in node.agent.output
         assert not node.workers()
         assert_nothing_committed_after(job, node)
 

@@ -75,7 +75,7 @@ def test_agent_tries_each_address_of_the_controllers_host_name(tmp_path: Path) -
             job.url = f"http://meeting:{PORT}"
             node = job.add("named", slots=1, address=address, prefix=net.inside("named"))
             job.wait_until(
-                lambda: node.agent is not None and "named takes part in job" in node.agent.output,
+                lambda: node.agent is not None and "named joined job" in node.agent.output,
                 30,
                 "the agent",
             )
@@ -101,10 +101,13 @@ def test_node_behind_nat_is_rejected_with_an_explanation(tmp_path: Path) -> None
 
         code, output = join("--node", "behind")
         assert code == 1
-        assert f"no connection from here to {INSIDE}:" in output and f"(you come from {outside})" in output
-        assert f"it says that others reach it at {INSIDE}:" in job.controller.output
+        assert (
+            f"the controller cannot connect to {INSIDE}:" in output
+            and f"(the agent connects from {outside})" in output
+        )
+        assert f"its advertised address {INSIDE}:" in job.controller.output
         code, output = join("--advertise", outside)
-        assert code == 2 and "outside address of a translating router (NAT) cannot serve" in output
+        assert code == 2 and "external address of a NAT router does not work" in output
 
 
 def test_node_that_reaches_the_controller_but_not_its_agent_gets_an_error(tmp_path: Path) -> None:
@@ -129,8 +132,10 @@ def test_node_that_reaches_the_controller_but_not_its_agent_gets_an_error(tmp_pa
             try:
                 _, output = other.communicate(timeout=60)
                 assert other.returncode == 2, output
-                assert f"{outside}:{PORT} answers, but the agent of that machine is not reached" in output
-                assert f"from here at {INSIDE}:" in output and "with --advertise ADDRESS" in output
+                assert f"{outside}:{PORT} responds, but the agent on that machine is unreachable" in output
+                assert (
+                    f"at its advertised address {INSIDE}:" in output and "with --advertise ADDRESS" in output
+                )
             finally:
                 other.kill()
                 head.terminate()

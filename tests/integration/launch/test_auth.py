@@ -68,7 +68,7 @@ def test_bad_credentials_get_a_one_line_error(
     wrong.write_text("not-the-token-of-this-job")
 
     code, line = agent(tmp_path, url, wrong, good)
-    assert code == 2 and "does not know this token" in line
+    assert code == 2 and "rejected the token" in line
     code, line = agent(tmp_path, url, token, foreign.issue("agent"))
     assert code == 2 and "is not signed by the authority in --tls-ca" in line
     mixed = TlsFiles(cert=foreign.issue("mixed").cert, key=str(foreign.folder / "mixed.key"), ca=good.ca)
@@ -79,16 +79,16 @@ def test_bad_credentials_get_a_one_line_error(
     code, line = agent(tmp_path, url.replace("127.0.0.1", "localhost"), token, good)
     assert code == 2 and "is for another host" in line
     code, line = agent(tmp_path, url, token, None)
-    assert code == 2 and "give --tls-cert, --tls-key and --tls-ca too" in line
+    assert code == 2 and "requires --tls-cert, --tls-key and --tls-ca" in line
     code, line = agent(tmp_path, url.removeprefix("https://"), token, None)
-    assert code == 1 and "it may want TLS" in line
+    assert code == 1 and "it may require TLS" in line
     token.chmod(0o644)
     code, line = agent(tmp_path, url, token, good)
     assert code == 2 and "can be read by others" in line
     token.chmod(0o600)
     reader = controller.run.read_token_file
     code, line = agent(tmp_path, url, reader, good)
-    assert code == 1 and "may only read" in line
+    assert code == 1 and "token is read-only" in line
 
 
 def test_job_runs_over_tls_without_leaking_the_token(

@@ -28,7 +28,7 @@ def test_job_matches_baseline_after_losing_a_node_and_the_head_launcher(
     try:
         for node in range(4):
             if node == 3:  # joins after the other spare node, so only its rack can make it the first choice
-                job.until(lambda: "takes part in job" in job.output(2), "node 2")
+                job.until(lambda: "joined job" in job.output(2), "node 2")
             job.start(node)
         job.until(lambda: job.hot_spares() == 2, "two hot spares")
 
@@ -38,7 +38,7 @@ def test_job_matches_baseline_after_losing_a_node_and_the_head_launcher(
         job.processes[1].wait()
         job.start(1)
         job.until(
-            lambda: "the agent of node1 is connected again" in job.output(0), "the second launcher of node 1"
+            lambda: "the agent of node1 has reconnected" in job.output(0), "the second launcher of node 1"
         )
         assert before and workers_of(job.run_dir(1)) == before, job.logs()
         permit(tmp_path, 20)

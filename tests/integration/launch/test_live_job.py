@@ -52,7 +52,7 @@ def assert_readable_remotely(job: FakeWorkerJob, incident: Any, capsys: pytest.C
     named = ("--join", job.address().url, "--token-file", str(job.run_dir / "token.read"))
     assert json.loads(cli("incidents", *named, "show", "1", "--json")) == incident
     assert json.loads(cli("status", *named, "--json"))["live"]
-    assert "worker 2 on node0 plays rank 1" in cli("logs", *named, "--rank", "1")
+    assert "worker 2 on node0 runs rank 1" in cli("logs", *named, "--rank", "1")
     assert json.loads(cli("replicas", *named, "--json"))["live"]
     file = RunDirectory(job.run_dir).address_file
     before = file.read_text()
@@ -94,7 +94,7 @@ def test_incident_is_readable_during_and_after_the_job(
     job.until(job.training)
     assert_watch_redraws(job)
     job.worker(1).kill()
-    job.until(lambda: "incident 1 is over" in job.output)
+    job.until(lambda: "incident 1 resolved" in job.output)
     job.until(
         lambda: "blame" in job.incidents("show", "1")
     )  # diagnostics may arrive after the incident closes
@@ -134,7 +134,7 @@ def test_observe_mode_logs_actions_without_taking_them(launch: Callable[..., Fak
     assert_cleaned_up(job)
 
 
-# ---- unauthenticated clients-----------------------------------------------------------------------
+# ---- unauthenticated clients ----------------------------------------------------------------------
 
 
 def test_every_endpoint_rejects_a_wrong_token(launch: Callable[..., FakeWorkerJob]) -> None:

@@ -44,7 +44,7 @@ FREQUENT_HEADS = (
 LOGGED_HEAD = re.compile(r"ledger: [1-9]\d* entries, head ([0-9a-f]{64})")
 
 
-# ---- normal exit ----- -----------------------------------------------------------------------------
+# ---- normal exit ----------------------------------------------------------------------------------
 
 
 def signing(folder: Path) -> tuple[str, ...]:
@@ -109,7 +109,7 @@ def test_modules_and_programs_launch_as_under_torchrun(
     assert_cleaned_up(job)
 
 
-# ---- signals ----- --------------------------------------------------------------------------------
+# ---- signals --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ def test_signal_shuts_the_job_down_gracefully(
     job.process.send_signal(number)
     assert job.end() == code
     assert_cleaned_up(job)
-    assert "ending the job in order" in job.output and "\nTraceback" not in job.output
+    assert "stopping the job gracefully" in job.output and "\nTraceback" not in job.output
     assert ("] KeyboardInterrupt" in job.output) == (job.process.returncode == 130)
 
 
@@ -132,7 +132,7 @@ def test_second_ctrl_c_kills_workers_that_ignore_the_first(launch: Callable[...,
     job = launch(*TWO_AND_A_SPARE, "--shutdown-timeout", "100", *LONG, "--ignore-signals", "--child")
     job.until(job.training)
     job.process.send_signal(signal.SIGINT)
-    job.until(lambda: "ending the job in order" in job.output)
+    job.until(lambda: "stopping the job gracefully" in job.output)
     with pytest.raises(subprocess.TimeoutExpired):
         job.process.wait(1.0)
     job.process.send_signal(signal.SIGINT)
@@ -178,12 +178,12 @@ def test_job_without_spares_fails_after_max_restarts_and_the_spare_timeout(
     job = launch("--nproc-per-node", "2", "--max-restarts", "1", "--spare-timeout", "1", *LONG)
     job.until(job.training)
     job.worker(1).kill()
-    job.until(lambda: "incident 1 is over" in job.output)
+    job.until(lambda: "incident 1 resolved" in job.output)
     job.worker(2).kill()  # the replacement on the freed slot
     assert job.end() == 75
-    assert "waiting for a spare for rank 1: no slot's worker may be started again" in job.output
-    assert "(max restarts 1), giving up after 1 s" in job.output
-    assert "waited 1 s for a spare for rank 1" in job.output and "nothing is left to go on with" in job.output
+    assert "waiting for a spare for rank 1: the restart limit is reached" in job.output
+    assert "(max restarts 1) (timeout 1 s)" in job.output
+    assert "timed out after 1 s waiting for a spare for rank 1" in job.output
     assert_cleaned_up(job)
 
 
@@ -311,4 +311,4 @@ def test_embedded_agent_startup_error_ends_the_job_immediately(
 def test_run_directory_cannot_be_reused(tmp_path: Path, launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch("--nproc-per-node", "1", str(FAKE), "--steps", "3")
     assert job.end() == 0
-    assert "already holds a run" in rejection(tmp_path, "--log-dir", str(job.run_dir), str(FAKE))
+    assert "already contains a run" in rejection(tmp_path, "--log-dir", str(job.run_dir), str(FAKE))

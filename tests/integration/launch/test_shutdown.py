@@ -46,7 +46,7 @@ def test_death_after_the_loop_is_reported_and_fails_the_job(
     assert job.status == 137, job.output
     assert "training is complete, all 6 steps are committed on every rank, but " in job.output
     assert (
-        f"rank {victim} (worker {job.ledger('generation')[0]['ranks'][victim]}) was ended by SIGKILL in what the script does after its loop"
+        f"rank {victim} (worker {job.ledger('generation')[0]['ranks'][victim]}) was killed by SIGKILL in the code after the training loop"
         in job.output
     )
     assert "run.finish()" in job.output
@@ -83,7 +83,7 @@ def save():
     try:
         torch.distributed.barrier()  # the other rank would never answer
     except UsageError as error:
-        print("refused:", error, flush=True)
+        print("rejected:", error, flush=True)
     print("saved after step", seen["last"], flush=True)
 run.finish(save)
 """
@@ -99,7 +99,7 @@ def test_break_ends_the_loop_cleanly_and_finish_is_protected(tmp_path: Path) -> 
     assert job.output.count("saved after step 6") == 1
     # The hang detector relies on these phases: in them a rank may be slow while the others wait.
     assert "promoted in phase BETWEEN" in job.output and "saving in phase ASIDE" in job.output, job.output
-    assert job.output.count("refused: barrier in the work of run.finish(): only rank 0 does it") == 1, (
+    assert job.output.count("rejected: barrier inside run.finish(): only rank 0 runs that function") == 1, (
         job.output
     )
     assert {rank: final.step for rank, final in job.reports.finals.items()} == {0: 7, 1: 7}

@@ -19,6 +19,7 @@ import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
 from keepstep.agent.workers import procfs
+from keepstep.controller.agents.connection import HEARTBEAT
 from keepstep.core.actions import Announce, StartWorker
 from keepstep.core.events import WorkerIdle
 from keepstep.core.types import Generation
@@ -74,6 +75,8 @@ class Nodes:
             self.hellos[hello.node], self._connections[hello.node] = hello, socket
             self._changed.notify_all()
         async for data in socket:
+            if data == HEARTBEAT:
+                continue
             async with self._changed:
                 self.events.append(decode(data))
                 self._changed.notify_all()

@@ -105,7 +105,7 @@ def test_stopped_backup_node_delays_one_step_and_is_reported_once(nodes: Any) ->
                 await n.until(lambda: segment.step > 10, "10 steps")
                 n.agents["b"].send_signal(signal.SIGSTOP)
                 missed = await n.event(BackupMissed, worker=0)
-                assert missed.reason == "b did not acknowledge them within 0.2 s"
+                assert missed.reason == "b did not acknowledge the backup within 0.2 s"
                 step = segment.step
                 await n.until(lambda: segment.step > step + 20, "steps without a backup node")
                 n.agents["b"].send_signal(signal.SIGCONT)

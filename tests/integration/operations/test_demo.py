@@ -47,7 +47,7 @@ def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
     (folder,) = (tmp_path / "demos").iterdir()
     chart = folder / "loss.png"
     assert chart.read_bytes().startswith(PNG) and chart.stat().st_size > 10_000
-    for part in ("SIGKILL sent to rank", "the incident", "Identical", f"chart: {chart}"):
+    for part in ("SIGKILL sent to rank", "recovery phases", "Identical", f"chart: {chart}"):
         assert part in done.stdout.replace("\n", ""), done.stdout
 
 

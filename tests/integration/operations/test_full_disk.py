@@ -67,7 +67,7 @@ def test_job_survives_a_kill_while_the_disk_is_full(tmp_path: Path, tiny_run_dir
         output = (run_dir / "logs" / "worker-0.stdout").read_text()
         weights.append(output.splitlines()[-1])
         if run_dir.parent == tiny_run_dir:
-            assert "the ledger cannot be written" in job.output and "training goes on" in job.output
+            assert "cannot write the ledger" in job.output and "training continues" in job.output
             assert "bytes are missing here: the disk was full" in output
             assert f"did step {FULL - 1} " in output and f"did step {KILLED} " not in output
     assert weights[0] == weights[1] and weights[0].startswith("weights")
@@ -92,8 +92,8 @@ def test_ledger_write_failure_is_logged_and_training_continues(
     for victim in (1, 2):
         job.until(job.training)
         job.worker(victim).kill()
-        line = f"worker {victim} was ended by SIGKILL"
+        line = f"worker {victim} was killed by SIGKILL"
         job.until(lambda line=line: line in job.output)  # type: ignore[misc]
     assert job.end() == 0
-    assert "the ledger cannot be written" in job.output and "training goes on" in job.output
+    assert "cannot write the ledger" in job.output and "training continues" in job.output
     assert_cleaned_up(job)

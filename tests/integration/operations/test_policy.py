@@ -175,7 +175,7 @@ def test_straggler_is_migrated_once_and_only_alerts_if_it_stays_slow(tmp_path: P
             node = get_json(address, "/api/health")["nodes"]["node0"]
             advance = [r for r in node["readings"] if r["kind"] == "slow_rank" and r["slot"] > 3]
             recovered = any(r["device"] == "rank1" and r["value"] < 1.06 for r in advance)
-            return recovered and any("is no better" in slot["verdict"] for slot in node["slots"].values())
+            return recovered and any("did not help" in slot["verdict"] for slot in node["slots"].values())
 
         job.wait_for(seen, "rank 1 as fast as the others, rank 2 as slow as before")
         job.process.send_signal(signal.SIGTERM)
@@ -198,7 +198,7 @@ def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
         job.wait_for(lambda s: s["step"] >= HELD, "training")
         xid = {"node": "node0", "slot": 1, "source": "kernel", "kind": "xid", "severity": "critical"}
         for wrong, text in (
-            (xid | {"code": "79"}, "code makes no sense"),
+            (xid | {"code": "79"}, "code has an invalid value"),
             (xid | {"node": "x"}, "no node x"),
         ):
             with pytest.raises(UsageError, match=text):

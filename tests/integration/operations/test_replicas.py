@@ -48,7 +48,7 @@ def replicas(*arguments: str, expect: int = 0) -> Any:
 
 def unreplicated_row(shown: str, name: str) -> str:
     """Return the row of the human-readable table for a tensor that has no replica."""
-    _, _, table_text = shown.partition("without a twin")
+    _, _, table_text = shown.partition("\nwithout a replica")
     [line] = [line for line in map(str.strip, table_text.splitlines()) if line.endswith(f" {name}")]
     return line
 
@@ -62,7 +62,8 @@ def test_replicas_are_logged_at_start_and_after_recovery_and_stored_in_the_ledge
     lines = [line for line in job.output.splitlines() if line.startswith("keepstep: state: ")]
     assert len(lines) == 2, job.output
     assert all("in 1 shard, with 3 live copies on 1 node" in line for line in lines)
-    assert all("12 tensors and values of each rank" in line and "no twin: records" in line for line in lines)
+    assert all("per-rank state: 12 tensors and values" in line for line in lines)
+    assert all("without a replica, saved in state records" in line for line in lines)
     table = replicas(str(tmp_path / "run"), "--json")
     assert (table["complete"], table["live"], table["generation"]) == (True, False, 1)
     assert table["shards"][0]["workers"] == [0, 3, 2]
@@ -96,7 +97,7 @@ def test_fsdp_trial_has_no_replicas_and_stops_after_the_second_update(
     script.write_text(SHARDED)
     table = replicas("--json", "--ranks", "2", str(script), "3")
     assert (
-        "no rank has a twin: when any rank is lost, all ranks go back to the script's own checkpoint"
+        "no rank has a replica: if any rank is lost, all ranks roll back to the script's own checkpoint"
         in (table["line"])
     )
     assert table["without_twin"] == [0, 1]
@@ -106,10 +107,10 @@ def test_fsdp_trial_has_no_replicas_and_stops_after_the_second_update(
     monkeypatch.setenv("COLUMNS", "200")
     show(table)
     line = unreplicated_row(capsys.readouterr().out, "model.0.weight")
-    assert line.split() == ["8.19", "kB", "2", "nobody", "parameters", "model.0.weight"]
+    assert line.split() == ["8.19", "kB", "2", "nothing", "parameters", "model.0.weight"]
     assert not (tmp_path / "the-end").exists()
     error = replicas("--ranks", "1", str(script), "1", expect=2)
-    assert "ended before its second update" in error
+    assert "exited before its second optimizer step" in error
 
 
 def test_invalid_arguments_are_usage_errors(tmp_path: Path) -> None:
