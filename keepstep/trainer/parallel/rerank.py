@@ -109,9 +109,8 @@ class Reranker:
         }
         if len(candidates) != 1:
             raise UsageError(
-                f"a spare built as rank {old} cannot become rank {new}: cannot infer which process "
-                f"group replaces the group of ranks {ranks}. Create groups with init_device_mesh, or "
-                "use init(symmetric=False)."
+                f"cannot infer which process group replaces the group of ranks {ranks}. Create groups "
+                "with init_device_mesh, or use init(symmetric=False)."
             )
         return list(candidates.pop())
 
@@ -122,9 +121,9 @@ class Reranker:
             shapes = [_local_shape(shape, copies, rank, placements) for rank in (old, new)]
             if shapes[0] != shapes[1]:
                 raise UsageError(
-                    f"a spare built as rank {old} cannot become rank {new}: their shards of a tensor "
-                    f"of shape {shape} have shapes {shapes[0]} and {shapes[1]}. Make the sharded "
-                    "dimension a multiple of the number of shards, or use init(symmetric=False)."
+                    f"the two ranks' shards of a tensor of shape {shape} have shapes {shapes[0]} and "
+                    f"{shapes[1]}. Make the sharded dimension a multiple of the number of shards, or use "
+                    "init(symmetric=False)."
                 )
 
 

@@ -138,7 +138,9 @@ class Promotion:
             hooked = self._on_rank_change is not None
             set_sampler_rank(reranker.samplers, old, rank, self._session.world_size, hooked=hooked)
         except UsageError as error:
-            self._session.terminate(f"built as rank {old}, it cannot become rank {rank}: {error}")
+            self._session.terminate(
+                f"this spare was built as rank {old} and cannot become rank {rank}: {error}"
+            )
         own = [group.key for group in self._session.groups]
         expected = fetch_replay_log(self._session, rank)
         if own != expected.groups:
