@@ -243,7 +243,7 @@ class DoubleFailures:
         (strike,) = result.by_scenario[RESUMED.name].struck
         assert strike.struck and not result.by_scenario[RESUMED.name].difference
         output = (result.run_dir / "logs" / f"worker-{strike.worker}.stderr").read_text()
-        assert f"leaves: worker {strike.worker} has no place in generation" in output, (
+        assert f"exiting: worker {strike.worker} is not a member of generation" in output, (
             "the worker was killed before it resumed"
         )
         job = Job(0, result.console, result.run_dir)
@@ -335,7 +335,7 @@ class StartupFailures:
         assert incident["resolution"] == "rebuilt"
         assert len(incident["victims"]) == 1
         result.assert_matches_baseline()
-        assert result.console.count("every rank starts again from the script's first line") == len(
+        assert result.console.count("restarting all ranks from the start of the script") == len(
             STARTUP_FAULTS
         )
 

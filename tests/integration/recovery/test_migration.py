@@ -28,7 +28,7 @@ def migrations(job: Job) -> list[dict[str, Any]]:
     return [body for body in job.ledger("incident_closed") if body["cause"] == "migration"]
 
 
-COPY_PHASE = "copies its state; training goes on"
+COPY_PHASE = "copying its state; training continues"
 PACE = ("--step-s", "0.05")
 SINGLE_RANK = ("--parallel", "plain", "--clip", "--scaler", "--augment", "--samples", "4000", "--until", "90")
 CASES = {
@@ -76,7 +76,7 @@ def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Pa
     first, then = (body["ranks"] for body in ended.ledger("generation"))
     (target,) = set(range(ranks + 1)) - set(first)
     assert then == [*first[:rank], target, *first[rank + 1 :]]
-    assert f"rank {rank}: played by worker {target}" in progress
+    assert f"rank {rank}: now runs on worker {target}" in progress
     assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
     assert (incident["cause"], incident["resolution"]) == ("migration", "moved")
@@ -84,7 +84,9 @@ def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Pa
     (moved,) = incident["evidence"]["moves"]
     assert (moved["rank"], moved["source"], moved["target"]) == (rank, first[rank], target)
     update_differs = "--live-only" in arguments
-    assert ("cannot be relied on" in ended.worker_log()) == update_differs, ended.worker_log()
+    assert ("could not verify the last step's update" in ended.worker_log()) == update_differs, (
+        ended.worker_log()
+    )
     if update_differs:
         assert incident["transfer_bytes"] >= moved["copied_bytes"], "the full state must be transferred"
     elif moved["copied_bytes"]:  # AdamW has two moments per parameter, so gradients are a third of the state
@@ -113,7 +115,7 @@ def test_target_death_during_preparation_does_not_disturb_training(references: P
         job.wait_for(lambda s: not s["moves"] and s["generation"] == 1, "the move to the other spare")
         ended = job.finish()
         shown = job.cli("incidents", "show", "1")
-    assert "rank 1: worker 1 -> 3: a test" in shown and "copied ahead in" in shown
+    assert "rank 1: worker 1 -> 3: a test" in shown and "pre-copied in" in shown
     assert "from the request to the switch" in shown and "SIGKILL" not in shown
     assert_identical(baseline, ended)
     (incident,) = ended.ledger("incident_closed")
@@ -205,9 +207,9 @@ def test_invalid_migration_requests_get_one_line_errors(tmp_path: Path) -> None:
         output = job.cli("migrate", "--rank", "0", "--to", "node9", code=2)
         assert len(output.splitlines()) == 1 and "there is no node node9" in output
         output = keepstep("migrate", "--rank", "0", *remote_options(job.run_dir, "token.read"), code=2)
-        assert len(output.splitlines()) == 1 and "this token may only read" in output
+        assert len(output.splitlines()) == 1 and "this token is read-only" in output
         job.ask("moves", rank=0)
-        with pytest.raises(UsageError, match="rank 0 is moving already"):
+        with pytest.raises(UsageError, match="rank 0 is already migrating"):
             job.ask("moves", rank=0)
         with pytest.raises(UsageError, match="node node0 is not being drained"):
             job.ask("undrains", node="node0")

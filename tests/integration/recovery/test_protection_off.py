@@ -21,15 +21,17 @@ PLAIN = ("--epochs", "1", "--samples", "96", "--symmetric")
 
 
 def test_observe_mode_does_not_change_training(tmp_path: Path, references: Path) -> None:
-    """A worker that fails its first check is reported, but still runs its rank."""
+    """A worker that fails its first self-test is reported, but still runs its rank."""
     options, faults = ["--mode", "observe"], ["slot=0,check=bad"]
     job = run_job(tmp_path / "run", (*DDP, *HOT), ranks=2, spares=1, faults=faults, options=options)
     assert_identical(reference(references, DDP, 2), job)
     [generation] = job.ledger("generation")
     assert generation["ranks"] == [0, 1], job.output
     [incident] = job.ledger("incident_closed")
-    assert "spare worker 0 (slot 0 of node0) failed its check: a fault was ordered" in incident["reason"]
-    assert incident["resolution"] == "observed" and "would end spare worker 0" in incident["would"]["text"]
+    assert "spare worker 0 (slot 0 of node0) failed its self-test: injected fault" in incident["reason"]
+    assert (
+        incident["resolution"] == "observed" and "would replace spare worker 0" in incident["would"]["text"]
+    )
 
 
 def test_death_ends_an_observed_job_and_records_the_skipped_recovery(tmp_path: Path) -> None:
@@ -69,7 +71,7 @@ def test_death_ends_an_observed_job_and_records_the_skipped_recovery(tmp_path: P
         text=True,
         check=True,
     ).stdout
-    assert "would append generation 1 and promote worker 2 to rank 1" in shown and "observed only" in shown
+    assert "would start generation 1 and promote worker 2 to rank 1" in shown and "observed only" in shown
 
 
 @pytest.mark.skipif(os.getuid() != 0 or shutil.which("unshare") is None, reason="needs root and unshare")
@@ -149,4 +151,4 @@ def test_exception_in_an_unprotected_script_ends_the_job_without_a_restart(
     job = run_job(tmp_path / "run", [str(script), "raise"], ranks=2, spares=1)
     assert job.status == 1, job.output
     assert "ValueError: of the script" in job.output
-    assert "starts again" not in job.output
+    assert not re.search("restarting all ranks|all ranks (are restarting|will restart)", job.output)

@@ -45,7 +45,7 @@ def test_state_survives_an_agent_restart_and_a_node_loss(baseline: Job, tmp_path
                 node.agent.process.wait()
                 node.start()
                 job.wait_until(
-                    lambda node=node: "the agent before" in node.agent.output, 60, "the restarted agent"
+                    lambda node=node: "the previous agent" in node.agent.output, 60, "the restarted agent"
                 )
         permit(tmp_path, 17)
         job.wait_until(lambda: job.status()["step"] == 17, 60, "step 17")

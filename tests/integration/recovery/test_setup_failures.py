@@ -34,4 +34,4 @@ def test_death_before_the_model_is_built_unblocks_and_restarts_all_ranks(tmp_pat
     assert job.status == 0, job.output + job.worker_log()
     logs = "".join(path.read_text() for path in (tmp_path / "run" / "logs").glob("*.stdout"))
     assert logs.count("finished") == 2, logs
-    assert "every rank starts" in job.output, job.output
+    assert "restarting all ranks" in job.output, job.output

@@ -166,7 +166,7 @@ def test_failed_warm_up_keeps_spares_warm_and_a_repeated_crash_ends_the_job(
     assert job.status == 139, job.output + job.worker_log()
     assert job.worker_log().count("ValueError: rank 1 cannot warm up") == 3
     assert job.output.count("from now on spares stay warm") == 1
-    assert "the same failure at the same step for the 3. time, so it is the script's own" in job.output
+    assert "the same failure occurred 3 times at this step, so the script is the likely cause" in job.output
     assert [generation["ranks"][1] for generation in job.ledger("generation")] == [1, 1, 1]
     # The job prints the crash's traceback, although no exception was raised.
     assert job.output.count("Fatal Python error: Segmentation fault") == 3
@@ -191,7 +191,7 @@ def test_import_error_ends_the_job_with_its_traceback(tmp_path: Path) -> None:
     assert job.output.count("before it reached keepstep.init()") == 1
 
 
-def test_spare_that_fails_its_check_is_replaced_on_another_slot(
+def test_spare_that_fails_its_self_test_is_replaced_on_another_slot(
     tmp_path: Path,
 ) -> None:
     arguments = ("--parallel", "ddp", "--epochs", "9", "--until", "60", "--symmetric", "--step-s", "0.1")
@@ -204,17 +204,18 @@ def test_spare_that_fails_its_check_is_replaced_on_another_slot(
         options=("--slots", "5", "--spare-check", "1"),
     )
     assert job.status == 0, job.output + job.worker_log()
-    assert "spare worker 2 (slot 2 of node0) failed its check and is not used" in job.output
+    assert "spare worker 2 (slot 2 of node0) failed its self-test and will not be used" in job.output
     notes = [note for note in job.ledger("note") if note.get("about") in ("worker", "spare_check")]
     assert [(note["about"], note["slot"]) for note in notes[3:5]] == [("spare_check", 2), ("worker", 3)]
     newest = job.ledger("generation")[-1]
     assert newest["ranks"][0] == 0
     assert newest["ranks"][1] > 2, "the failed spare must never run a rank"
-    # The next spare fails its first check before it becomes ready, so a third slot is used.
+    # The next spare fails its first self-test before it becomes ready, so a third slot is used.
     assert (
-        "spare worker 3 (slot 3 of node0) failed its check and is not used: a fault was ordered" in job.output
+        "spare worker 3 (slot 3 of node0) failed its self-test and will not be used: injected fault"
+        in job.output
     )
     assert [(note["about"], note["slot"]) for note in notes[5:7]] == [("spare_check", 3), ("worker", 4)]
     assert [generation["ranks"] for generation in job.ledger("generation")] == [[0, 1], [0, 4]]
     unfit = (tmp_path / "run" / "logs" / "worker-3.stderr").read_text()
-    assert "cannot play a rank: a fault was ordered: slot=3,check=bad" in unfit
+    assert "cannot run a rank: injected fault: slot=3,check=bad" in unfit

@@ -71,7 +71,7 @@ def test_weights_modified_by_an_aborted_aside_are_not_trained_on(references: Pat
     script.write_text(HEAD + SWAPPED + BLOCK)
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1, env={"MARK": str(tmp_path / "mark")})
     assert_identical(reference(references, [str(script)], 2), job)
-    assert "model.module.weight is not what it was when the lost step began" in job.output
+    assert "model.module.weight has changed since the start of the interrupted step" in job.output
     assert job.ledger("incident_closed")[0]["steps_lost"] > 0
 
 
@@ -80,7 +80,7 @@ def test_late_parameter_group_disables_protection_but_training_continues(tmp_pat
     script.write_text(HEAD + ONE_MORE_GROUP + BLOCK)
     job = run_job(tmp_path / "run", [str(script)], ranks=1)
     assert job.status == 0, job.output
-    assert "protection off: rank 0: worker 0: its optimizers hold other parameters" in job.output
+    assert "protection off: rank 0: worker 0: the optimizers' parameters changed" in job.output
 
 
 @pytest.mark.parametrize("guard", ["True", "run.live"])

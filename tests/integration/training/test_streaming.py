@@ -97,7 +97,7 @@ def test_hot_spare_with_another_ranks_shard_is_replaced(references: Path, tmp_pa
         job.resume()
         ended = job.finish()
     assert_identical(reference(references, arguments, 2), ended)
-    assert "it cannot become rank 0" in ended.worker_log()
+    assert "and cannot become rank 0" in ended.worker_log()
 
 
 def test_failure_at_the_exit_after_break_is_recovered(tmp_path: Path) -> None:

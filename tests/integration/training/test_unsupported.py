@@ -46,17 +46,17 @@ REJECTED = {
     "a collective in an aside after the block": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "    with step.aside():\n        dist.barrier()\n",
-        "at the head of the iteration",
+        "at the start of the iteration",
     ),
     "weights changed after the block": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "    model.weight.data.mul_(0.9)\n",
-        "model.weight is changed behind `with step:`",
+        "model.weight is modified after the `with step:` block",
     ),
     "weights changed through .data before the update": (
         PROTECT + "for step in run.steps(until=3):\n    with step:\n"
         "        model.weight.data = model.weight.data * 0.9; update()\n",
-        "model.weight (a parameter) is changed in place before optimizer.step()",
+        "model.weight (a parameter) is modified in place before optimizer.step()",
     ),
     "a communication hook with a state of its own": (
         "from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook\n"
@@ -69,12 +69,12 @@ REJECTED = {
         "teacher = fully_shard(nn.Linear(4, 4).requires_grad_(False), mesh=dist.init_device_mesh('cpu', (1,)))\n"
         + PROTECT
         + "run.steps(until=3)\n",
-        "is sharded and not protected",
+        "is sharded but not protected",
     ),
     "a group made after setup": (
         PROTECT
         + "for step in run.steps(until=3):\n    with step:\n        dist.new_group([0])\n        update()\n",
-        "make every group before run.steps()",
+        "create all groups before run.steps()",
     ),
     "an optimizer that is not protected": (
         "run.protect(model=model, optimizer=optimizer)\n"
@@ -107,18 +107,18 @@ REJECTED = {
         "        scaler.scale(model(torch.ones(2, 4)).sum()).backward(); scaler.step(optimizer)\n",
         "GradScaler is not protected",
     ),
-    "a group that cannot be reconnected": ("dist.new_group(backend='mpi')\n", "Leave the backend out"),
+    "a group that cannot be reconnected": ("dist.new_group(backend='mpi')\n", "Omit the backend argument"),
     "a backward between two updates": (
         "other = torch.optim.SGD([model.bias], lr=0.1)\nrun.protect(model=model, optimizer=optimizer, other=other)\n"
         "for step in run.steps(until=3):\n    with step:\n        update()\n"
         "        model(torch.ones(2, 4)).sum().backward()\n        other.step()\n",
-        "Give each update a block of its own",
+        "Use a separate block for each optimizer update",
     ),
     "an update outside the block": (
         PROTECT + "for step in run.steps(until=3):\n    update()\n",
         "outside `with step:`",
     ),
-    "a second init": ("keepstep.init()\n", "called twice"),
+    "a second init": ("keepstep.init()\n", "keepstep.init() was called twice"),
     "an object without state": (PROTECT + "run.protect(thing=object())\n", "thing"),
     "a model whose optimizer is missing": (
         "run.protect(model=model)\nnext(run.steps(until=3))\n",
@@ -137,15 +137,15 @@ REJECTED = {
         "model.register_buffer('average', torch.zeros(2_000_000))\n"
         + PROTECT
         + "for step in run.steps(until=3):\n    with step:\n        model.average.add_(1.0)\n        update()\n",
-        "changed in place before optimizer.step()",
+        "modified in place before optimizer.step()",
     ),
     "a second loop": (
         PROTECT + "list_of = run.steps(until=3)\nfor step in list_of:\n    with step:\n        update()\n"
         "run.steps(until=5)\n",
-        "a second time",
+        "run.steps() was called twice",
     ),
     "finish before the loop": ("run.finish(print)\n", "before run.steps()"),
-    "a loop without an end": (PROTECT + "run.steps()\n", "without an end"),
+    "a loop without an end": (PROTECT + "run.steps()\n", "requires a loader or until="),
     "a generator as loader": (PROTECT + "run.steps(i for i in range(3))\n", "only once"),
     "protecting after the loop began": (
         PROTECT + "loop = run.steps(until=3)\nrun.protect(counters={'a': 1})\n",

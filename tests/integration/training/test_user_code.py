@@ -101,7 +101,7 @@ def test_third_hardware_error_at_the_same_step_is_blamed_on_the_script(tmp_path:
     line = "if step.number == 6 and run.rank == 1: raise RuntimeError('CUDA error: of the script')"
     job = run_job(tmp_path / "run", [script_with(tmp_path, line)], ranks=2, spares=2)
     assert job.status == 1, job.output
-    assert "the same failure at the same step for the 3. time, so it is the script's own" in job.output
+    assert "the same failure occurred 3 times at this step, so the script is the likely cause" in job.output
     assert job.output.count("keepstep: error: RuntimeError: CUDA error: of the script") == 3
     assert "raise RuntimeError('CUDA error: of the script')" in job.output, (
         "the traceback must show the source line"
@@ -142,5 +142,5 @@ def test_script_exit_code_becomes_the_job_exit_code(
     )
     job = run_job(tmp_path / "run", [str(script)], ranks=2, spares=1)
     assert job.status == 17, job.output
-    assert re.search(f"the script ended itself in {expected}, with code 17", job.output), job.output
+    assert re.search(f"the script exited with code 17 in {expected}\\b", job.output), job.output
     assert len(job.ledger("generation")) == 1 and job.ledger("incident") == []
