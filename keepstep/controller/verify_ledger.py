@@ -1,8 +1,7 @@
 """Verify the hash chain of a Keepstep ledger: python3 verify_ledger.py LEDGER [HEAD ...]
 
-This file is standalone and needs only Python 3.9. It reports the first entry that was altered, removed or
-moved. Each HEAD is a hash that was logged earlier; a rewritten chain cannot contain it. See docs/ledger.md
-for the format.
+Standalone, for Python 3.9 or later. Reports the first altered, removed or moved entry. Each HEAD is a hash
+that was logged earlier, which a rewritten chain cannot contain. See docs/reference/ledger.md for the format.
 """
 
 from __future__ import annotations
@@ -21,16 +20,12 @@ Row = tuple[Any, ...]  # sequence, time_ns, kind, body, previous, hash
 
 
 def entry_hash(*entry: object) -> str:
-    """Return the hex SHA-256 of the JSON array [sequence, time_ns, kind, body, previous], compact and ASCII
-    only.
-    """
+    """Return the hex SHA-256 of [sequence, time_ns, kind, body, previous] as compact ASCII JSON."""
     return hashlib.sha256(json.dumps(entry, separators=(",", ":"), default=str).encode("ascii")).hexdigest()
 
 
 def first_flaw(entries: list[Row], head: tuple[int, str], heads: Sequence[str] = ()) -> str | None:
-    """Describe the first invalid entry, or return None. `entries` are the stored rows; `head` is (sequence,
-    hash).
-    """
+    """Describe the first invalid row of `entries`, or return None. `head` is (sequence, hash)."""
     previous = GENESIS
     for place, (sequence, time_ns, kind, body, before, digest) in enumerate(entries, 1):
         name = f"entry {place} ({kind})"
@@ -61,14 +56,11 @@ def first_flaw(entries: list[Row], head: tuple[int, str], heads: Sequence[str] =
 
 
 def read(path: str) -> tuple[list[Row], tuple[int, str]]:
-    """Read all entries and the head, or (0, "") if it is missing, in one snapshot. Safe while the job is
-    writing.
-    """
+    """Read all entries and the head, (0, "") if missing, in one snapshot. Safe while the job is writing."""
     file = pathlib.Path(path).resolve()
     uri = file.as_uri() + ("?mode=ro" if pathlib.Path(f"{file}-wal").exists() else "?mode=ro&immutable=1")
     with contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as db:
-        # Invalid UTF-8 then fails the hash check.
-        db.text_factory = lambda text: text.decode("utf-8", "replace")
+        db.text_factory = lambda text: text.decode("utf-8", "replace")  # bad UTF-8 fails the hash check
         db.execute("BEGIN")
         rows = db.execute("SELECT sequence, time_ns, kind, body, previous, hash FROM entries ORDER BY 1")
         head = db.execute("SELECT CAST(sequence AS INTEGER), CAST(hash AS TEXT) FROM head").fetchone()

@@ -126,15 +126,15 @@ class Detector:
         covered = {id(one) for module in self._protected.modules.values() for one in module.modules()}
         for path, value in self._walker.walk(objects.variables(frame), skip):
             if id(value) not in covered and (
-                token := objects.fingerprint(value, registered, sample=".data" in flow.live)
+                fingerprint := objects.fingerprint(value, registered, sample=".data" in flow.live)
             ):
-                current[path] = token
-                if token[0] == "module":
+                current[path] = fingerprint
+                if fingerprint[0] == "module":
                     covered.update(map(id, value.modules()))
         found: dict[str, Suspect] = {}
-        for path, token in current.items():
-            changed = path in self._previous and objects.differs(self._previous[path], token)
-            suspect = self._classify(path, token[0]) if changed else None
+        for path, fingerprint in current.items():
+            changed = path in self._previous and objects.differs(self._previous[path], fingerprint)
+            suspect = self._classify(path, fingerprint[0]) if changed else None
             if (
                 suspect
                 and suspect.name not in self._reported
@@ -167,8 +167,8 @@ class Detector:
         }
         return [
             name
-            for name, (one, token) in self._loader_generators.items()
-            if name in before and before[name][0] is one and before[name][1] != token
+            for name, (one, fingerprint) in self._loader_generators.items()
+            if name in before and before[name][0] is one and before[name][1] != fingerprint
         ]
 
     def _classify(self, path: Path, kind: str) -> Suspect | None:
