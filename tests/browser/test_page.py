@@ -66,7 +66,7 @@ def test_chart_marker_links_to_its_incident(chromium: Chromium, address: str) ->
     )
     assert len(drawn) == 3 and min(drawn) > 20, "expected loss, loss range and step time"
     chromium.evaluate("document.querySelector('a.mark').click()")
-    assert "ended by SIGKILL" in chromium.evaluate("document.querySelector('article:target').innerText")
+    assert "killed by SIGKILL" in chromium.evaluate("document.querySelector('article:target').innerText")
     assert (
         0 <= chromium.evaluate("document.querySelector('article:target').getBoundingClientRect().top") < 800
     )

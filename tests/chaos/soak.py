@@ -299,7 +299,7 @@ class FaultInjectedJob:
         )
         for incident in incidents:
             assert incident["state"] == "closed", f"incident {incident['number']} is still open"
-            rebuilt = {v["worker"] for v in incident["victims"] if "is given up: " in v["reason"]}
+            rebuilt = {v["worker"] for v in incident["victims"] if "was declared lost: " in v["reason"]}
             self._count.rebuilt += len(rebuilt)
             self._count.moves += incident["resolution"] == "moved"
             healthy = [v for v in incident["victims"] if v["worker"] not in self._faulted | rebuilt]

@@ -139,7 +139,7 @@ def static() -> Iterator[str]:
     rules = (root / "deploy/prometheus/keepstep.rules.yml").read_text(encoding="utf-8")
     yield from (f"static alert {name}" for name in re.findall(r"alert: (\w+)", rules))
     # A unit test checks this page against the code. It also lists metrics that a small job does not export.
-    page = (root / "docs/metrics.md").read_text(encoding="utf-8")
+    page = (root / "docs/reference/metrics.md").read_text(encoding="utf-8")
     yield from (f"static metric {name}" for name in re.findall(r"(?m)^\| `(keepstep_\w+)", page))
     yield from _results()
 

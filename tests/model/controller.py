@@ -59,7 +59,7 @@ class Controller(Workers):
         waiting = [x for x, p in enumerate(state.processes) if p.alive and p.machine.phase is P.WAIT]
         numbers = {x: state.processes[x].machine.generation.number for x in waiting}  # type: ignore[union-attr]
         failed = any(numbers[x] == g.number and x in g.members for x in waiting)
-        if self.rules.complaint and not bad and failed:
+        if self.rules.failure_report and not bad and failed:
             new = replacement_generation(g, (), (), "", retired)
             yield go(
                 f"controller appends g{new.number}: same map", lambda s, new=new: self.append(s, new, ())
@@ -116,7 +116,7 @@ class Controller(Workers):
 
     def restart(self, state: State) -> None:
         state.up = True
-        if self.rules.retell:
+        if self.rules.resend:
             state.entry(state.known).announced = True
         if not self.rules.fence:
             for x, process in enumerate(state.processes):

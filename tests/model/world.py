@@ -43,8 +43,8 @@ class World:
 class Rules:
     """Protocol rules outside the worker and the recovery planner. A mutant disables one."""
 
-    complaint: bool = True
-    retell: bool = True
+    failure_report: bool = True
+    resend: bool = True
     durable: bool = True
     fence: bool = True
     donor: bool = True

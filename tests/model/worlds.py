@@ -193,15 +193,15 @@ MUTANTS = {
         expected="claims a state that it holds only in part",
         options={"machine": WithoutLastByte},
     ),
-    "complaint": Mutant(
+    "failure-report": Mutant(
         world=World(shards="aa", spares=1, steps=1, flaky=1),
         expected="training does not resume",
-        options={"rules": Rules(complaint=False)},
+        options={"rules": Rules(failure_report=False)},
     ),
-    "retell": Mutant(
+    "resend": Mutant(
         world=World(shards="aa", spares=1, steps=1, crash=1, controller=1),
         expected="training does not resume",
-        options={"rules": Rules(retell=False)},
+        options={"rules": Rules(resend=False)},
     ),
     "durable": Mutant(
         world=World(shards="aa", spares=3, steps=1, crash=2, controller=1),

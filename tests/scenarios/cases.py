@@ -19,7 +19,7 @@ HSDP4 = ("a", "b", "a", "b")
 FSDP2 = ("a", "b")
 
 
-def story(
+def scripted(
     seed: int,
     shards: Sequence[str],
     *cues: Cue,
@@ -31,7 +31,7 @@ def story(
     free = 0 if nodes == 1 or crowded else len(shards) + 1
     return Scenario(
         seed=seed,
-        name="told",
+        name="scripted",
         shards=tuple(shards),
         spares=spares,
         free_slots=free,
@@ -45,79 +45,83 @@ def kill(worker: int | None, when: str) -> Cue:
     return Cue(line=when, kind="kill", worker=worker)
 
 
-STORIES: dict[str, tuple[str, Scenario]] = {
+SCENARIOS: dict[str, tuple[str, Scenario]] = {
     "rank_dies_in_its_step": (
         "A rank is killed before the commit barrier. All ranks retry the step, and the spare receives "
         "the state.",
-        story(39, DDP3, kill(2, "w1 has committed 3 steps")),
+        scripted(39, DDP3, kill(2, "w1 has committed 3 steps")),
     ),
     "rank_dies_in_its_update": (
         "The only rank past the commit barrier dies during its update, so the step is retried.",
-        story(225, DDP3, kill(1, "w1 passes the commit barrier of step 3")),
+        scripted(225, DDP3, kill(1, "w1 passes the commit barrier of step 3")),
     ),
     "gate_is_passed_by_some": (
         "A rank dies after only some ranks passed the commit barrier. The others roll forward with "
         "their own gradients.",
-        story(99, DDP3, kill(2, "w1 passes the commit barrier of step 3")),
+        scripted(99, DDP3, kill(2, "w1 passes the commit barrier of step 3")),
     ),
     "rank_zero_dies": (
         "Rank 0 dies and is replaced like any other rank.",
-        story(133, DDP3, kill(0, "w2 has committed 3 steps")),
+        scripted(133, DDP3, kill(0, "w2 has committed 3 steps")),
     ),
     "rank_dies_in_the_last_gate": (
         "A rank is killed after the last step, while the others are exiting.",
-        story(371, DDP3, kill(2, "w2 has committed 5 steps")),
+        scripted(371, DDP3, kill(2, "w2 has committed 5 steps")),
     ),
     "two_ranks_die_at_once": (
         "Two ranks of different shards die together. One generation replaces both.",
-        story(156, HSDP4, kill(0, "w1 has committed 3 steps"), kill(3, "*** kill w0"), spares=2),
+        scripted(156, HSDP4, kill(0, "w1 has committed 3 steps"), kill(3, "*** kill w0"), spares=2),
     ),
     "second_rank_dies_during_recovery": (
         "A second rank dies while the incident's first generation is connecting.",
-        story(92, DDP3, kill(1, "w0 has committed 3 steps"), kill(2, "controller: generation 1"), spares=2),
+        scripted(
+            92, DDP3, kill(1, "w0 has committed 3 steps"), kill(2, "controller: generation 1"), spares=2
+        ),
     ),
     "spare_dies_while_parked": (
         "An idle spare dies and is replaced without a new generation.",
-        story(40, DDP3, kill(None, "is idle, hot"), steps=14),
+        scripted(40, DDP3, kill(None, "is idle, hot"), steps=14),
     ),
     "spare_dies_while_copying": (
         "The replacement dies during the state transfer, and its partial state is discarded.",
-        story(
+        scripted(
             116, DDP3, kill(1, "w0 has committed 3 steps"), kill(None, "receives the first byte"), spares=2
         ),
     ),
     "source_dies_while_serving": (
         "The source dies during the state transfer, and the other replica serves the state instead.",
-        story(260, DDP3, kill(1, "w0 has committed 3 steps"), kill(0, "receives the first byte"), spares=2),
+        scripted(
+            260, DDP3, kill(1, "w0 has committed 3 steps"), kill(0, "receives the first byte"), spares=2
+        ),
     ),
     "collective_fails_and_nobody_dies": (
         "A connection breaks although no worker died. The same workers reconnect.",
-        story(124, DDP3, Cue(line="w0 has committed 3 steps", kind="flaky", worker=1)),
+        scripted(124, DDP3, Cue(line="w0 has committed 3 steps", kind="flaky", worker=1)),
     ),
     "stopped_rank_comes_back_fenced": (
         "A rank is stopped, fenced and replaced. When the old worker continues, it has no effect.",
-        story(80, DDP3, Cue(line="w0 has committed 3 steps", kind="stop", worker=2)),
+        scripted(80, DDP3, Cue(line="w0 has committed 3 steps", kind="stop", worker=2)),
     ),
     "healthy_rank_is_suspected": (
         "A healthy rank is wrongly suspected and fenced. Its old generation commits no further steps.",
-        story(44, DDP3, Cue(line="w0 has committed 3 steps", kind="suspect", worker=1)),
+        scripted(44, DDP3, Cue(line="w0 has committed 3 steps", kind="suspect", worker=1)),
     ),
     "no_live_copy_is_left": (
         "The only holder of a shard dies. All ranks restart the script, and the rollback is reported.",
-        story(24, FSDP2, kill(1, "w0 has committed 3 steps")),
+        scripted(24, FSDP2, kill(1, "w0 has committed 3 steps")),
     ),
     "rank_dies_in_setup": (
         "A rank dies before two steps are published, so all ranks restart.",
-        story(294, DDP3, kill(1, "w1 connects as rank 1")),
+        scripted(294, DDP3, kill(1, "w1 connects as rank 1")),
     ),
     "no_spare_is_left": (
         "There is no spare, so a new worker starts in the freed slot and the job waits for it.",
-        story(77, DDP3, kill(1, "w0 has committed 3 steps"), spares=0),
+        scripted(77, DDP3, kill(1, "w0 has committed 3 steps"), spares=0),
     ),
     "controller_crashes_during_recovery": (
         "The controller crashes right after deciding a recovery. Its successor announces the "
         "generation again.",
-        story(
+        scripted(
             16,
             DDP3,
             kill(1, "w0 has committed 3 steps"),
@@ -126,15 +130,15 @@ STORIES: dict[str, tuple[str, Scenario]] = {
     ),
     "node_is_lost": (
         "A node is lost with all its workers.",
-        story(312, DDP3, Cue(line="w0 has committed 3 steps", kind="node"), spares=2, nodes=2),
+        scripted(312, DDP3, Cue(line="w0 has committed 3 steps", kind="node"), spares=2, nodes=2),
     ),
     "network_of_a_node_is_cut": (
         "A node is partitioned and declared lost, and is fenced when it reconnects.",
-        story(41, DDP3, Cue(line="w0 has committed 3 steps", kind="cut"), spares=2, nodes=2),
+        scripted(41, DDP3, Cue(line="w0 has committed 3 steps", kind="cut"), spares=2, nodes=2),
     ),
     "agent_is_restarted": (
         "An agent dies and restarts without affecting its workers.",
-        story(
+        scripted(
             77,
             DDP3,
             Cue(line="w0 has committed 4 steps", kind="agent"),
@@ -146,7 +150,7 @@ STORIES: dict[str, tuple[str, Scenario]] = {
     ),
     "rank_dies_while_its_agent_is_away": (
         "A rank dies while its agent is down. The agent reports the exit after it restarts.",
-        story(
+        scripted(
             78,
             DDP3,
             Cue(line="w0 has committed 4 steps", kind="agent"),
@@ -162,7 +166,7 @@ STORIES: dict[str, tuple[str, Scenario]] = {
 
 def transcript(name: str) -> str:
     """Run a scenario and return its description followed by its trace."""
-    description, scenario = STORIES[name]
+    description, scenario = SCENARIOS[name]
     lines: list[str] = []
     cluster = Cluster(scenario, trace=lines)
     end = cluster.run()
@@ -181,9 +185,9 @@ def main(argv: list[str] | None = None) -> int:
     if not parser.parse_args(argv).regenerate:
         parser.print_help()
         return 2
-    for name in STORIES:
+    for name in SCENARIOS:
         (FOLDER / f"{name}.txt").write_text(transcript(name), encoding="utf-8")
-    print(f"{len(STORIES)} transcripts written")
+    print(f"{len(SCENARIOS)} transcripts written")
     return 0
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.scenarios.cases import FOLDER, STORIES, transcript
+from tests.scenarios.cases import FOLDER, SCENARIOS, transcript
 
 
-@pytest.mark.parametrize("name", STORIES)
+@pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_matches_its_transcript(name: str) -> None:
     expected = (FOLDER / f"{name}.txt").read_text(encoding="utf-8")
     assert transcript(name) == expected, (
@@ -16,4 +16,4 @@ def test_scenario_matches_its_transcript(name: str) -> None:
 
 
 def test_transcript_files_match_the_scenario_list() -> None:
-    assert {path.stem for path in FOLDER.glob("*.txt")} == set(STORIES)
+    assert {path.stem for path in FOLDER.glob("*.txt")} == set(SCENARIOS)

@@ -148,7 +148,7 @@ def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_each_formula_is_documented_with_its_source() -> None:
-    docs = (Path(__file__).parents[3] / "docs" / "cost.md").read_text()
+    docs = (Path(__file__).parents[3] / "docs" / "benchmarks" / "cost-model.md").read_text()
     for _, formula, source in FORMULAS:
         assert formula in docs and source.split()[0].strip(",") in docs
         assert any(
@@ -297,11 +297,11 @@ def test_jsonl_and_csv_traces_are_equivalent(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "part"),
     [
-        ("time_h,kind\n1,device\nsoon,device\n", ":3: time_h must be a number from 0, not 'soon'"),
-        ("time_h,kind\n1,meteor\n", ":2: kind is 'meteor'; one of: process"),
+        ("time_h,kind\n1,device\nsoon,device\n", ":3: time_h must be a non-negative number, not 'soon'"),
+        ("time_h,kind\n1,meteor\n", ":2: kind is 'meteor'; expected one of: process"),
         ("time_h,what\n1,device\n", ":1: unknown column 'what'"),
-        ("time_h,kind,rank\n1,device,-3\n", ":2: rank must be a whole number"),
-        ('{"time_h": 1, "kind": "node"}\n{"time_h"\n', ":2: no JSON object"),
+        ("time_h,kind,rank\n1,device,-3\n", ":2: rank must be a non-negative integer"),
+        ('{"time_h": 1, "kind": "node"}\n{"time_h"\n', ":2: not a JSON object"),
         ("time_h,kind\n", "has no failures"),
     ],
 )

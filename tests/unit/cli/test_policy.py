@@ -96,8 +96,8 @@ def test_check_reports_unreachable_rules_and_none_is_builtin(
     assert not list(unreachable_rules(Policy()))
     rules = {
         "typo": 'source = "nvml"\nkind = "temprature"',
-        "nobody": 'source = "nvlm"',
-        "hasty": 'source = "nvml"\nkind = "temperature"\nabove = 80\ntimes = 9\nwindow_s = 10',
+        "unknown": 'source = "nvlm"',
+        "too-fast": 'source = "nvml"\nkind = "temperature"\nabove = 80\ntimes = 9\nwindow_s = 10',
         "first": 'kind = "xid"\ncodes = [13, 31]',
         "second": 'kind = "xid"\ncodes = [31]',
         "good": 'kind = "my-check"',
@@ -107,8 +107,8 @@ def test_check_reports_unreachable_rules_and_none_is_builtin(
     file.write_text(text)
     assert run(["policy", "check", str(file)]) == 0
     printed = capsys.readouterr().err.splitlines()
-    expected = [(2, "typo", "nvml sends no 'temprature'"), (7, "nobody", "no source 'nvlm'"),
-                (11, "hasty", "9 readings within 10 s"), (24, "second", "the earlier rule 'first' takes every signal")]  # fmt: skip
+    expected = [(2, "typo", "nvml sends no 'temprature'"), (7, "unknown", "no source 'nvlm'"),
+                (11, "too-fast", "9 readings within 10 s"), (24, "second", "the earlier rule 'first' takes every signal")]  # fmt: skip
     for line, (number, name, why) in zip(printed, expected, strict=True):
         assert line.startswith(f"{file}:{number}: rule '{name}' is unreachable: ") and why in line
 
@@ -142,10 +142,7 @@ def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.Capt
     assert ["ignore;" in printed[0], "migrate rank 1;" in printed[1], "rebuild rank 0;" in printed[2]] == [
         True
     ] * 3
-    assert (
-        "no migrate rank 1, because rank 1 was moved for it and is no better" in printed[3]
-        and len(printed) == 4
-    )
+    assert "no migrate rank 1, because migrating rank 1 did not help" in printed[3] and len(printed) == 4
     assert "slow_rank 1.2 on slot 1 of a, seen by straggler" in printed[1]
     assert run(["policy", "test", str(file), "--json"]) == 0
     decisions = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
@@ -176,7 +173,7 @@ def test_invalid_signal_is_rejected_with_line_number(
 
 
 def test_builtin_rules_are_documented() -> None:
-    page = (Path(__file__).resolve().parents[3] / "docs" / "policy.md").read_text(encoding="utf-8")
+    page = (Path(__file__).resolve().parents[3] / "docs/reference/policy.md").read_text(encoding="utf-8")
     for rule in DEFAULT_RULES:
         [row] = [line for line in page.splitlines() if line.startswith(f"| `{rule.name}` |")]
         assert f"| {rule.action.value} | {rule.quarantine} | {rule.why} |" in row

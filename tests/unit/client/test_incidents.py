@@ -37,7 +37,7 @@ ERASE_LINE, SHOW_CURSOR = b"\x1b[2K", b"\x1b[?25h"  # standard since the VT220
 @pytest.fixture
 def run_dir(tmp_path: Path) -> Path:
     """A run directory with the ledger that `JobMachine` writes when one rank is killed."""
-    machine = JobMachine(JobConfig(world_size=2, spares=1, job="story"))
+    machine = JobMachine(JobConfig(world_size=2, spares=1, job="sample-job"))
     events = [
         (0.0, AgentJoined(node="a", slots=3)),
         *((1.0, WorkerIdle(worker=number, readiness="warm")) for number in range(3)),
@@ -53,7 +53,7 @@ def run_dir(tmp_path: Path) -> Path:
                     generation=1,
                     target=9,
                     course="keep",
-                    reason="nobody passed the gate",
+                    reason="no rank committed step 10",
                     connect_s=0.125,
                     vote_s=0.0625,
                 ),
@@ -78,7 +78,7 @@ def test_incident_list_shows_duration_and_lost_steps(
 ) -> None:
     assert run(["incidents", "--run", str(run_dir)]) == 0
     output = capsys.readouterr().out
-    assert "rank 1: worker 1 was ended by SIGKILL" in output
+    assert "rank 1: worker 1 was killed by SIGKILL" in output
     assert "rebuilt from live copies: 2.250 s, 0 steps lost, 1 recomputed" in output
 
 
@@ -90,7 +90,7 @@ def test_incident_details_include_timeline_bars(run_dir: Path, capsys: pytest.Ca
     assert bars["detect"].count("█") > bars["connect"].count("█") > bars["vote"].count("█")
     text = "\n".join(lines)
     assert "decision    generation 1: rank 1 to worker 2" in text
-    assert "nobody passed the gate" in text and "total" in text and "2.250 s" in text
+    assert "no rank committed step 10" in text and "total" in text and "2.250 s" in text
 
 
 def test_model_building_is_not_drawn_as_connecting() -> None:
@@ -159,7 +159,7 @@ def test_status_watch_redraws_in_place_on_a_terminal(run_dir: Path, monkeypatch:
         while SHOW_CURSOR not in shown:
             shown += os.read(leader, 4096)
     os.close(leader)
-    assert b"story" in shown and b"ended with exit code 143" in shown
+    assert b"sample-job" in shown and b"ended with exit code 143" in shown
     assert ERASE_LINE in shown, "the table is redrawn in place"
 
 
@@ -168,7 +168,7 @@ def test_status_falls_back_to_ledger_when_address_is_stale(
 ) -> None:
     """A killed controller leaves controller.json behind, and its PID may have been reused."""
     (run_dir / "token").write_text("t")
-    address = {"url": "http://127.0.0.1:9", "job": "story", "pid": 1, "token_file": "token"}
+    address = {"url": "http://127.0.0.1:9", "job": "sample-job", "pid": 1, "token_file": "token"}
     (run_dir / "controller.json").write_text(json.dumps(address))
     assert run(["status", str(run_dir), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["live"] is False

@@ -181,7 +181,7 @@ def test_permission_error_on_another_users_job_is_reported(dead_run: RunDirector
     answers = re.split(r"exit (\d+)\n", done.stdout)
     assert [int(code) for code in answers[1::2]] == [code for _, _, code in steps], done.stdout
     for (path, _, code), output in zip(steps, answers[::2], strict=False):
-        assert f"{path} is closed to you: it belongs to " in output and "controller died" not in output
+        assert f"permission denied: {path} belongs to " in output and "controller died" not in output
         assert code == 0 or output.count("\n") == 1
 
 
@@ -249,7 +249,7 @@ def test_remote_changes_require_the_full_token(
         async with scripted.agent(job):
             for command in (*CHANGES, signal):
                 code, output = await invoke(command, "reader")
-                assert code == 2 and "this token may only read" in output and output.count("\n") == 1, command
+                assert code == 2 and "this token is read-only" in output and output.count("\n") == 1, command
             assert not asked(job)
             assert await invoke("fill list", "reader") == (0, "no backfill jobs\n")
             assert (await invoke("health", "reader"))[0] == 0

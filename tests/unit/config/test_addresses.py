@@ -100,7 +100,7 @@ def test_bind_supports_both_families_and_reports_errors() -> None:
     for host in ("127.0.0.1", "::1"):
         with bind(host, 0) as sock, pytest.raises(UsageError, match="is in use: choose another"):
             bind(host, sock.getsockname()[1])
-    with pytest.raises(UsageError, match="neither an address nor a name"):
+    with pytest.raises(UsageError, match="not an IP address or a resolvable host name"):
         bind("no-such-host.invalid", 0)
     with pytest.raises(UsageError, match="is not an address that other nodes can reach"):
         own_address("0.0.0.0", "--advertise")

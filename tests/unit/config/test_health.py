@@ -12,7 +12,7 @@ from keepstep.config.parsers import SOURCES
 from keepstep.errors import UsageError
 from keepstep.launcher.health_sources import SOURCE_CLASSES, build_source_runner
 
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "signals.md"
 
 
 def test_documented_example_configures_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

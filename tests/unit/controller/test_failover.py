@@ -49,7 +49,7 @@ class Job:
         self.silent: set[str] = set()
         self.full: set[str] = set()
         self.logs: list[str] = []
-        self.deputies = Replicator(
+        self.replicator = Replicator(
             self.ledger,
             self.ask,
             FailoverConfig(council=Quorum(), kit={}, after_s=1.0),
@@ -62,12 +62,12 @@ class Job:
             hello = AgentHello(
                 version=0, token="", node=name, slots=1, pid=-1, advertise="", peer=f"10.0.0.{number}:1"
             )
-            self.deputies.on_agent_joined(hello, {"server": ("10.0.0.9", 1)})
+            self.replicator.on_agent_joined(hello, {"server": ("10.0.0.9", 1)})
         generation = Generation(number=0, ranks=(0, 1, 2), fresh=True)
-        self.deputies.announced(generation, {number: (name, 0) for number, name in enumerate(self.nodes)})
+        self.replicator.announced(generation, {number: (name, 0) for number, name in enumerate(self.nodes)})
 
     def write(self, kind: str, body: Mapping[str, Any]) -> None:
-        self.deputies.on_written([self.ledger.append(kind, body)])
+        self.replicator.on_written([self.ledger.append(kind, body)])
 
     async def ask(
         self, nodes: Sequence[str], what: str, about: Mapping[str, Any], timeout_s: float | None
@@ -84,7 +84,7 @@ class Job:
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Run the replicator, and enter the block once it has two followers."""
-        running = asyncio.create_task(self.deputies.run())
+        running = asyncio.create_task(self.replicator.run())
         try:
             while "will take over the job" not in "".join(self.logs):
                 await asyncio.sleep(0.01)
@@ -108,9 +108,9 @@ def run(work: Any) -> None:
 def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
     async def work() -> None:
         async with job.running():
-            assert job.deputies.council.seats == (FIRST_SEAT, "a", "b")
+            assert job.replicator.council.seats == (FIRST_SEAT, "a", "b")
             job.write("note", {"n": 1})
-            await job.deputies.wait_for_commit()
+            await job.replicator.wait_for_commit()
             newest = job.ledger.head
             assert newest in [node.hashes[-1] for node in job.nodes.values() if node.hashes]
 
@@ -124,11 +124,11 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
         async with job.running():
             job.away = {"a", "b", "c"}
             job.write("note", {"n": 1})
-            committing = asyncio.create_task(job.deputies.wait_for_commit())
+            committing = asyncio.create_task(job.replicator.wait_for_commit())
             done, _ = await asyncio.wait({committing}, timeout=0.3)
             assert not done and job.logs[-1] == "cannot commit decisions until a or b responds"
             job.away = {"a", "c"}
-            job.deputies.on_agent_joined(
+            job.replicator.on_agent_joined(
                 AgentHello(version=0, token="", node="b", slots=1, pid=-1, advertise="", peer="10.0.0.2:1"),
                 {},
             )
@@ -139,14 +139,14 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
 
 def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) -> None:
     async def work() -> None:
-        running = asyncio.create_task(job.deputies.run())
-        while not job.deputies.council.deputies:
+        running = asyncio.create_task(job.replicator.run())
+        while not job.replicator.council.deputies:
             await asyncio.sleep(0)
-        assert job.deputies.council.deputies == ("a",)
+        assert job.replicator.council.deputies == ("a",)
         job.away = {"a"}
         job.write("note", {"n": 1})
-        await job.deputies.wait_for_commit()
-        while job.deputies.council.deputies != ("b", "c"):
+        await job.replicator.wait_for_commit()
+        while job.replicator.council.deputies != ("b", "c"):
             await asyncio.sleep(0.01)
         running.cancel()
 
@@ -159,7 +159,7 @@ def test_nothing_is_replicated_to_a_node_with_missed_heartbeats(job: Job) -> Non
             job.silent = {"a"}
             before = len(job.nodes["a"].hashes)
             job.write("note", {"n": 1})
-            await job.deputies.wait_for_commit()
+            await job.replicator.wait_for_commit()
             assert (len(job.nodes["a"].hashes), len(job.nodes["b"].hashes)) == (before, job.ledger.tip[0])
 
     run(work())
@@ -169,12 +169,12 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.away = {"a"}
-            while job.deputies.council.deputies != ("b", "c"):
+            while job.replicator.council.deputies != ("b", "c"):
                 await asyncio.sleep(0.01)
             job.away = {"a", "c"}
-            while job.deputies.council.deputies:
+            while job.replicator.council.deputies:
                 await asyncio.sleep(0.01)
-            await job.deputies.wait_for_commit()
+            await job.replicator.wait_for_commit()
             while "no other node can take over" not in job.logs[-1]:
                 await asyncio.sleep(0.01)
 
@@ -190,8 +190,8 @@ def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
         async with job.running():
             job.full = {"a"}
             job.write("note", {"n": 1})
-            await job.deputies.wait_for_commit()
-            while job.deputies.council.deputies != ("b", "c"):
+            await job.replicator.wait_for_commit()
+            while job.replicator.council.deputies != ("b", "c"):
                 await asyncio.sleep(0.01)
             job.full = {"a", "b", "c"}
             job.write("note", {"n": 2})
@@ -211,7 +211,7 @@ def test_controller_is_superseded_by_a_higher_term(job: Job) -> None:
                 node.promise.term = 2
             job.write("note", {"n": 1})
             with pytest.raises(SupersededError):
-                await job.deputies.wait_for_commit()
+                await job.replicator.wait_for_commit()
 
     run(work())
 
@@ -221,16 +221,16 @@ def test_ending_job_does_not_wait_for_commits(job: Job) -> None:
         async with job.running():
             job.away = {"a", "b", "c"}
             job.write("note", {"n": 1})
-            job.deputies.release()
-            await job.deputies.wait_for_commit()
+            job.replicator.release()
+            await job.replicator.wait_for_commit()
 
     run(work())
 
 
 def test_agent_on_the_controllers_machine_is_not_a_candidate(job: Job) -> None:
     hello = AgentHello(version=0, token="", node="here", slots=1, pid=-1, advertise="", peer="[fe80::1]:7")
-    job.deputies.on_agent_joined(hello, {"server": ("fe80::1", 1)})
-    assert "here" not in job.deputies._nodes
+    job.replicator.on_agent_joined(hello, {"server": ("fe80::1", 1)})
+    assert "here" not in job.replicator._nodes
 
 
 def test_join_with_or_formats_names() -> None:

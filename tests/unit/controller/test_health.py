@@ -60,7 +60,7 @@ def test_newer_reading_replaces_older_and_severe_ones_sort_first() -> None:
 def test_other_jobs_device_is_ignored_and_unknown_slot_is_rejected() -> None:
     monitor = make_monitor(n1=2)
     assert monitor.record("n1", [dataclasses.replace(HOT, slot=None, whose=OTHERS)]) == []
-    assert monitor.report()["nodes"]["n1"]["readings"][0]["verdict"] == "not this job's"
+    assert monitor.report()["nodes"]["n1"]["readings"][0]["verdict"] == "not used by this job"
     with pytest.raises(WireError, match="n1 has no slot 2: it has 2 slots, numbered from 0"):
         monitor.post(dataclasses.replace(HOT, slot=2))
 
@@ -125,7 +125,7 @@ def test_stragglers_are_compared_across_nodes_and_shown_by_rank() -> None:
     with console.capture() as shown:
         console.print(health_table({"job": "j", **monitor.report()}))
     text = " ".join(shown.get().split())
-    assert "straggler slow_rank rank1 1.2: computes 0.12 s a step, the others 0.1 s" in text
+    assert "straggler slow_rank rank1 1.2: compute time 0.12 s per step, other ranks 0.1 s" in text
     assert "2 windows of 10 s: migrate (slow-rank)" in text and "slow_rank rank0 0.909 │" in text
 
 

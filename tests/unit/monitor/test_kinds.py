@@ -1,4 +1,4 @@
-"""The sources' signal kinds, the default policy's rules and docs/health.md are consistent."""
+"""The sources' signal kinds, the default policy's rules and docs/reference/signals.md are consistent."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from keepstep.core.policy.rules import ANY, DEFAULT_RULES, PolicyAction, Rule
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 NODE_LEVEL_SOURCES = ("host", "infiniband")  # their signals apply to the node, not to a slot
-PAGE = Path(__file__).resolve().parents[3] / "docs" / "health.md"
+PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "signals.md"
 
 
 def rules_for(source: str, kind: str) -> list[Rule]:
@@ -58,5 +58,7 @@ def test_docs_list_every_signal_with_its_default_action() -> None:
         for kind, what in source.kinds.items():
             shown = "any" if kind == "*" else f"`{kind}`"
             row = f"| {source.name} | {shown} | {what} | {default_action(source.name, kind, what)} |"
-            assert row in page, f"docs/health.md lacks: {row}"
-        assert f"| {source.name} | {source.needs} |" in page, f"docs/health.md lacks what {source.name} needs"
+            assert row in page, f"docs/reference/signals.md lacks: {row}"
+        assert f"| {source.name} | {source.needs} |" in page, (
+            f"docs/reference/signals.md lacks what {source.name} needs"
+        )

@@ -192,7 +192,7 @@ def test_read_only_token_skips_network_measurement_with_warning(
 
     scripted.run_scenario(tmp_path, scripted.ScriptedMachine({StopRequested: scripted.END}), scenario)
     assert "failed" not in [check.outcome for check in found]
-    assert found[-1].outcome == "warning" and "may only read" in found[-1].found
+    assert found[-1].outcome == "warning" and "this token is read-only" in found[-1].found
 
 
 # ---- the command, and PyTorch ---------------------------------------------------------------------

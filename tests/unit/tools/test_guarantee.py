@@ -433,16 +433,20 @@ def test_signed_heads_are_verified_with_the_public_key(
         if name == "ours":
             pem = key.private_bytes(form.Encoding.PEM, form.PrivateFormat.PKCS8, form.NoEncryption())
     place = write_ledger(killed_and_rebuilt(), tmp_path / "run")
-    assert "no head in it is signed" in guarantee(capsys, "verify", place, "--public-key", public[0], code=1)
+    assert "the ledger has no signed heads" in guarantee(
+        capsys, "verify", place, "--public-key", public[0], code=1
+    )
     with Ledger(place / "ledger.sqlite") as ledger:
         last = ledger.tip[0]
         HeadRecorder(ledger, Signer(pem.decode(), "a key"), lambda _: None, lambda *_: None).seal()
-    assert f"vouches for entries 1 to {last}" in guarantee(capsys, "verify", place, "--public-key", public[0])
-    assert "not of this key" in guarantee(capsys, "verify", place, "--public-key", public[1], code=1)
+    assert f"covers entries 1 to {last}" in guarantee(capsys, "verify", place, "--public-key", public[0])
+    assert "does not match this key" in guarantee(capsys, "verify", place, "--public-key", public[1], code=1)
     # A forger can copy a signature into a rewritten chain, but it signs a different hash.
     with LedgerReader(place / "ledger.sqlite") as reader:
         copied = reader.entries()[-1].value()
     forged = write_ledger(killed_and_rebuilt(), tmp_path / "forged")
     with Ledger(forged / "ledger.sqlite") as ledger:
         ledger.append("note", copied)
-    assert "signs another entry" in guarantee(capsys, "verify", forged, "--public-key", public[0], code=1)
+    assert "signs a hash that does not match entry" in guarantee(
+        capsys, "verify", forged, "--public-key", public[0], code=1
+    )

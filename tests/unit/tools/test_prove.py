@@ -359,7 +359,7 @@ def test_fault_beyond_the_end_is_found_before_the_third_run(
         ("prove --kill rank=x,step=7 train.py", "rank must be a whole number, not 'x'"),
         (
             "prove --kill rank=1,step=7,at=nowhere train.py",
-            "at='nowhere' is no place of a step; one of: random",
+            "at='nowhere' is not a position in a step; use one of: random",
         ),
         ("prove --kill 7 train.py", "'7' is not NAME=VALUE, as in rank=2,step=7"),
         ("prove --stop rank=1,step=7,kind=kill train.py", "--stop: fault"),

@@ -112,7 +112,7 @@ def test_command_writes_self_contained_page(tmp_path: Path, capsys: pytest.Captu
     text = out.read_text()
     assert not re.search(r"https?://|<script|<link|<img|url\(", text)
     assert re.search(r"goodput</\w+>\s*<\w+[^>]*>\d+\.\d%", text) and "Stalls <small>" in text
-    assert 'href="#incident-1"' in text and 'id="incident-1"' in text and "ended by SIGKILL" in text
+    assert 'href="#incident-1"' in text and 'id="incident-1"' in text and "killed by SIGKILL" in text
     for arguments in ([str(tmp_path), "--html"], ["--html", "--run", str(tmp_path)]):
         (tmp_path / "report.html").unlink(missing_ok=True)
         assert run(["report", *arguments]) == 0 and (tmp_path / "report.html").read_text() == text

@@ -40,6 +40,6 @@ def test_update_skipped_by_scaler_counts_as_step() -> None:
 def test_empty_loader_is_rejected() -> None:
     before = torch.amp.GradScaler.step
     loader = DataLoader(torch.arange(3), 4, drop_last=True)
-    with pytest.raises(UsageError, match="yields no batch at all"):
+    with pytest.raises(UsageError, match="yields no batches"):
         next(iter(PlainLoop(loader, None, 3)))
     assert torch.amp.GradScaler.step is before

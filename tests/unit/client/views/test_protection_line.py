@@ -27,7 +27,7 @@ def status(mode: str = "run", **overrides: Any) -> dict[str, Any]:
     [
         (status(), ""),
         (status("observe", on=False, reason="mode observe"), "observe mode: failures are detected and reported"),
-        (status(on=False, reason="twins differ"), "protection off: twins differ"),
+        (status(on=False, reason="replicas differ"), "protection off: replicas differ"),
         (status(on=False, reason="full", ranks=[3]), "protection off for rank 3: full"),
         (status(on=False, reason="full", ranks=list(range(20))), "protection off for rank 0, 1, 2, 3, 4, 5, 6, 7, ...: full"),
         ({**status(), "protection": None}, ""),

@@ -96,16 +96,16 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
         "number": 3,
         "state": "closed",
         "time_s": 1000.0,
-        "reason": "rank 1: worker 1 was ended by SIGKILL",
+        "reason": "rank 1: worker 1 was killed by SIGKILL",
         "resolution": "rebuilt",
         "total_s": 0.25,
         "steps_recomputed": 1,
-        "blame": {"kind": "outsider", "text": "rank 2 stood outside"},
+        "blame": {"kind": "outsider", "text": "rank 2 had not entered the collective"},
     }
     assert status_view.incident_line(incident, flags=" --run r", now_s=1190.0).splitlines() == [
-        "incident 3, 3 min ago: rank 1: worker 1 was ended by SIGKILL",
+        "incident 3, 3 min ago: rank 1: worker 1 was killed by SIGKILL",
         "  rebuilt from live copies: 0.250 s, 0 steps lost, 1 recomputed",
-        "  rank 2 stood outside",
+        "  rank 2 had not entered the collective",
         "  more: keepstep incidents show 3 --run r",
     ]
     assert "nobody" not in status_view.incident_line(
@@ -113,7 +113,7 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
     )
     still = {**incident, "state": "open", "phases_s": {"detect": 0.5, "decide": 0.0}, "blame": None}
     assert status_view.incident_line(still, now_s=1012.0).splitlines()[:2] == [
-        "incident 3, open for 12 s: rank 1: worker 1 was ended by SIGKILL",
+        "incident 3, open for 12 s: rank 1: worker 1 was killed by SIGKILL",
         "  so far: detect 0.500 s",
     ]
 

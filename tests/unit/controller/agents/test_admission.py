@@ -138,7 +138,7 @@ def test_duplicate_node_name_is_rejected_while_in_use(tmp_path: Path) -> None:
         (evt.FailureReported(worker=4, generation=3, reason=""), "generation 3 was never announced"),
         (
             evt.FingerprintTaken(worker=4, rank=2, step=1, shard="", digest=""),
-            "there is no rank 2 in a world of 2",
+            "there is no rank 2 with world size 2",
         ),
         (evt.WorkerExited(worker=4, status=0, step=-3), "step cannot be -3"),
     ],

@@ -11,7 +11,7 @@ from tests.unit.core.harness import of, training
 
 
 def suspicion(worker: int, state: str = "S") -> WorkerSuspected:
-    reason = "no CPU, I/O or collective for 10.0 s"
+    reason = "no CPU, I/O or collective activity for 10.0 s"
     return WorkerSuspected(worker=worker, reason=reason, evidence={"state": state})
 
 

@@ -198,7 +198,7 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.random = random.Random(seed)
-        self.deputies = {name: Follower(name) for name in NODES}
+        self.followers = {name: Follower(name) for name in NODES}
         first = Controller(Quorum(), [])
         first.write("first")
         self.controllers = [first]
@@ -234,7 +234,7 @@ class World:
         if (one := self.one()) is not None:
             after = self.random.choice((0, 0, len(one.ledger) - 1, self.random.randrange(len(one.ledger))))
             to = self.random.choice((*one.quorum.deputies, *one.quorum.deputies, *NODES))
-            if to in self.deputies and to != one.quorum.seat:
+            if to in self.followers and to != one.quorum.seat:
                 self.requests.append((one, to, one.request(after, self.random.choice((2, 1000, 1000)))))
 
     def among(self, waiting: Sequence[object]) -> int:
@@ -248,7 +248,7 @@ class World:
             one, to, request = self.requests[at]
             if self.random.random() < 0.9:  # otherwise it is duplicated
                 del self.requests[at]
-            self.answers.append((one, to, request, self.deputies[to].keep(request)))
+            self.answers.append((one, to, request, self.followers[to].keep(request)))
 
     def hear(self) -> None:
         if self.answers:
@@ -270,7 +270,7 @@ class World:
             one.quorum.set_voters(seats, len(one.ledger))
 
     def elect(self) -> None:
-        candidate = self.deputies[self.random.choice(NODES)]
+        candidate = self.followers[self.random.choice(NODES)]
         if not candidate.is_voter or not self.wins(candidate, candidate.ballot(trial=True)):
             return
         seats, ledger = candidate.promise.seats, list(candidate.hashes)
@@ -284,7 +284,7 @@ class World:
         self.controllers.append(Controller(quorum, ledger, since=len(ledger)))
 
     def wins(self, candidate: Follower, ballot: RequestVote) -> bool:
-        others = [self.deputies[seat] for seat in candidate.promise.seats if seat in self.deputies]
+        others = [self.followers[seat] for seat in candidate.promise.seats if seat in self.followers]
         votes = 1 + sum(
             other.grant_vote(ballot, alone=True, now_s=self.random.choice((0, 1e9)))
             for other in others
@@ -296,8 +296,8 @@ class World:
         """Restart a follower, which keeps its persistent state, and a controller, which keeps only its
         ledger.
         """
-        follower = self.deputies[name := self.random.choice(NODES)]
-        self.deputies[name] = Follower(name, follower.promise, follower.hashes)
+        follower = self.followers[name := self.random.choice(NODES)]
+        self.followers[name] = Follower(name, follower.promise, follower.hashes)
         one = self.random.choice(self.controllers)
         one.alive = not one.quorum.superseded
         one.quorum.held.clear()

@@ -74,7 +74,7 @@ def test_idle_machine_is_acquired_without_requeuing_a_job() -> None:
     [take] = of(PreemptMachine, job.send(PreemptibleFound(number=1, machine="n5")))
     assert (take.machine, take.lent_job) == ("n5", "") and "acquiring the idle machine n5" in job.log_text()
     [back] = of(
-        ReturnMachine, job.send(MachinePreempted(number=1, agent_job="18", detail="it was taken by somebody"))
+        ReturnMachine, job.send(MachinePreempted(number=1, agent_job="18", detail="another job took it"))
     )
     assert (back.lent_job, back.agent_job) == ("", "18")
     job.send(MachineReturned(number=1))

@@ -36,7 +36,7 @@ def good(worker: int, free_bytes: int = 0) -> SpareChecked:
 
 
 def bad(worker: int) -> SpareChecked:
-    return SpareChecked(worker=worker, ok=False, detail="cuda:3 computes wrongly")
+    return SpareChecked(worker=worker, ok=False, detail="cuda:3 computed a wrong result")
 
 
 def start_next(job: Job) -> int:
@@ -53,7 +53,7 @@ def test_failed_self_test_kills_the_worker_and_starts_one_on_another_slot() -> N
     actions = job.send(bad(number))
     (kill,) = of(KillWorker, actions)
     assert kill.worker == number
-    assert "cuda:3 computes wrongly" in kill.reason
+    assert "cuda:3 computed a wrong result" in kill.reason
     job.die(number)
     (start,) = of(StartWorker, job.advance_time(5))
     assert start.slot == 3, "a slot without a failure comes first"
@@ -166,7 +166,7 @@ def test_observe_mode_kills_no_spare() -> None:
     [incident] = job.persisted("incident_closed")
     assert (
         "would replace spare worker 2" in incident["would"]["text"]
-        and "computes wrongly" in incident["reason"]
+        and "computed a wrong result" in incident["reason"]
     )
 
 

@@ -105,7 +105,7 @@ def test_other_jobs_gpu_is_ignored_and_unidentified_gpu_alerts(tmp_path: Path) -
     assert (alerted.did, alerted.ranks) == (
         PolicyAction.ALERT,
         (),
-    ) and "nobody can tell which slot" in alerted.refused
+    ) and "cannot be mapped to a slot" in alerted.refused
     health_source.close()
 
 

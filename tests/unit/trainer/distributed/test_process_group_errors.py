@@ -118,7 +118,7 @@ def test_backward_between_two_updates_of_a_block_is_rejected() -> None:
     pair = TwoNetworks()
     pair.backward(0)
     pair.update(0)
-    with pytest.raises(UsageError, match="Give each update a block of its own"):
+    with pytest.raises(UsageError, match="Use a separate block for each optimizer update"):
         pair.backward(1)
 
 
