@@ -115,7 +115,7 @@ def _archive_finished_run(run_dir: RunDirectory, options: RunOptions) -> Path | 
     with LedgerReader(run_dir.ledger) as ledger:
         ended = any(entry.kind == "end" for entry in ledger.entries())
     if not ended:
-        if options.outlived:
+        if options.workers_may_outlive:
             return None
         # A single-node job dies with its launcher, which writes no end when it is killed.
         Ledger(run_dir.ledger).close()  # raises while that launcher is still running
