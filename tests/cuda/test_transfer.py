@@ -158,10 +158,10 @@ def serve_and_fingerprint() -> None:
         segment=SimpleNamespace(workload=Workload(step_s=30.0)),
         machine=SimpleNamespace(planned=object(), step_count=3, lineage=SimpleNamespace(digest="")),
     )
-    lender, tensors = MigrationSource(session), protected.tensors()
-    lender.begin(1)
+    sender, tensors = MigrationSource(session), protected.tensors()
+    sender.begin(1)
     with control.count() as counters:
-        lender.offer_state(None, 0)
+        sender.offer_state(None, 0)
     assert counters.host_copies == 0
 
     control.configure(copy_ms=5)

@@ -262,7 +262,7 @@ def _evaluate(
 def wrong_location(strike: Injection, run_dir: Path) -> str:
     """Return an error message if the victim died at the wrong point, otherwise an empty string."""
     left = (run_dir / "evidence").glob(f"worker-{strike.worker}-*/summary.json")
-    seen = {(page["step"], page["phase"]) for page in (json.loads(path.read_text()) for path in left)}
+    seen = {(one["step"], one["phase"]) for one in (json.loads(path.read_text()) for path in left)}
     steps = {0, strike.fault.step} if strike.fault.at == "transfer_target" else {strike.fault.step}
     if strike.fault.at == "random":  # timer-driven, so it can be a step or two late on a busy machine
         return "" if seen else f"{strike.fault}: nothing is known about worker {strike.worker}"

@@ -108,7 +108,7 @@ def test_target_death_during_preparation_does_not_disturb_training(references: P
         job.ask("moves", rank=1, reason="a test", by="a test")
         job.wait_for(lambda s: any(m["stage"] == "preparing" for m in s["moves"]), "a target")
         # On a busy machine the other spare may have replaced the stopped target before the command starts.
-        assert re.search(r"rank 1 moves to worker [23]: \w+ \(a test\)", job.cli("status"))
+        assert re.search(r"migrating rank 1 to worker [23]: \w+ \(a test\)", job.cli("status"))
         with contextlib.suppress(ProcessLookupError):
             os.kill(target, signal.SIGKILL)
         job.resume()
