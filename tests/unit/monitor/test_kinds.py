@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from keepstep.config.settings import SOURCES
-from keepstep.core.policy.rules import ANY, DEFAULT_RULES, PolicyAction, Rule
+from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 NODE_LEVEL_SOURCES = ("host", "infiniband")  # their signals apply to the node, not to a slot
@@ -23,18 +23,11 @@ def rules_for(source: str, kind: str) -> list[Rule]:
     ]
 
 
-def default_action(source: str, kind: str, what: str) -> str:
+def default_action(source: str, kind: str) -> str:
     rules = rules_for(source, kind)
-    if what.endswith("display only"):
-        return "none"
     if any(rule.codes for rule in rules):
-        return "by its code"
-    if not rules:
-        return "alert (`others`)"
-    [rule] = rules
-    drains = rule.action is PolicyAction.MIGRATE and source in NODE_LEVEL_SOURCES
-    words = f"{'drain' if drains else rule.action.value} (`{rule.name}`)"
-    return f"warn: alert (`others`); critical: {words}" if rule.severity == "critical" else words
+        return "depends on the code"
+    return ", ".join(f"`{rule.name}` ({rule.action.value})" for rule in rules)
 
 
 def test_every_configurable_source_is_registered_under_its_name() -> None:
@@ -57,8 +50,8 @@ def test_docs_list_every_signal_with_its_default_action() -> None:
     for source in SOURCE_CLASSES.values():
         for kind, what in source.kinds.items():
             shown = "any" if kind == "*" else f"`{kind}`"
-            row = f"| {source.name} | {shown} | {what} | {default_action(source.name, kind, what)} |"
+            row = f"| `{source.name}` | {shown} | {what} | {default_action(source.name, kind)} |"
             assert row in page, f"docs/reference/signals.md lacks: {row}"
-        assert f"| {source.name} | {source.needs} |" in page, (
+        assert f"| `{source.name}` | {source.needs} |" in page, (
             f"docs/reference/signals.md lacks what {source.name} needs"
         )
