@@ -153,7 +153,7 @@ class HidesBackfillJobs(BackfillQueue):
     """Makes slots with backfill jobs look free."""
 
     __slots__ = ()
-    borrowed = property(lambda self: {})  # type: ignore[assignment]
+    by_slot = property(lambda self: {})  # type: ignore[assignment]
 
 
 class IgnoresBackfillJobs(JobMachine):
