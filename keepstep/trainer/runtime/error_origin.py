@@ -18,6 +18,8 @@ _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
 )
 _DATA_LOADING_PACKAGE = "keepstep.trainer.data."
+# The script's data errors pass through these only below a cursor, whose frame identifies them.
+_DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
 
 _KEEPSTEP = os.path.dirname(keepstep.__file__) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
@@ -61,7 +63,8 @@ def is_internal(error: BaseException) -> bool:
 
 def _loads_data(frame: FrameType) -> bool:
     """An error in a DataLoader worker is raised again without the dataset's frames."""
-    return _module(frame).startswith(_DATA_LOADING_PACKAGE)
+    module = _module(frame)
+    return module.startswith(_DATA_LOADING_PACKAGE) and module.rpartition(".")[2] not in _DATA_HELPERS
 
 
 def _module(frame: FrameType) -> str:
