@@ -20,7 +20,9 @@ LOGGING = re.compile(
     r"_?(\w*print\w*|log|log_(?!prob|softmax)\w+|info|debug|warning|write\w*|flush|add_scalars?"
     r"|set_(postfix|description)\w*)"
 )
-PURE = re.compile(r"float|int|str|len|sum|min|max|abs|round|mean|exp|item|detach|cpu|tolist|format|dumps|get")
+PURE = re.compile(
+    r"float|int|str|len|sum|min|max|abs|round|mean|exp|item|detach|cpu|tolist|format|dumps|get|numel|parameters"
+)
 ACCUMULATING = re.compile(r"append|extend|update|add")
 OVERWRITING = re.compile(
     r"(manual_)?seed|set_?state|load_state_dict|seek|clear|fill|(copy|zero|fill|normal|uniform|random)_"
@@ -78,6 +80,7 @@ class Dataflow:
         live: Keys that may be read before the iteration assigns them.
         assigned: Keys that the iteration assigns.
         logged: Keys assigned inside a logging function.
+        reset: Keys whose `reset()` is called unconditionally.
         zipped: Targets of `enumerate` or `zip` in the loop's header.
         timers: Keys computed from a clock.
         possible_timers: Keys that a clock may influence.
@@ -93,6 +96,7 @@ class Dataflow:
         self.live: set[str] = set()
         self.assigned: set[str] = set()
         self.logged: set[str] = set()
+        self.reset: set[str] = set()
         self.zipped: set[str] = set()
         self._functions, self._sources = functions, sources
         self._clocks = clocks  # variables that hold a clock function
@@ -121,6 +125,33 @@ class Dataflow:
     def varies(self, key: str) -> bool:
         """Return whether the value is computed from something else that the iteration assigns."""
         return any(key in self._data.get(source, ()) for source in self.assigned)
+
+    def accumulates(self, key: str) -> bool:
+        """Return whether the value is computed from its own earlier value."""
+        return any(key in _reachable(self._data, result) for result in self._data.get(key, ()))
+
+    def _is_pure(self, key: str, callers: tuple[str, ...] = ()) -> bool:
+        """Return whether a call only computes its result, judging a user function by its source."""
+        if PURE.fullmatch(key.lstrip(".")):
+            return True
+        bodies = [self._sources.body(code) for code in self._functions.get(key, ())]
+        if key in callers or not bodies or not all(one and isinstance(one[-1], ast.Return) for one in bodies):
+            return False
+        nodes = [node for body in bodies for statement in body for node in ast.walk(statement)]
+        local = {ast.unparse(node.targets[0]) for node in nodes if isinstance(node, ast.Assign)}
+        for node in nodes:
+            match node:
+                case ast.Call(function, _, keywords):
+                    has_output = any(keyword.arg == "out" for keyword in keywords)
+                    if has_output or not self._is_pure(self._key(function), (*callers, key)):
+                        return False
+                case ast.AugAssign(target) if ast.unparse(target) not in local:
+                    return False
+                case ast.Attribute(ctx=ast.Store() | ast.Del()) | ast.Subscript(ctx=ast.Store() | ast.Del()):
+                    return False
+                case ast.Global() | ast.Nonlocal():
+                    return False
+        return True
 
     def _key(self, node: ast.AST) -> str:
         match node:
@@ -197,6 +228,8 @@ class Dataflow:
             outputs += node.args[:1]
         if receiver and OVERWRITING.fullmatch(name):
             outputs.append(receiver)
+        if receiver and name == "reset" and not self._conditions:
+            self.reset.add(self._key(receiver))
         arguments = [*node.args, *(keyword.value for keyword in node.keywords)]
         for code in self._functions.get(key, ()):  # a function may reseed a generator passed to it
             parameters = (one for one in code.co_varnames if one != "self")
@@ -218,7 +251,7 @@ class Dataflow:
         inputs |= self._read(receiver or node.func)
         if receiver and ACCUMULATING.fullmatch(name):
             self._flow(inputs, self._key(receiver))
-        elif not LOGGING.fullmatch(name) and not PURE.fullmatch(name):
+        elif not LOGGING.fullmatch(name) and not self._is_pure(key):
             self._flow(inputs, TRAINING)
         return inputs | results
 
