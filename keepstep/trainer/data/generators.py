@@ -23,11 +23,13 @@ class PipelineGenerators:
 
     Attributes:
         found: The generators by the expression that reaches them, in an order that is equal in every process.
+        visited: All objects that the search visited, by the expression that reaches them.
         reached: The IDs of all objects that the search visited.
     """
 
     def __init__(self, loader: Any) -> None:
         self.found: dict[str, Any] = {}
+        self.visited: dict[str, Any] = {}
         self._walker = objects.Walker("__main__")
         self._functions: list[FunctionType] = []
         loader = base_loader(loader)
@@ -39,6 +41,7 @@ class PipelineGenerators:
             if id(value) in self.reached:
                 continue
             self.reached.add(id(value))
+            self.visited[name] = value
             if generators.is_generator(value):
                 self.found[name] = value
             elif len(pending) < objects.MAX_OBJECTS:

@@ -14,10 +14,12 @@ import torch
 
 from keepstep.trainer.data.components import is_map_loader
 from keepstep.trainer.data.generators import PipelineGenerators, base_loader
+from keepstep.trainer.state.generators import is_generator
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.unregistered import objects
 from keepstep.trainer.unregistered.dataflow import Dataflow, Sources
 from keepstep.trainer.unregistered.objects import Path
+from keepstep.trainer.unregistered.pipeline import SEQUENCE_FIX, PipelineState
 
 CLOCKS = (time.time, time.monotonic, time.perf_counter)
 IMPLICIT_METHODS = ("forward", "__call__", "__next__", "__getitem__", "__enter__", "__exit__")
@@ -60,6 +62,9 @@ class Detector:
         clocks = {name for name, value in objects.variables(frame).items() if id(value) in map(id, CLOCKS)}
         self._flow = Dataflow(loop, self._functions(frame), sources, clocks)
         self._walker.assigned = self._flow.assigned
+        self._pipeline = None
+        if is_map_loader(base_loader(loader)):
+            self._pipeline = PipelineState(loader, loop, self._flow, sources)
         self._previous: dict[Path, tuple[str, Any]] = {}
         self._snapshots = 0
         self._reported: set[str] = set()
@@ -83,7 +88,7 @@ class Detector:
         return found
 
     def _registered(self) -> set[int]:
-        protected, loader = self._protected, self._loader
+        protected = self._protected
         roots = [*protected.optimizers.values(), *objects.global_generators(), *self._restored]
         saved = {}
         for value in (*protected.others.values(), *protected.per_rank.values()):
@@ -100,11 +105,7 @@ class Detector:
             for one in (value, *objects.attributes(value).values()):
                 if isinstance(one, torch.nn.Module):
                     tensors += [*one.parameters(), *one.buffers()]
-        return (
-            objects.owned_ids(roots)
-            | objects.owned_ids([loader])
-            | set(map(objects.storage_address, tensors))
-        )
+        return objects.owned_ids(roots) | set(map(objects.storage_address, tensors))
 
     def check(self, frame: FrameType | None) -> list[Suspect]:
         """Take a snapshot between two iterations, and return the suspects not reported before."""
@@ -112,29 +113,33 @@ class Detector:
             frame = frame.f_back
         if frame is None:
             return []
-        registered, flow = self._registered(), self._flow
+        protected, flow = self._registered(), self._flow
+        registered = protected | objects.owned_ids([self._loader])
 
         def skip(path: Path, value: Any) -> bool:
             overwritten = path.keys & flow.assigned and not path.keys & flow.live
             if overwritten or objects.INSTRUMENTS.search(type(value).__name__):
                 return True
-            return (
-                objects.storage_address(value) if isinstance(value, torch.Tensor) else id(value)
-            ) in registered
+            # A registered generator has no fingerprint, but its seed sequence may have one.
+            return objects.identity(value) in registered and not is_generator(value)
 
         current = {}
+        arrays = set()
         covered = {id(one) for module in self._protected.modules.values() for one in module.modules()}
         for path, value in self._walker.walk(objects.variables(frame), skip):
+            written = any(f"{key}[]" in flow.assigned for key in path.keys)
             if id(value) not in covered and (
-                token := objects.fingerprint(value, registered, sample=".data" in flow.live)
+                token := objects.fingerprint(value, registered, sample=".data" in flow.live, written=written)
             ):
                 current[path] = token
+                if objects.holds_array(value):
+                    arrays.add(path)
                 if token[0] == "module":
                     covered.update(map(id, value.modules()))
         found: dict[str, Suspect] = {}
         for path, token in current.items():
             changed = path in self._previous and objects.differs(self._previous[path], token)
-            suspect = self._classify(path, token[0]) if changed else None
+            suspect = self._classify(path, token[0], is_array=path in arrays) if changed else None
             if (
                 suspect
                 and suspect.name not in self._reported
@@ -143,6 +148,10 @@ class Detector:
                 found[suspect.name] = suspect
         for name in set(self._unrestored_generators()) - self._reported:
             found[name] = Suspect(name, self._location, LOADER_GENERATOR_FIX, affects_training=True)
+        if self._pipeline is not None:
+            for name, fix, affects in self._pipeline.check(protected, self._walker.saved):
+                if name not in self._reported and (affects or name not in found):
+                    found[name] = Suspect(name, self._location, fix, affects)
         self._previous = current
         self._snapshots += 1
         self._reported.update(found)
@@ -171,11 +180,11 @@ class Detector:
             if name in before and before[name][0] is one and before[name][1] != token
         ]
 
-    def _classify(self, path: Path, kind: str) -> Suspect | None:
+    def _classify(self, path: Path, kind: str, *, is_array: bool) -> Suspect | None:
         flow, keys = self._flow, path.keys
         lineage = keys.union(*path.owners)
-        if kind in ("generator", "iterator"):
-            if kind == "iterator" and not keys & flow.live:
+        if kind in ("generator", "sequence", "iterator"):
+            if (kind == "iterator" and not keys & flow.live) or (kind == "sequence" and keys & flow.reset):
                 return None
             return Suspect(path.text, self._location, _fix(path.text, kind), affects_training=True)
         if self._snapshots == 1 and (path.owners or not flow.varies(path.text)):
@@ -186,6 +195,8 @@ class Detector:
         used = keys & flow.live or (lineage if is_item or kind == "tensor" else keys)
         affects = path.text in self._walker.read_by_library or any(map(flow.affects_training, used))
         timed = (keys | {f"{key}[]" for key in keys}) & flow.timers
+        # An average of the weights is a result of training, even if the loop never uses it.
+        affects |= is_array and not timed and any(map(flow.accumulates, lineage if is_item else used))
         if (timed and kind in ("scalar", "container")) or (
             not affects and lineage & (flow.possible_timers | flow.logged)
         ):
@@ -197,6 +208,8 @@ class Detector:
 def _fix(name: str, kind: str) -> str:
     if kind == "generator":
         return f"Register it: run.protect(per_rank={{{name!r}: {name}}})."
+    if kind == "sequence":
+        return SEQUENCE_FIX
     if kind == "module":
         return f"Add {name} to run.protect(...), under per_rank= if it differs between ranks."
     if kind == "iterator":

@@ -11,6 +11,7 @@ import random
 import re
 import sys
 import weakref
+import zlib
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
@@ -30,12 +31,14 @@ from typing import Any, NamedTuple
 from torch import Generator, Tensor, cuda, default_generator, nn, strided
 from torch.jit import ScriptModule
 from torch.optim import Optimizer
+from torch.quasirandom import SobolEngine
 
 from keepstep.trainer.state import generators
 
 MAX_OBJECTS = 2000
 MAX_ITEMS = 32  # of each container
 MAX_DEPTH = 8
+MAX_CHECKSUM_BYTES = 16 << 20
 SCALARS = (int, float, str, bytes, type(None))
 CONTAINERS = (dict, list, tuple, deque, set)
 INSTRUMENTS = re.compile(r"(timer|clock)s?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
@@ -129,6 +132,11 @@ def storage_address(tensor: Tensor) -> int:
         return id(tensor)
 
 
+def identity(value: Any) -> int:
+    """Return the number under which `owned_ids` lists a value."""
+    return storage_address(value) if isinstance(value, Tensor) else id(value)
+
+
 def owned_ids(roots: Iterable[Any]) -> set[int]:
     """Return the IDs and storage addresses of what `roots` hold, stopping at modules and optimizers."""
     found: set[int] = set()
@@ -143,6 +151,8 @@ def owned_ids(roots: Iterable[Any]) -> set[int]:
         found.add(id(value))
         if isinstance(value, Tensor):
             found.add(storage_address(value))
+        elif _is_numpy(value, "Generator"):
+            found.add(id(value.bit_generator))
         elif isinstance(value, Optimizer):
             found.update(map(id, value.param_groups))
         elif len(pending) < MAX_OBJECTS:
@@ -153,10 +163,40 @@ def owned_ids(roots: Iterable[Any]) -> set[int]:
     return found
 
 
-def fingerprint(value: Any, registered: set[int], *, sample: bool = False) -> tuple[str, Any] | None:
+def _is_numpy(value: Any, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get("numpy.random"), name, ()))
+
+
+def _sequence_position(value: Any) -> int | None:
+    """Return the position of a random source that `run.protect` does not accept, or None for other values."""
+    if isinstance(value, SobolEngine):
+        return value.num_generated
+    if _is_numpy(value, "SeedSequence"):
+        return int(value.n_children_spawned)
+    return hash(repr(value.state)) if _is_numpy(value, "BitGenerator") else None
+
+
+def is_random_source(value: Any) -> bool:
+    """Return whether `value` is a random generator of any kind, whether or not it can be registered."""
+    return generators.is_generator(value) or _sequence_position(value) is not None
+
+
+def holds_array(value: Any) -> bool:
+    """Return whether `value` is a tensor or array of several elements, or a container that starts with one."""
+    if isinstance(value, CONTAINERS):
+        value = next(iter(value.values() if isinstance(value, dict) else value), None)
+    if isinstance(value, Tensor):
+        return value.numel() > 1
+    return isinstance(value, getattr(sys.modules.get("numpy"), "ndarray", ())) and value.size > 1
+
+
+def fingerprint(
+    value: Any, registered: set[int], *, sample: bool = False, written: bool = False
+) -> tuple[str, Any] | None:
     """Return the value's kind and a token that changes with it, or None if it has no state of its own.
 
     With `sample`, a few values of a bare tensor are read too, which waits for its device.
+    With `written`, all of a numpy array is read, or it is assumed to change if it is too large for that.
     """
     numpy = sys.modules.get("numpy")
     if isinstance(value, SCALARS) or (numpy and isinstance(value, numpy.generic)):
@@ -170,6 +210,8 @@ def fingerprint(value: Any, registered: set[int], *, sample: bool = False) -> tu
             _sample(value) if sample else "",
         )
     if numpy and type(value) is numpy.ndarray:
+        if written and not value.dtype.hasobject:
+            return "tensor", zlib.crc32(value.tobytes()) if value.nbytes <= MAX_CHECKSUM_BYTES else object()
         return "tensor", hash(value.flat[:: value.size // 256 + 1].tobytes())
     if isinstance(value, nn.Module):
         tensors = [*islice(value.parameters(), MAX_ITEMS), *islice(value.buffers(), MAX_ITEMS)]
@@ -180,6 +222,10 @@ def fingerprint(value: Any, registered: set[int], *, sample: bool = False) -> tu
             for one in tensors
             if not one.is_inference()
         }
+    if id(value) in registered:
+        return None
+    if (position := _sequence_position(value)) is not None:
+        return "sequence", position
     if isinstance(value, Generator):
         return "generator", bytes(value.get_state().tolist())
     if generators.is_generator(value):
@@ -303,8 +349,11 @@ class Walker:
             )
         if self.unwrap(value) or not isinstance(value, FunctionType):
             for suffix, bound in bound_values(value).items():
-                if suffix != ".__self__" or isinstance(bound, Iterator) or generators.is_generator(bound):
+                if suffix != ".__self__" or isinstance(bound, Iterator) or is_random_source(bound):
                     yield path.child(suffix, *path.keys), bound
+        if _is_numpy(value, "Generator"):  # its saved state omits how often spawn() was called
+            seeds = getattr(value.bit_generator, "seed_seq", None)
+            yield path.child(".bit_generator.seed_seq", *path.keys), seeds
         members: dict[str, Any] = {}
         if isinstance(value, ModuleType | type):
             if self.is_user_code(value.__module__ if isinstance(value, type) else value.__name__):
@@ -321,7 +370,7 @@ class Walker:
         elif self.is_user_code(kind.__module__) or kind in (SimpleNamespace, argparse.Namespace):
             members = attributes(value)
         elif not kind.__module__.startswith("keepstep."):
-            members = {name: one for name, one in attributes(value).items() if generators.is_generator(one)}
+            members = {name: one for name, one in attributes(value).items() if is_random_source(one)}
         for name, member in members.items():
             if not name.startswith("__") and name not in self.saved.get(id(value), ()):
                 yield path.child(f"[{name}]" if name.isdecimal() else f".{name}", f".{name}"), member

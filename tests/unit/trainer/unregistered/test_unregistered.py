@@ -177,6 +177,44 @@ CASES = {
         "train(t.rng.random() * t.scale * t.rate); t.advance(1); t.scale *= 0.9",
         {"t.rng": True, "t.scale": True},
     ),
+    "rebound average": (
+        "ema = {k: v.clone() for k, v in model.state_dict().items()}",
+        "train(); ema = {k: 0.9 * ema[k] + 0.1 * v for k, v in model.state_dict().items()}",
+        {"ema": True},
+    ),
+    "collected weights": ("kept = []", "train(); kept.append(model.weight.detach() + 0)", {"kept": True}),
+    "running loss tensor": ("total = torch.zeros(1)", "total = total + train().detach(); print(total)", {"total": False}),
+    "previous weights": ("old = torch.ones(2)", "train(); print(model.bias - old); old = model.bias.detach() + 0", {"old": False}),
+    "other generators": (
+        "a, b, c = np.random.PCG64(0), np.random.SeedSequence(0), torch.quasirandom.SobolEngine(1)\n"
+        "unused = np.random.PCG64(0), np.random.SeedSequence(0), torch.quasirandom.SobolEngine(1)",
+        "train(a.random_raw() % 2 + np.random.default_rng(b.spawn(1)[0]).random() + c.draw(1)[0])",
+        {"a": True, "b": True, "c": True},
+    ),
+    "registered generator that spawns": (
+        "g = np.random.default_rng(); protected.add_per_rank(g=g)",
+        "train(g.spawn(1)[0].random())",
+        {"g.bit_generator.seed_seq": True},
+    ),
+    "bits of a registered generator": (
+        "bits = np.random.PCG64(); g = np.random.Generator(bits); protected.add_per_rank(g=g)", "train(g.random())", {},
+    ),
+    "repositioned engine": ("e = torch.quasirandom.SobolEngine(1)", "e.reset().fast_forward(step.index); train(e.draw(1)[0])", {}),
+    "replay buffer": ("b = np.zeros((100_000, 4))", "b[step.index + 1] = 1; train(b[:20].sum())", {"b": True}),
+    "huge replay buffer": ("b = np.zeros((10_000_000, 4))", "b[step.index + 1] = 1; train(b[:20].sum())", {"b": True}),
+    "large constant array": ("b = np.zeros((10_000_000, 4))", "train(b[step.index].sum())", {}),
+    "warm-up of a throughput estimate": (
+        "n = mfu = 0; t0 = time.time()\ndef size():\n    count = sum(p.numel() for p in model.parameters())\n"
+        "    count -= 1\n    return count\ndef estimate(dt): return size() / dt",
+        "train(); dt, t0 = time.time() - t0, time.time()\nif n >= 5: mfu = 0.9 * mfu + estimate(dt)\nprint(mfu); n += 1",
+        {"n": False},
+    ),
+    "argument of a pure helper": ("n = 0\ndef rate(i): return 1 / (i + 1)", "n += 1; train(rate(n))", {"n": True}),
+    "condition of an in-place helper": (
+        "n = 0\n@torch.no_grad()\ndef decay():\n    for p in model.parameters(): p *= 0.9\n    return 0",
+        "train(); n = 1 - n\nif n: decay()",
+        {"n": True},
+    ),
     "proxies": ("lazy = Lazy(); dead = weakref.proxy(Meter()); n = 0", "n += 1; train(n)", {"n": True}),
 }  # fmt: skip
 
@@ -196,6 +234,7 @@ def run_script(folder: Path, text: str, loader: Any = None) -> tuple[dict[str, b
     steps: Any = (Step(loop, number=i // 2, micro=i % 2, index=i, batch=None) for i in range(17))
     names = {
         "steps": watch_unregistered(steps, session, loader),
+        "watch": lambda loader: watch_unregistered(steps, session, loader),
         "protected": session.protected,
         "session": session,
         "loader": loader,
@@ -247,6 +286,72 @@ def test_loader_generator_is_reported_unless_restored(
     loader = DataLoader(rows, num_workers=workers, collate_fn=Collator(None if lazy else make_rng()))
     found, _ = run_script(tmp_path, "for step in steps:\n    train(loader.collate_fn([]))", loader)
     assert found == ({"loader.collate_fn.rng": True} if reported else {})
+
+
+PIPELINE = """
+class Data(torch.utils.data.Dataset):
+    def __init__(self): self.n, self.level, self.shard, self.cache, self.spent, self.epoch = 0, 1, -1, {{}}, 0.0, 0
+    def __len__(self): return 64
+    def set_epoch(self, epoch): self.epoch = epoch
+    def set_level(self, level): self.level = level
+    def state_dict(self): return {{"n": self.n, "level": self.level}}
+    def load_state_dict(self, state): self.n, self.level = state["n"], state["level"]
+    def __getitem__(self, i):
+{getitem}
+calls = 0
+def collate(rows):
+    global calls
+    calls += 1
+    return torch.tensor(rows) * calls
+class DataLoaderAdapter:  # stands in for the result of Accelerator.prepare
+    __module__ = "accelerate"
+    def __init__(self, loader): self.base_dataloader = loader
+data = Data()
+loader = given = torch.utils.data.DataLoader(torch.utils.data.Subset(data, range(64)))
+{setup}
+def fetching(steps):
+    for i, step in enumerate(steps):
+        if not loader.num_workers:
+            loader.collate_fn([data[i]])
+        data.set_epoch(i // 4)
+        yield step
+for step in fetching(watch(given)):
+    train(); {body}
+"""
+COUNTER, CURRICULUM = "self.n += 1; return i * self.n", "return i % self.level"
+RAISE, REGISTER = "data.set_level(step.index + 2)", "protected.add_per_rank(data=data)"
+PREPARE, WORKERS = "given = DataLoaderAdapter(loader)", "loader.num_workers = 2"
+N, LEVEL = "loader.dataset.dataset.n", "loader.dataset.dataset.level"
+
+# The dataset's __getitem__, setup, loop body, and the expected suspects.
+PIPELINE_CASES = {
+    "counter": (COUNTER, "", "", {N: True}),
+    "counter in workers": (COUNTER, WORKERS, "", {N: True}),
+    "registered counter": (COUNTER, REGISTER, "", {}),
+    "registered counter, prepared": (COUNTER, f"{REGISTER}; {PREPARE}", "", {N: True}),
+    "statistic": ("self.n += 1; return i", "", "", {N: False}),
+    "statistic in workers": ("self.n += 1; return i", WORKERS, "", {}),
+    "statistic that the loop uses": ("self.n += 1; return i", "", "train(data.n)", {N: True}),
+    "curriculum": (CURRICULUM, "", RAISE, {LEVEL: True}),
+    "registered curriculum": (CURRICULUM, REGISTER, RAISE, {}),
+    "registered curriculum, workers": (CURRICULUM, f"{REGISTER}; {WORKERS}", RAISE, {LEVEL: True}),
+    "registered constant, prepared": (CURRICULUM, f"{REGISTER}; {PREPARE}", "", {}),
+    "collator": ("return i", "loader.collate_fn = collate", "", {"calls": True}),
+    "quasi-random engine": ("return self.e.draw(1)", "data.e = torch.quasirandom.SobolEngine(1)", "", {"loader.dataset.dataset.e": True}),
+    "epoch": ("return i + self.epoch", "", "", {}),
+    "cache": ("if i not in self.cache: self.cache[i] = i\nreturn self.cache[i]", "", "", {}),
+    "open shard": ("if self.shard != i // 2: self.shard = i // 2; self.rows = np.ones(2) * i\nreturn self.rows[i % 2]", "", "", {}),
+    "timer": ("t = time.time(); self.spent += time.time() - t; return i", "", "", {}),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("case", PIPELINE_CASES)
+def test_pipeline_state(case: str, tmp_path: Path) -> None:
+    getitem, setup, body, expected = PIPELINE_CASES[case]
+    text = PIPELINE.format(getitem=textwrap.indent(getitem, " " * 8), setup=setup, body=body)
+    found, session = run_script(tmp_path, text)
+    assert found == expected, session.messages
+    assert len(session.messages) == len(expected), session.messages
 
 
 def test_late_change_is_found_after_a_recovery(tmp_path: Path) -> None:
