@@ -187,7 +187,8 @@ def holds_array(value: Any) -> bool:
         value = next(iter(value.values() if isinstance(value, dict) else value), None)
     if isinstance(value, Tensor):
         return value.numel() > 1
-    return isinstance(value, getattr(sys.modules.get("numpy"), "ndarray", ())) and value.size > 1
+    numpy = sys.modules.get("numpy")
+    return bool(numpy and isinstance(value, numpy.ndarray) and value.size > 1)
 
 
 def fingerprint(
