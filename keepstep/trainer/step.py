@@ -7,7 +7,8 @@ run on invalid data.
 
 from __future__ import annotations
 
-from types import TracebackType
+import sys
+from types import CodeType, TracebackType
 from typing import Any, Protocol
 
 from keepstep.errors import StepInterrupted, UsageError
@@ -26,7 +27,7 @@ class StepLoop(Protocol):
 
     def leave_block(self, error: BaseException | None) -> bool: ...
 
-    def enter_aside(self, place: Place) -> None: ...
+    def enter_aside(self, place: Place, caller: CodeType) -> None: ...
 
     def leave_aside(self, error: BaseException | None) -> bool: ...
 
@@ -128,7 +129,7 @@ class Aside:
         self._place = place
 
     def __enter__(self) -> None:
-        self._loop.enter_aside(self._place)
+        self._loop.enter_aside(self._place, sys._getframe(1).f_code)
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

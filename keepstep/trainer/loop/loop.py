@@ -10,6 +10,7 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Callable
+from types import CodeType
 from typing import Any
 
 from keepstep.core.worker.events import BlockEnded, ServeState
@@ -441,12 +442,13 @@ class Loop:
 
     # ---- asides ---------------------------------------------------------------------------------
 
-    def enter_aside(self, place: Place) -> None:
-        """Enter `with step.aside():`."""
+    def enter_aside(self, place: Place, caller: CodeType) -> None:
+        """Enter `with step.aside():`, which is a statement of `caller`."""
         if self.in_block:
             raise UsageError("step.aside() inside `with step:`: move it before the block.")
         if self.session.warming_up:
-            self.warmup.ran_aside = True
+            # A guard such as `step.number > 0 and run.live` is never evaluated in a warm-up.
+            self.warmup.ran_unguarded_aside |= "live" not in caller.co_names
             return
         if self.exchange.offers:  # an evaluation may swap other weights in
             self.session.segment.enter(Phase.WAITING)

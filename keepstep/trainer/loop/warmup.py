@@ -58,7 +58,7 @@ class Warmup:
         self._cursor = cursor
         self._become_rank = become_rank
         self._migration_target = migration_target
-        self.ran_aside = False
+        self.ran_unguarded_aside = False
         self._done = 0
         self._needed = WARMUP_STEPS
         self._micro = 0
@@ -74,7 +74,7 @@ class Warmup:
             self._reports.drop()
             if self._become_rank():
                 self._migration_target.restore_rank_state()
-                if self.ran_aside and not self._progress.script_reads_live:
+                if self.ran_unguarded_aside and not self._progress.script_reads_live:
                     self._session.log(UNGUARDED_ASIDE)
                 return None
         batch = None

@@ -83,7 +83,7 @@ def test_late_parameter_group_disables_protection_but_training_continues(tmp_pat
     assert "protection off: rank 0: worker 0: the optimizers' parameters changed" in job.output
 
 
-@pytest.mark.parametrize("guard", ["True", "run.live"])
+@pytest.mark.parametrize("guard", ["True", "run.live", "step.number > 3 and run.live"])
 def test_replacement_warns_if_its_warm_up_ran_an_unguarded_aside(guard: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(f"{HEAD}    with step.aside():\n        if {guard}: print('saved'){BLOCK}")
