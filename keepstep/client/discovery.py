@@ -21,12 +21,12 @@ CALL_TIMEOUT_S = 2.0
 
 def quorum_from_ledger(entries: Sequence[Entry]) -> Quorum:
     """Rebuild the failover membership from ledger entries."""
-    council = Quorum()
+    quorum = Quorum()
     for entry in entries:
-        if apply_membership_change(council, entry):
+        if apply_membership_change(quorum, entry):
             body = entry.value()
-            council.seat, council.term = body["seat"], body["term"]
-    return council
+            quorum.seat, quorum.term = body["seat"], body["term"]
+    return quorum
 
 
 def peers_from_ledger(entries: Sequence[Entry]) -> dict[str, str]:
@@ -45,27 +45,27 @@ def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, An
     `fields` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
     knows it.
     """
-    council = quorum_from_ledger(entries)
-    if len(council.deputies) < 2:
+    quorum = quorum_from_ledger(entries)
+    if len(quorum.followers) < 2:
         return {}
-    fields = {"heirs": list(council.deputies), "goes_on_at": None}
+    fields = {"heirs": list(quorum.followers), "goes_on_at": None}
     try:
         left = run.address(dead=True)
     except AccessDeniedError:
         return fields
     if left is None:
         return fields
-    found = successor_from_ledger(entries, council, left.job, Credentials(token=left.token, tls=left.tls))
+    found = successor_from_ledger(entries, quorum, left.job, Credentials(token=left.token, tls=left.tls))
     return fields if found is None else {**fields, "goes_on_at": http_url(found.url)}
 
 
 def successor_from_ledger(
-    entries: Sequence[Entry], council: Quorum, job: str, trust: Credentials
+    entries: Sequence[Entry], quorum: Quorum, job: str, trust: Credentials
 ) -> ControllerMoved | None:
     """Ask the followers listed in a ledger for a newer controller."""
     peers = peers_from_ledger(entries)
-    addresses = [peers.get(name, "") for name in council.deputies]
-    return asyncio.run(find_successor(addresses, job, council.term, trust))
+    addresses = [peers.get(name, "") for name in quorum.followers]
+    return asyncio.run(find_successor(addresses, job, quorum.term, trust))
 
 
 async def find_successor(

@@ -25,7 +25,7 @@ class FailoverState:
     """The failover state as read by the elected node.
 
     Attributes:
-        council: The failover membership, with this node as the leader.
+        quorum: The failover membership, with this node as the leader.
         policy: The health policy as TOML.
         embedded_node: The node whose agent and ranks exited with the previous controller, if any.
         advertise: This node's address.
@@ -33,7 +33,7 @@ class FailoverState:
         gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
     """
 
-    council: Quorum
+    quorum: Quorum
     spec: JobSpec
     settings: Mapping[str, str]
     policy: str
@@ -66,7 +66,7 @@ def read_failover_state(folder: Path) -> FailoverState:
         if not isinstance(spec, JobSpec):
             raise ValueError("invalid job spec")
         return FailoverState(
-            council=Quorum(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
+            quorum=Quorum(seat=raw["seat"], term=int(raw["term"]), seats=tuple(raw["seats"])),
             spec=spec,
             settings=dict(kit["settings"]),
             policy=str(kit["policy"]),

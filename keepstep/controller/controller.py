@@ -125,7 +125,7 @@ class Controller:
         ledger: Ledger,
         log_line: Callable[[str, str], None],
         heartbeat_timeout_s: float = DEFAULT_TIMEOUT_S,
-        outlived: bool = False,
+        workers_may_outlive: bool = False,
         policy: Policy | None = None,
         succession: FailoverConfig | None = None,
     ) -> None:
@@ -134,7 +134,7 @@ class Controller:
         self.incidents = IncidentIndex()
         self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
         self._machine, self._ledger, self._log_line = machine, ledger, log_line
-        self._outlived, self._abandoned = outlived, False
+        self._outlived, self._abandoned = workers_may_outlive, False
         self._events: asyncio.Queue[evt.Event | act.Persist] = asyncio.Queue(MAX_WAITING_EVENTS)
         self._consecutive = 0
         # Raised by the event loop task itself.
@@ -161,11 +161,11 @@ class Controller:
         self._measurements: set[asyncio.Task[None]] = set()
         self._shutdown = ShutdownCoordinator(self._links, machine.away)
         self._ask_all = partial(ask_all, self._links)
-        self.deputies = Replicator(
+        self.replicator = Replicator(
             ledger, self._ask_all, succession, links=self._links, note=self.note, log_line=log_line
         )
         self._writer = LedgerWriter(
-            ledger, self.incidents, self._counters, self.deputies, log_line, self._ledger_failed
+            ledger, self.incidents, self._counters, self.replicator, log_line, self._ledger_failed
         )
         self._log_collector = LogCollector(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
         self._incident_collector = IncidentCollector(
@@ -199,7 +199,7 @@ class Controller:
         """
         snapshot = self._machine.snapshot(most)
         status = live_status(snapshot, self.incidents, mode=self.spec.mode, started_s=self._started_s)
-        return {**status, "deputies": list(self.deputies.council.deputies)}
+        return {**status, "deputies": list(self.replicator.quorum.followers)}
 
     def replicas(self) -> dict[str, Any]:
         """Return the number and location of live replicas for each part of the state."""
@@ -221,7 +221,7 @@ class Controller:
             self._shutdown.hard.set()
         if self._end is not None:
             return
-        self.deputies.release()
+        self.replicator.release()
         self._put(evt.StopRequested(signal=signal_name, hard=hard, refusal=refusal))
 
     async def request(self, event: Request) -> str | None:
@@ -265,7 +265,7 @@ class Controller:
             )
             return
         link = self._admit(hello)
-        self.deputies.on_agent_joined(hello, socket.scope)
+        self.replicator.on_agent_joined(hello, socket.scope)
         connection = link.connection
         leave_reason: str | None = None
         try:
@@ -281,7 +281,7 @@ class Controller:
 
     async def run(self) -> int:
         """Step the state machine until the job ends, then shut down the agents. Return the exit code."""
-        tasks = [asyncio.create_task(item.run()) for item in (self._heartbeats, self.deputies)]
+        tasks = [asyncio.create_task(item.run()) for item in (self._heartbeats, self.replicator)]
         try:
             if self._resumed:
                 self._incident_collector.collect_inherited()
@@ -310,7 +310,7 @@ class Controller:
             return INTERNAL_ERROR_END.exit_code
         finally:
             self._stall_detector.close()
-            self.deputies.release()
+            self.replicator.release()
             for task in tasks:
                 task.cancel()
             await self._finish_diagnostics()
@@ -390,7 +390,7 @@ class Controller:
             case act.Announce() | act.AnnounceTo():
                 self._admission.on_announced(action)
                 announce = action if isinstance(action, act.Announce) else action.announce
-                self.deputies.announced(announce.generation, self._places)
+                self.replicator.announced(announce.generation, self._places)
                 for link, data in self._announcer.bytes_for(self._links, action):
                     self._send(link.node, data)
             case act.SetProtected() if action.node:
@@ -449,7 +449,7 @@ class Controller:
         if link.connected or self._end is not None:
             return
         if leave_reason is not None:
-            self.deputies.left(link.node)
+            self.replicator.left(link.node)
             self.lose_agent(link.node, f"its agent has left ({leave_reason})")
             return
         self._put(evt.AgentDisconnected(node=link.node, reason="the agent's connection closed"))

@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from keepstep.core.failover.election import FIRST_SEAT, Quorum, choose_followers
+from keepstep.core.failover.election import FIRST_VOTER, Quorum, choose_followers
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply
 from keepstep.core.types import Generation
 from keepstep.errors import KeepstepError, WireError
@@ -74,7 +74,7 @@ class FailoverConfig:
     controller may be unreachable before a follower takes over.
     """
 
-    council: Quorum
+    quorum: Quorum
     kit: Mapping[str, Any]
     after_s: float
 
@@ -96,7 +96,7 @@ class Replicator:
         log_line: Callable[[str, str], None],
     ) -> None:
         self._succession = succession
-        self.council = Quorum() if succession is None else succession.council
+        self.quorum = Quorum() if succession is None else succession.quorum
         self._ledger, self._ask = ledger, ask
         self._links, self._note, self._log_line = links, note, log_line
         self._nodes: dict[str, Node] = {}
@@ -110,7 +110,7 @@ class Replicator:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._released = asyncio.Event()
         self._logged: tuple[str, ...] | None = None
-        self._inherited = self.council.deputies  # already logged by a previous controller
+        self._inherited = self.quorum.followers  # already logged by a previous controller
 
     # ---- called by the controller -----------------------------------------------------------------
 
@@ -143,19 +143,19 @@ class Replicator:
         """
         self._recent.extend(entries)
         for entry in entries:
-            apply_membership_change(self.council, entry)
+            apply_membership_change(self.quorum, entry)
 
     async def wait_for_commit(self) -> None:
         """Wait until all written entries are committed, so that any later controller has them. Raises
         `SupersededError`.
         """
-        if not self.council.deputies or self._released.is_set():
+        if not self.quorum.followers or self._released.is_set():
             return
         length, began_s, warned = self._ledger.tip[0], time.monotonic(), False
         async with self._changed:
             self._changed.notify_all()
-            while not (self.council.settled(length) or self._released.is_set()):
-                if self.council.superseded:
+            while not (self.quorum.settled(length) or self._released.is_set()):
+                if self.quorum.superseded:
                     raise SupersededError("a controller on another node has taken over")
                 await self._change_within(RETRY_S)
                 waited_s = time.monotonic() - began_s
@@ -174,12 +174,12 @@ class Replicator:
                 await self._changed.wait()
 
     def _missing(self, length: int) -> str:
-        held = self.council.held
-        return join_with_or([item for item in self.council.deputies if held.get(item, -1) < length])
+        held = self.quorum.held
+        return join_with_or([item for item in self.quorum.followers if held.get(item, -1) < length])
 
     def supersede(self, url: str) -> None:
         """Make this controller exit because another one now leads the job."""
-        self.council.superseded = True
+        self.quorum.superseded = True
         self._note({"text": f"the job's controller is now at {url}"})
 
     def release(self) -> None:
@@ -192,21 +192,21 @@ class Replicator:
         """Replicate the ledger and maintain the set of followers until cancelled."""
         if self._succession is None:
             return
-        began_s, council = time.monotonic(), self.council
+        began_s, quorum = time.monotonic(), self.quorum
         initial_length = self._ledger.tip[0]
         if (
             initial_length
         ):  # a new leader may change membership only after it has committed an entry of its own
-            self._note({"about": "controller", "seat": council.seat, "term": council.term})
+            self._note({"about": "controller", "seat": quorum.seat, "term": quorum.term})
         try:
             while not self._released.is_set():
-                for follower in self.council.deputies:
+                for follower in self.quorum.followers:
                     self._up_to_date_s.setdefault(
-                        follower, float("-inf") if follower == FIRST_SEAT else began_s
+                        follower, float("-inf") if follower == FIRST_VOTER else began_s
                     )
                     self._start_replication(follower)
                 length = self._ledger.tip[0]
-                if self._rank_nodes and length > initial_length and council.settled(length):
+                if self._rank_nodes and length > initial_length and quorum.settled(length):
                     await self._update_membership()
                 await asyncio.sleep(POLL_S)
         finally:
@@ -215,40 +215,40 @@ class Replicator:
             await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     async def _update_membership(self) -> None:
-        now_s, council = time.monotonic(), self.council
+        now_s, quorum = time.monotonic(), self.quorum
         gone = {
             item
-            for item in council.deputies
+            for item in quorum.followers
             if now_s - self._up_to_date_s.get(item, now_s) > FOLLOWER_TIMEOUT_S
         }
         connected = [name for name in self._nodes if self._connected(name) and name not in gone]
         eligible = [name for name in connected if self._ineligible_until_s.get(name, now_s) <= now_s]
-        voters = council.next_voters(self._choose_followers(eligible), connected, gone)
+        voters = quorum.next_voters(self._choose_followers(eligible), connected, gone)
         if voters is None:
             if not gone:
                 self._log_availability()
             return
-        for newcomer in {*voters} - {*self.council.seats}:
+        for newcomer in {*voters} - {*self.quorum.seats}:
             # Catch the node up first. A voter with an empty ledger would delay commits.
             self._start_replication(newcomer)
-            if self.council.held.get(newcomer, -1) < self._ledger.tip[0]:
+            if self.quorum.held.get(newcomer, -1) < self._ledger.tip[0]:
                 return
             self._up_to_date_s[newcomer] = now_s
         addresses = {voter: self._nodes[voter].peer if voter in self._nodes else "" for voter in voters}
-        about = {"about": "deputies", "seat": council.seat, "term": council.term}
-        self._note({**about, "seats": addresses, "were": list(council.seats)})
+        about = {"about": "deputies", "seat": quorum.seat, "term": quorum.term}
+        self._note({**about, "seats": addresses, "were": list(quorum.seats)})
 
     def _choose_followers(self, eligible: Sequence[str]) -> list[str]:
         """Choose followers, preferring the current ones and then nodes in distinct failure domains."""
         places = {self._nodes[name].place: name for name in reversed(eligible)}
-        current = [name for name in self.council.deputies if name in eligible]
+        current = [name for name in self.quorum.followers if name in eligible]
         ranked = list(dict.fromkeys([*current, *places.values(), *eligible]))
         with_ranks = [name for name in ranked if name in self._rank_nodes]
         return choose_followers(with_ranks, [name for name in ranked if name not in self._rank_nodes])
 
     def _log_availability(self) -> None:
         """Log whether failover is available, if that has changed."""
-        followers, logged = self.council.deputies, self._logged
+        followers, logged = self.quorum.followers, self._logged
         before = self._inherited if logged is None else logged
         self._logged = followers
         if len(followers) > 1 and followers != logged:
@@ -273,11 +273,11 @@ class Replicator:
     async def _replicate(self, name: str) -> None:
         """Keep one follower's ledger up to date while its agent is connected."""
         assert self._succession is not None
-        after, council = self._ledger.tip[0], self.council
+        after, quorum = self._ledger.tip[0], self.quorum
         kit: Mapping[str, Any] | None = self._succession.kit
         self._ledger_id = self._ledger_id or (await self._entries_after(1))[1]
-        while self._connected(name) and not council.superseded:
-            if council.held.get(name, -1) >= self._ledger.tip[0]:
+        while self._connected(name) and not quorum.superseded:
+            if quorum.held.get(name, -1) >= self._ledger.tip[0]:
                 self._up_to_date_s[name] = time.monotonic()
                 async with self._changed:
                     await self._change_within(POLL_S)
@@ -303,26 +303,26 @@ class Replicator:
             reply = _parse_reply(answer)
             kit = None if answer.ok else self._succession.kit  # large and constant, so send it only once
             if reply is None:
-                if name not in council.seats:
+                if name not in quorum.seats:
                     self._ineligible_until_s[name] = math.inf
                     return
                 await asyncio.sleep(RETRY_S)
                 continue
             async with self._changed:
-                council.answered(name, request, reply)
+                quorum.answered(name, request, reply)
                 self._changed.notify_all()
             if not reply.written:
                 self._ineligible_until_s[name] = time.monotonic() + DISK_FULL_RETRY_S
-                if name not in council.seats:
-                    council.held.pop(name, None)  # it must catch up again before it becomes a voter
+                if name not in quorum.seats:
+                    quorum.held.pop(name, None)  # it must catch up again before it becomes a voter
                     return
             after = reply.length if reply.ok or await self._is_prefix(reply) else 0
 
     def _build_request(self, after: int, before: str, entries: Sequence[Entry]) -> AppendEntries:
         return AppendEntries(
             ledger=self._ledger_id,
-            term=self.council.term,
-            seats=self.council.seats,
+            term=self.quorum.term,
+            seats=self.quorum.seats,
             after=after,
             before=before,
             hashes=tuple(entry.hash for entry in entries),
@@ -331,7 +331,7 @@ class Replicator:
 
     def addresses(self) -> dict[str, str]:
         """Return the peer address of each follower."""
-        return {voter: self._nodes[voter].peer for voter in self.council.deputies if voter in self._nodes}
+        return {voter: self._nodes[voter].peer for voter in self.quorum.followers if voter in self._nodes}
 
     async def _is_prefix(self, reply: AppendEntriesReply) -> bool:
         if not 0 < reply.length <= self._ledger.tip[0]:
@@ -358,7 +358,7 @@ def join_with_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def apply_membership_change(council: Quorum, entry: Entry) -> bool:
+def apply_membership_change(quorum: Quorum, entry: Entry) -> bool:
     """Apply a membership change entry and return True. Ignore other entries, and changes based on a stale
     membership.
     """
@@ -366,9 +366,9 @@ def apply_membership_change(council: Quorum, entry: Entry) -> bool:
     if entry.kind != "note" or '"about":"deputies"' not in entry.body:
         return False
     body = entry.value()
-    if {*body["were"]} != {*council.seats}:
+    if {*body["were"]} != {*quorum.seats}:
         return False
-    council.set_voters(tuple(body["seats"]), entry.sequence)
+    quorum.set_voters(tuple(body["seats"]), entry.sequence)
     return True
 
 

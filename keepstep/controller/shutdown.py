@@ -19,10 +19,10 @@ RECONNECT_WAIT_S = 4.0  # longer than an agent's interval between reconnection a
 INTERNAL_ERROR_END = EndJob(exit_code=EXIT_INTERNAL, reason="internal error")
 
 
-def crash_message(outlived: bool) -> str:
-    """Return the message for a controller crash. `outlived` means that nodes and workers continue without it."""
+def crash_message(workers_may_outlive: bool) -> str:
+    """Return the message for a controller crash. `workers_may_outlive` means that nodes and workers continue without it."""
     continuing = "the nodes continue without a controller; keepstep status shows how to restart it"
-    return f"internal error in Keepstep (see the traceback above): {continuing if outlived else 'the job is stopping'}"
+    return f"internal error in Keepstep (see the traceback above): {continuing if workers_may_outlive else 'the job is stopping'}"
 
 
 class ShutdownCoordinator:
@@ -108,8 +108,8 @@ class ShutdownCoordinator:
         now_s = time.monotonic()
         if now_s < self._reconnect_deadline_s and self.awaited():
             return False
-        heard_after_s = now_s - UNRESPONSIVE_S
+        responsive_after_s = now_s - UNRESPONSIVE_S
         return not any(
-            max(connected_s, self._links[node].last_seen_s) > heard_after_s
+            max(connected_s, self._links[node].last_seen_s) > responsive_after_s
             for node, connected_s in self._connected.items()
         )

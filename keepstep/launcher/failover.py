@@ -41,14 +41,14 @@ def failover_config(
     """Return the controller's failover configuration, or None if failover does not apply to this job."""
     if not options.workers_may_outlive or not options.takeover_s:
         return None
-    council = quorum_from_ledger(entries)
-    if options.failover_state is not None and options.failover_state.council.term > council.term:
-        council = options.failover_state.council
+    quorum = quorum_from_ledger(entries)
+    if options.failover_state is not None and options.failover_state.quorum.term > quorum.term:
+        quorum = options.failover_state.quorum
     embedded_node = "" if options.node is None else options.node.name or ""
     kit = build_failover_state(
         spec, options.failover_settings, options.policy, embedded_node=embedded_node, port=port
     )
-    return FailoverConfig(council=council, kit=kit, after_s=options.takeover_s)
+    return FailoverConfig(quorum=quorum, kit=kit, after_s=options.takeover_s)
 
 
 async def contact_absent_nodes(
@@ -59,10 +59,10 @@ async def contact_absent_nodes(
     After a failover, send them this controller's address. Also ask disconnected followers whether they follow
     a newer controller, and step down if so. `entries` is the ledger at the time of resumption.
     """
-    deputies, job = controller.deputies, controller.spec.job
-    council, peers = deputies.council, peers_from_ledger(entries)
+    replicator, job = controller.replicator, controller.spec.job
+    quorum, peers = replicator.quorum, peers_from_ledger(entries)
     trust = Credentials(token=controller.token, tls=options.trust.tls)
-    message = ControllerMoved(job=job, term=council.term, url=f"{url.replace('http', 'ws', 1)}/agent")
+    message = ControllerMoved(job=job, term=quorum.term, url=f"{url.replace('http', 'ws', 1)}/agent")
     async with asyncio.TaskGroup() as tasks:
         if options.failover_state is not None and options.failover_state.embedded_node:
             tasks.create_task(_declare_previous_node_lost(options.failover_state, controller))
@@ -71,11 +71,11 @@ async def contact_absent_nodes(
                 absent = [peer for node, peer in peers.items() if node not in controller.nodes]
                 await announce_controller(absent, message, trust)
             await asyncio.sleep(wait_s)
-            known = {**peers, **deputies.addresses()}
-            absent = [known.get(name, "") for name in council.deputies if name not in controller.nodes]
-            found = await find_successor(absent, job, council.term, trust)
+            known = {**peers, **replicator.addresses()}
+            absent = [known.get(name, "") for name in quorum.followers if name not in controller.nodes]
+            found = await find_successor(absent, job, quorum.term, trust)
             if found is not None:
-                deputies.supersede(found.url)
+                replicator.supersede(found.url)
 
 
 async def _declare_previous_node_lost(failover_state: FailoverState, controller: Controller) -> None:
@@ -93,11 +93,11 @@ async def _declare_previous_node_lost(failover_state: FailoverState, controller:
 
 def check_not_superseded(resumed: resume.ResumedRun, options: RunOptions) -> None:
     """Close the ledger and raise UsageError if another node has already replaced this run's controller."""
-    council = quorum_from_ledger(resumed.entries)
-    if options.failover_state is not None and options.failover_state.council.term > council.term:
+    quorum = quorum_from_ledger(resumed.entries)
+    if options.failover_state is not None and options.failover_state.quorum.term > quorum.term:
         return  # just elected
     trust = Credentials(token=resumed.token, tls=options.trust.tls)
-    found = successor_from_ledger(resumed.entries, council, resumed.spec.job, trust)
+    found = successor_from_ledger(resumed.entries, quorum, resumed.spec.job, trust)
     if found is not None:
         resumed.ledger.close()
         where = http_url(found.url)

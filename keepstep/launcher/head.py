@@ -181,7 +181,7 @@ class _Job:
             token=options.trust.token or (new_token() if resumed is None else resumed.token),
             ledger=ledger,
             log_line=self.terminal.log_line,
-            outlived=options.workers_may_outlive,
+            workers_may_outlive=options.workers_may_outlive,
             policy=options.policy,
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
         )
@@ -327,7 +327,7 @@ class _Job:
 
     async def _end_agent(self, agent: asyncio.Task[None]) -> None:
         """Wait for the agent to exit after Stop, then cancel it. A cancelled agent still stops its workers."""
-        replaced = self.controller.deputies.council.superseded  # a replaced controller sends no Stop
+        replaced = self.controller.replicator.quorum.superseded  # a replaced controller sends no Stop
         done, _ = await asyncio.wait({agent}, timeout=0 if replaced else AGENT_END_TIMEOUT_S)
         if not done:
             agent.cancel()

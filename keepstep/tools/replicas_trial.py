@@ -34,10 +34,10 @@ def trial(
         body = _described(script, arguments, ranks, folder, limit_s)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
-    book = ReplicaTable.load(body)
+    table = ReplicaTable.load(body)
     per_node = ranks // nodes
     return table_with_summary(
-        book, {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}, 0
+        table, {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}, 0
     )
 
 

@@ -169,7 +169,7 @@ def _init_protected(
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
     session.start()
     enter_init(session)
-    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.page_path)
+    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)
     track_schedulers()
     torch._dynamo.trace_rules.add(
         "keepstep"

@@ -137,7 +137,7 @@ class _Worker:
         self._directory = PeerDirectory(self._identity, None if tls is None else tls.client())
         self._assigned = threading.Event()
         self._generation: Generation | None = None
-        self._segment = WorkerSegment.open(self._identity.page_path)
+        self._segment = WorkerSegment.open(self._identity.segment_path)
         self._link = AgentClient(self._identity, self._on_message, self._orphaned)
 
     def start(self, backend: str | None) -> None:
@@ -145,7 +145,7 @@ class _Worker:
         worker = self._identity.worker
         sys.stderr.write(f"keepstep: worker {worker} runs unprotected: {REASON}\n")
         sys.stderr.flush()
-        install_status_writer(self._identity.page_path)
+        install_status_writer(self._identity.segment_path)
         self._segment.enter(Phase.PARKED)
         self._link.start()
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))

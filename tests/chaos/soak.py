@@ -56,7 +56,7 @@ class Totals:
     notices: int = 0  # health signals and migration requests
     moves: int = 0  # completed migrations
     rebuilt: int = 0  # ranks rebuilt by the policy
-    struck: list[str] = field(default_factory=list)
+    injected: list[str] = field(default_factory=list)
 
 
 def soak(
@@ -270,7 +270,7 @@ class FaultInjectedJob:
     def _note(self, what: str, worker: int) -> None:
         self._faulted.add(worker)
         self._count.kills += 1
-        self._count.struck.append(what)
+        self._count.injected.append(what)
         self._log(f"  {what}: worker {worker}")
 
     def _miss(self, what: str) -> None:
@@ -283,7 +283,7 @@ class FaultInjectedJob:
         incidents = job.incidents()
         faults = [fault for injection in self._plan.injections for fault in injection.faults]
         for strike in find_injections(faults, job.run_dir, incidents):
-            if strike.struck and strike.worker is not None:
+            if strike.injected and strike.worker is not None:
                 self._note(f"{strike.fault.kind} {strike.fault}", strike.worker)
             else:
                 self._miss(strike.why_not(self._plan.steps))

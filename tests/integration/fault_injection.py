@@ -103,7 +103,7 @@ class ScenarioResult:
         incidents: The incidents of its faults or, if it has no faults, all that opened during the scenario.
     """
 
-    struck: list[Injection]
+    injected: list[Injection]
     difference: str
     missed: list[str] = field(default_factory=list)  # faults that hit at the wrong point
     incidents: list[dict[str, Any]] = field(default_factory=list)
@@ -128,11 +128,11 @@ class JobResult:
         """Assert that the faults hit, losses match and `lost` steps were lost. Return the incidents."""
         assert name in self.by_scenario, f"the job did not reach this scenario: {self.failure}\n{self.output}"
         outcome = self.by_scenario[name]
-        struck = (
-            strike.worker is not None if strike.fault.kind == "miss" else strike.struck
-            for strike in outcome.struck
+        injected = (
+            strike.worker is not None if strike.fault.kind == "miss" else strike.injected
+            for strike in outcome.injected
         )
-        assert all(struck), f"{outcome.struck}\n{self.output}"
+        assert all(injected), f"{outcome.injected}\n{self.output}"
         assert not outcome.missed, outcome.missed
         assert not outcome.difference, f"{outcome.difference}\n{self.output}"
         for incident in outcome.incidents:
@@ -242,18 +242,18 @@ def _evaluate(
     targets = {strike.worker for strike in all_faults}
     begin = 0
     for one in scheduled:
-        struck = all_faults[begin : begin + len(one.faults)]
+        injected = all_faults[begin : begin + len(one.faults)]
         begin += len(one.faults)
         if one.scenario.name in result.by_scenario:
             outcome = result.by_scenario[one.scenario.name]
-            outcome.struck = struck
+            outcome.injected = injected
             outcome.missed = [
                 text
-                for strike in struck
+                for strike in injected
                 if strike.fault.kind != "miss" and (text := wrong_location(strike, job.run_dir))
             ]
             if one.faults:
-                numbers = {strike.incident for strike in struck}
+                numbers = {strike.incident for strike in injected}
                 outcome.incidents = [i for i in result.incidents if i["number"] in numbers]
     victims = [victim["worker"] for incident in result.incidents for victim in incident.get("victims", ())]
     result.false_positives = [worker for worker in victims if worker not in targets]

@@ -170,7 +170,7 @@ class WorkerService:
 
     def protocol_violated(self, worker: int, reason: str) -> None:
         """Report a worker that violated the protocol, so that the controller fences it."""
-        self._send(WorkerSuspected(worker=worker, reason=f"it breaks the protocol: {reason}"))
+        self._send(WorkerSuspected(worker=worker, reason=f"protocol violation: {reason}"))
 
     def disconnected(self, link: Link) -> None:
         """Forget the connection. This does not imply an exit, which is detected through the pidfd."""

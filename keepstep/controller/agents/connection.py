@@ -109,7 +109,7 @@ class AgentLink:
         self.heartbeat_s = self.progress_s = 0.0  # intervals that the agent was told to use
         self.late = 0  # number of late heartbeats
         self._sends_heartbeats = False
-        self._heard_s = time.monotonic()
+        self._last_seen_s = time.monotonic()
         self._delivering = False
 
     @property
@@ -119,7 +119,7 @@ class AgentLink:
     @property
     def last_seen_s(self) -> float:
         """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
-        return time.monotonic() if self._delivering else self._heard_s
+        return time.monotonic() if self._delivering else self._last_seen_s
 
     async def deliver(self, message: evt.Event | HealthSeen, deliver: Deliver) -> None:
         """Deliver an event. This may block, and the agent's heartbeats are not read in the meantime."""
@@ -128,7 +128,7 @@ class AgentLink:
             await deliver(self, message)
         finally:
             self._delivering = False
-            self._heard_s = time.monotonic()
+            self._last_seen_s = time.monotonic()
 
     def send(self, message: object) -> None:
         """Queue a message or its encoded bytes. If the queue is full, set `overflowed`: the agent has stopped
@@ -179,8 +179,8 @@ class AgentLink:
 
     def _mark_alive(self) -> None:
         now_s = time.monotonic()
-        self.late += self._sends_heartbeats and now_s - self._heard_s > LATE_S
-        self._heard_s = now_s
+        self.late += self._sends_heartbeats and now_s - self._last_seen_s > LATE_S
+        self._last_seen_s = now_s
 
     async def drained(self) -> None:
         """Wait until all queued messages are sent. Call this with a timeout."""
@@ -193,7 +193,7 @@ class AgentLink:
         sender = asyncio.create_task(self._send_loop(socket), name=f"to-agent-{self.node}")
         read = asyncio.create_task(_receive_loop(socket, self, deliver), name=f"from-agent-{self.node}")
         self._tasks = (sender, read)
-        self._heard_s = time.monotonic()
+        self._last_seen_s = time.monotonic()
         return self._tasks
 
     def drop(self) -> None:

@@ -66,7 +66,7 @@ def _resend_commands(state: JobState, node: str) -> None:
         elif worker.node == node and fenced:
             state.kill(worker.number, f"worker {worker.number} is fenced")
         elif worker.node == node and worker.stage is WorkerStage.IDLE:
-            worker.told_to_warm_up = False
+            worker.warm_up_requested = False
             if not state.restarting:
                 state.stand_by(worker)
 

@@ -88,22 +88,23 @@ class HeartbeatMonitor:
         return True
 
     def step(
-        self, heard: Mapping[str, HeartbeatSource], now_s: float
+        self, connected_nodes: Mapping[str, HeartbeatSource], now_s: float
     ) -> list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed]:
         """Check all connected agents and forget disconnected ones. `now_s` must not decrease."""
         if self._last_s is None or now_s - self._last_s > self._largest_gap_s:
             self._watched_since_s = now_s
         self._last_s = now_s
         assert self._watched_since_s is not None
-        self._silent = {node: silence for node, silence in self._silent.items() if node in heard}
+        self._silent = {node: silence for node, silence in self._silent.items() if node in connected_nodes}
         found: list[HeartbeatLate | HeartbeatMissed | HeartbeatResumed] = []
         # There may be thousands of agents, nearly all healthy, so filter them in one pass.
         deadlines = {
-            node: agent.last_seen_s + self._limit_s(agent) - self._doubt_s for node, agent in heard.items()
+            node: agent.last_seen_s + self._limit_s(agent) - self._doubt_s
+            for node, agent in connected_nodes.items()
         }
         quiet = [node for node, until_s in deadlines.items() if until_s <= now_s]
         for node in dict.fromkeys([*quiet, *self._silent]):
-            known, agent = self._silent.get(node), heard[node]
+            known, agent = self._silent.get(node), connected_nodes[node]
             if known is not None and agent.last_seen_s > known.last_s:
                 del self._silent[node]
                 found.append(HeartbeatResumed(node=node))

@@ -238,7 +238,7 @@ def is_dispensable(state: JobState, node: NodeState) -> bool:
     """Return whether other nodes can run this node's ranks and hold replicas of their state."""
     if not _loss_is_actionable(state, node):
         return False
-    others = state.peer_directory.heard.keys() - {node.name}
+    others = state.peer_directory.connected_nodes.keys() - {node.name}
     ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
     return all(
         any(state.node_of_rank(replica) in others for replica in state.replicas_of(rank))
@@ -352,8 +352,8 @@ def _start_probes(state: JobState, node: NodeState, now_s: float) -> None:
     own = domain_of(node, levels)
     node.asked_s = now_s
     # Thousands of nodes may need probing at once, so choose from an evenly spaced sample.
-    heard = state.peer_directory.heard
-    some = islice(heard.values(), 0, None, max(1, len(heard) // PROBER_CANDIDATES))
+    connected_nodes = state.peer_directory.connected_nodes
+    some = islice(connected_nodes.values(), 0, None, max(1, len(connected_nodes) // PROBER_CANDIDATES))
     probers = [other for other in some if other.name != node.name and other.peer]
     probers.sort(key=lambda other: shared_levels(domain_of(other, levels), own))
     chosen = tuple(other.name for other in probers[:MAX_PROBERS])

@@ -59,10 +59,10 @@ def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
 
 
 def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
-    heard, calls = state.peer_directory.heard, state.peer_directory.partition_checks
+    connected_nodes, calls = state.peer_directory.connected_nodes, state.peer_directory.partition_checks
     if len(calls) >= MAX_CONCURRENT_CHECKS:
         return
-    spread = islice(heard.values(), 0, None, -(-len(heard) // MAX_PROBERS))
+    spread = islice(connected_nodes.values(), 0, None, -(-len(connected_nodes) // MAX_PROBERS))
     others = [other for other in spread if other is not node and other.peer]
     if len(others) < 2:
         return  # with two nodes, the faulty side cannot be identified

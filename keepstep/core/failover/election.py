@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply, RequestVote
 
-FIRST_SEAT = "(controller)"  # the original controller; later ones use their node's name
+FIRST_VOTER = "(controller)"  # the original controller; later ones use their node's name
 MAX_FOLLOWERS = 4  # followers; four tolerate the loss of two machines at once
 # After voting, a follower rejects other candidates for this long, so that the new controller can start.
 VOTE_HOLD_S = 10.0
@@ -158,15 +158,15 @@ class Quorum:
         removed_at: The ledger length at the last membership change if that removed a voter, otherwise -1.
     """
 
-    seat: str = FIRST_SEAT
+    seat: str = FIRST_VOTER
     term: int = 1
-    seats: tuple[str, ...] = (FIRST_SEAT,)
+    seats: tuple[str, ...] = (FIRST_VOTER,)
     held: dict[str, int] = field(default_factory=dict)
     superseded: bool = False
     removed_at: int = -1
 
     @property
-    def deputies(self) -> tuple[str, ...]:
+    def followers(self) -> tuple[str, ...]:
         return tuple(seat for seat in self.seats if seat != self.seat)
 
     def set_voters(self, seats: tuple[str, ...], length: int) -> None:
@@ -180,7 +180,7 @@ class Quorum:
             # A single follower cannot be elected, and waiting for it would let its failure block the job. It
             # only needs to know that it is alone, or it could still form a majority with the removed voter.
             length = min(length, self.removed_at)
-        have = 1 + sum(self.held.get(follower, -1) >= length for follower in self.deputies)
+        have = 1 + sum(self.held.get(follower, -1) >= length for follower in self.followers)
         return have >= majority(self.seats) and not self.superseded
 
     def answered(self, follower: str, request: AppendEntries, reply: AppendEntriesReply) -> None:
@@ -198,12 +198,12 @@ class Quorum:
         `responsive` holds the nodes that answer, and `gone` the followers that have been unresponsive for a while.
         Call this only when all entries, including the previous change, are committed.
         """
-        deputies = self.deputies
-        missing = [node for node in wanted if node not in deputies]
-        surplus = [one for one in deputies if one not in wanted]
+        followers = self.followers
+        missing = [node for node in wanted if node not in followers]
+        surplus = [one for one in followers if one not in wanted]
         dead = [one for one in surplus if one in gone]
         if (
-            not dead and missing and len(deputies) <= len(wanted)
+            not dead and missing and len(followers) <= len(wanted)
         ):  # add before removing, so that there are always enough voters
             seats = (*self.seats, missing[0])
         elif leaving := dead or sorted(surplus, key=lambda one: one in responsive):

@@ -41,7 +41,7 @@ class Decision:
     Attributes:
         ranks: The ranks that it migrates or rebuilds.
         refused: Why the action was rejected, or empty.
-        uncured: A rank that showed the same signal again after being migrated.
+        recurred: A rank that showed the same signal again after being migrated.
     """
 
     rule: Rule
@@ -50,7 +50,7 @@ class Decision:
     reason: str
     ranks: tuple[int, ...] = ()
     refused: str = ""
-    uncured: int | None = None
+    recurred: int | None = None
 
     @property
     def did(self) -> PolicyAction:
@@ -65,7 +65,7 @@ class Decision:
             "did": self.did.value,
             "reason": self.reason,
             "refused": self.refused,
-            "uncured": self.uncured,
+            "uncured": self.recurred,
             "node": self.signal.node,
             "slot": self.signal.slot,
             "ranks": list(self.ranks),
@@ -97,7 +97,7 @@ class PolicyEngine:
     moved: dict[tuple[str, int], tuple[float, Place]] = field(
         default_factory=dict
     )  # last migration by rule, rank
-    uncured: set[tuple[str, int]] = field(default_factory=set)
+    recurred: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
     deferred: dict[tuple[object, ...], SignalSeen] = field(
         default_factory=dict
@@ -191,13 +191,13 @@ class PolicyEngine:
             reason=reason,
             ranks=ranks,
             refused=refused,
-            uncured=failed,
+            recurred=failed,
         )
 
     def settle(self, decision: Decision, now_s: float) -> None:
         """Start the cooldown and charge the budget. A rejected action is free and is reconsidered soon."""
         rule, place = decision.rule, (decision.signal.node, decision.signal.slot)
-        self.start_cooldown(rule, place, now_s, decision.refused if decision.uncured is None else "")
+        self.start_cooldown(rule, place, now_s, decision.refused if decision.recurred is None else "")
         if not decision.refused:
             self.charge(rule, decision.ranks, place, now_s)
 
@@ -221,11 +221,11 @@ class PolicyEngine:
     def _unimproved_rank(self, rule: Rule, ranks: tuple[int, ...], place: Place, now_s: float) -> int | None:
         """Return a rank that shows the same signal after being migrated, if any."""
         for rank in ranks:
-            if (rule.name, rank) in self.uncured:
+            if (rule.name, rank) in self.recurred:
                 return rank
             at_s, before = self.moved.get((rule.name, rank), (now_s, place))
             if rule.cure_s and before != place and now_s < at_s + rule.cure_s:
-                self.uncured.add((rule.name, rank))
+                self.recurred.add((rule.name, rank))
                 self.exonerated.append(before)
                 return rank
         return None
@@ -253,7 +253,7 @@ class PolicyEngine:
             at_s = min(float(body["at_s"]), now_s)
             self.start_cooldown(rule, place, at_s, body["refused"] if body["uncured"] is None else "")
             if body["uncured"] is not None:
-                self.uncured.add((rule.name, int(body["uncured"])))
+                self.recurred.add((rule.name, int(body["uncured"])))
             if not body["refused"]:
                 self.charge(rule, tuple(int(rank) for rank in body["ranks"]), place, at_s)
         self.restored.clear()

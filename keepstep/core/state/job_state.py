@@ -345,9 +345,9 @@ class JobState:
 
     def stand_by(self, worker: Worker) -> None:
         """Tell an idle spare to warm up, as a rank other than 0 if there is one."""
-        if worker.told_to_warm_up or self.spares_stay_warm:
+        if worker.warm_up_requested or self.spares_stay_warm:
             return
-        worker.told_to_warm_up = True
+        worker.warm_up_requested = True
         others = max(1, self.config.world_size - 1)
         rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))

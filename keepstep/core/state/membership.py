@@ -46,7 +46,7 @@ class Worker:
         "slot",
         "status",
         "step",
-        "told_to_warm_up",
+        "warm_up_requested",
     )
 
     def __init__(self, *, number: int, node: str, slot: int) -> None:
@@ -55,7 +55,7 @@ class Worker:
         self.slot = slot
         self.readiness = ""
         self.pid = 0  # unknown until it is idle
-        self.told_to_warm_up = False
+        self.warm_up_requested = False
         self.step = 0
         self.status: int | None = None
         self.phase = ""  # phase of its main thread at exit

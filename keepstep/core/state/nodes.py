@@ -121,11 +121,11 @@ class PartitionCheck:
 class PeerDirectory:
     """A cache of agent addresses and connected nodes. Call `changed` after setting a node's link.
 
-    `heard` holds the connected nodes by name. It is updated incrementally, because thousands may change at
+    `connected_nodes` holds the connected nodes by name. It is updated incrementally, because thousands may change at
     once.
     """
 
-    heard: dict[str, NodeState] = field(default_factory=dict)
+    connected_nodes: dict[str, NodeState] = field(default_factory=dict)
     partition_checks: dict[str, PartitionCheck] = field(default_factory=dict)  # by probed node
     _current: bool = False
     _peers: dict[str, str] = field(default_factory=dict)
@@ -135,9 +135,9 @@ class PeerDirectory:
         """Record that a node is new or its connection state has changed."""
         self._current = False
         if node.link is Link.CONNECTED:
-            self.heard[node.name] = node
+            self.connected_nodes[node.name] = node
         else:
-            self.heard.pop(node.name, None)
+            self.connected_nodes.pop(node.name, None)
 
     def peers(self, nodes: Mapping[str, NodeState]) -> dict[str, str]:
         """Return the peer address of every node that is not lost."""

@@ -58,12 +58,12 @@ class Injection:
     incident: int | None = None
 
     @property
-    def struck(self) -> bool:
+    def injected(self) -> bool:
         return self.incident is not None
 
     def why_not(self, steps: int) -> str:
         """Explain why the fault was not injected. Empty if it was."""
-        if self.struck:
+        if self.injected:
             return ""
         if beyond_the_end(self.fault, steps):
             return (
@@ -83,7 +83,7 @@ class Injection:
             "step": fault.step,
             "at": fault.at,
             "kind": fault.kind,
-            "struck": self.struck,
+            "struck": self.injected,
             "worker": self.worker,
             "incident": self.incident,
         }

@@ -145,7 +145,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
     proof.suspects = read_suspects(folder / RUNS[0], folder / RUNS[2])
     if proof.first_difference is not None or proof.lost_progress:
         proof.identical = False
-    elif all(injection.struck for injection in proof.injections):
+    elif all(injection.injected for injection in proof.injections):
         proof.identical = True
     return proof
 
@@ -234,7 +234,7 @@ def describe_result(request: Request, proof: Proof) -> list[str]:
             f"first difference: {difference}",
             f"usual cause:      {proof.cause}",
         ]
-    missed = [injection.why_not(proof.steps) for injection in proof.injections if not injection.struck]
+    missed = [injection.why_not(proof.steps) for injection in proof.injections if not injection.injected]
     cost = (
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"

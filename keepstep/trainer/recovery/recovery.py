@@ -108,7 +108,7 @@ def rendezvous(session: Session, generation: Generation) -> None:
     store, fabric, identity = session.store, session.fabric, session.identity
     assert store is not None
     assert fabric is not None
-    own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.page_path}
+    own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.segment_path}
     members = generation.members
     timeouts.publish(session, store)
     store.set(f"member/{members.index(session.worker)}", json.dumps(own))
@@ -122,7 +122,7 @@ def rendezvous(session: Session, generation: Generation) -> None:
     has_rank = session.worker in generation.ranks
     if has_rank and segments.keys() >= set(generation.ranks):
         others = [segments[worker] for worker in generation.ranks if worker != session.worker]
-        barrier = LocalBarrier(generation.number, identity.page_path, others)
+        barrier = LocalBarrier(generation.number, identity.segment_path, others)
         with session.lock:
             session.local_barrier = barrier
 

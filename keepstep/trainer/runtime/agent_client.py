@@ -51,7 +51,7 @@ class Identity:
     worker: int
     node: str
     slot: int
-    page_path: str  # the shared-memory segment, from KEEPSTEP_PAGE
+    segment_path: str  # the shared-memory segment, from KEEPSTEP_PAGE
     run_dir: str
 
     @classmethod
@@ -65,7 +65,7 @@ class Identity:
                 worker=int(os.environ["KEEPSTEP_WORKER"]),
                 node=os.environ.get("KEEPSTEP_NODE", ""),
                 slot=int(os.environ.get("KEEPSTEP_SLOT", "0")),
-                page_path=os.environ["KEEPSTEP_PAGE"],
+                segment_path=os.environ["KEEPSTEP_PAGE"],
                 run_dir=os.environ["KEEPSTEP_RUN_DIR"],
             )
         except KeyError as missing:

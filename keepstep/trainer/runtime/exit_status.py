@@ -16,7 +16,7 @@ _UNBUFFERED = 2
 _file: ctypes.c_void_p | None = None  # the segment's file, positioned at the exit status
 
 
-def install_status_writer(page_path: str) -> bool:
+def install_status_writer(segment_path: str) -> bool:
     """Make every normal exit write its status to the segment. Return False if that is not possible."""
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "on_exit") or not hasattr(libc, "putw"):
@@ -27,7 +27,7 @@ def install_status_writer(page_path: str) -> bool:
     libc.fseek.argtypes = [ctypes.c_void_p, ctypes.c_long, ctypes.c_int]
     libc.fileno.argtypes = [ctypes.c_void_p]
     libc.on_exit.argtypes = [ctypes.c_void_p, ctypes.c_void_p]
-    file = libc.fopen(os.fsencode(page_path), b"r+e")  # e: closed on exec
+    file = libc.fopen(os.fsencode(segment_path), b"r+e")  # e: closed on exec
     if not file:
         return False
     libc.setvbuf(file, None, _UNBUFFERED, 0)

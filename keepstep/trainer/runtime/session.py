@@ -79,7 +79,7 @@ IN_OPTIMIZER = (
 def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
     """Create the flight recorder, or return None: full shared memory must not stop training."""
     try:
-        return FlightRecorder.create(flight_recorder_path(identity.page_path), identity.worker)
+        return FlightRecorder.create(flight_recorder_path(identity.segment_path), identity.worker)
     except OSError:
         return None
 
@@ -116,7 +116,7 @@ class Session:
         self.retired_stores: list[AgentStore] = []
         self.copying = threading.Event()  # set to cancel state transfers
         self.protected = Protected()
-        self.segment = WorkerSegment.open(identity.page_path)
+        self.segment = WorkerSegment.open(identity.segment_path)
         tls = TlsFiles.from_environment()
         self.directory = PeerDirectory(identity, None if tls is None else tls.client())
         self.link = AgentClient(identity, self._on_message, self._orphaned)

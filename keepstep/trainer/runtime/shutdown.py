@@ -63,7 +63,7 @@ class ExitHooks:
         atexit.register(self._on_exit)
         self._stacks = _register_stacks()
         _trace_crashes()
-        install_status_writer(session.identity.page_path)
+        install_status_writer(session.identity.segment_path)
 
     def dump_stacks(self) -> None:
         """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""

@@ -35,7 +35,7 @@ class _RankWaiter:
 
     def __init__(self) -> None:
         self._identity = Identity.from_environment()
-        self._segment = WorkerSegment.open(self._identity.page_path)
+        self._segment = WorkerSegment.open(self._identity.segment_path)
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
 

@@ -6,11 +6,14 @@ import asyncio
 import json
 import os
 import signal
+import time
 from typing import Any
 
 import pytest
 
-from keepstep.agent.diagnostics import incident_dump
+from keepstep.agent.diagnostics import host_dump, incident_dump
+from keepstep.client.views.incident import _files
+from keepstep.controller.diagnostics.incidents import _node_entry
 from keepstep.core.events import WorkerExited, WorkerSuspected
 from keepstep.wire.messages import Answer, Ask
 
@@ -75,3 +78,22 @@ def test_worker_that_resumed_during_a_controller_outage_is_not_reported(node: An
             assert not any(isinstance(event, WorkerSuspected) for event in n.events)
 
     asyncio.run(scenario())
+
+
+def test_recent_kernel_error_reaches_the_incident_view(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    stamp = time.strftime("%Y-%m-%d %H:%M:%S")
+    error, routine = f"{stamp} nvme0n1: I/O error, sector 8", f"{stamp} eth0: renamed from veth1"
+    monkeypatch.setattr(host_dump, "kernel_lines", lambda: ([routine, error], ""))
+
+    async def scenario() -> dict[str, Any]:
+        async with node(IDLE) as n:
+            await start_ranks(n)
+            await kill(n, 0)
+            await n.send(
+                Ask(request=1, what="evidence", about={"incident": 1, "generation": 0, "victims": [0]})
+            )
+            return json.loads((await n.event(Answer, request=1)).data)
+
+    gathered = {"nodes": [_node_entry("node0", asyncio.run(scenario()))]}
+    lines = _files({"gathered": gathered})
+    assert [line.strip() for line in lines if "kernel:" in line] == [f"kernel: {error}"]

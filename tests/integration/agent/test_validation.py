@@ -55,7 +55,7 @@ def test_invalid_message_is_rejected_and_reported(node: Any, source: str, messag
             await n.start(0, 1)
             await n.announce(0, 0, 1, fresh=True)
             suspected = await n.event(WorkerSuspected, worker=1)
-            assert suspected.reason.startswith("it breaks the protocol: ") and message in suspected.reason
+            assert suspected.reason.startswith("protocol violation: ") and message in suspected.reason
             await n.until(lambda: "closed None" in n.log(1), "the worker was not disconnected")
 
     asyncio.run(scenario())

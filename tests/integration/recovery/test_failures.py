@@ -240,8 +240,8 @@ class DoubleFailures:
 
     def test_replaced_rank_that_resumes_does_not_pass_its_step(self, result: JobResult) -> None:
         """The resumed rank sees all others at the shared-memory commit barrier, which no abort has touched."""
-        (strike,) = result.by_scenario[RESUMED.name].struck
-        assert strike.struck and not result.by_scenario[RESUMED.name].difference
+        (strike,) = result.by_scenario[RESUMED.name].injected
+        assert strike.injected and not result.by_scenario[RESUMED.name].difference
         output = (result.run_dir / "logs" / f"worker-{strike.worker}.stderr").read_text()
         assert f"exiting: worker {strike.worker} is not a member of generation" in output, (
             "the worker was killed before it resumed"
@@ -279,7 +279,7 @@ class TestHsdpDoubleFailures(Hsdp, DoubleFailures):
 
     def test_losing_the_only_source_reports_a_rollback_and_matches_baseline(self, result: JobResult) -> None:
         result.assert_matches_baseline()
-        assert all(strike.struck for strike in result.by_scenario["the only source"].struck)
+        assert all(strike.injected for strike in result.by_scenario["the only source"].injected)
         assert not result.by_scenario["the only source"].missed
         assert result.incidents[-1]["resolution"] == "rollback"
         assert "no live copy" in result.output

@@ -145,7 +145,9 @@ def test_crashed_controller_tells_reconnecting_agents_to_retry(
                 pass
         assert rejected.value.rcvd is not None and rejected.value.rcvd.code == 1013
 
-    job, _ = run_scenario(tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, outlived=True)
+    job, _ = run_scenario(
+        tmp_path, ScriptedMachine({evt.WorkerIdle: crash}), scenario, workers_may_outlive=True
+    )
     assert "the nodes continue without a controller" in job.logs[-1][0] and not changes, (
         "the job has not ended"
     )

@@ -14,7 +14,7 @@ import pytest
 
 from keepstep.controller import failover as module
 from keepstep.controller.failover import FailoverConfig, Replicator, SupersededError, join_with_or
-from keepstep.core.failover.election import FIRST_SEAT, Follower, Quorum
+from keepstep.core.failover.election import FIRST_VOTER, Follower, Quorum
 from keepstep.core.failover.messages import AppendEntries
 from keepstep.core.types import Generation
 from keepstep.ledger.store import Ledger
@@ -52,7 +52,7 @@ class Job:
         self.replicator = Replicator(
             self.ledger,
             self.ask,
-            FailoverConfig(council=Quorum(), kit={}, after_s=1.0),
+            FailoverConfig(quorum=Quorum(), kit={}, after_s=1.0),
             links={name: Node(self, name) for name in self.nodes},
             note=lambda body: self.write("note", body),
             log_line=lambda text, level: self.logs.append(text),
@@ -108,7 +108,7 @@ def run(work: Any) -> None:
 def test_entry_commits_when_one_of_two_followers_has_it(job: Job) -> None:
     async def work() -> None:
         async with job.running():
-            assert job.replicator.council.seats == (FIRST_SEAT, "a", "b")
+            assert job.replicator.quorum.seats == (FIRST_VOTER, "a", "b")
             job.write("note", {"n": 1})
             await job.replicator.wait_for_commit()
             newest = job.ledger.head
@@ -140,13 +140,13 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
 def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) -> None:
     async def work() -> None:
         running = asyncio.create_task(job.replicator.run())
-        while not job.replicator.council.deputies:
+        while not job.replicator.quorum.followers:
             await asyncio.sleep(0)
-        assert job.replicator.council.deputies == ("a",)
+        assert job.replicator.quorum.followers == ("a",)
         job.away = {"a"}
         job.write("note", {"n": 1})
         await job.replicator.wait_for_commit()
-        while job.replicator.council.deputies != ("b", "c"):
+        while job.replicator.quorum.followers != ("b", "c"):
             await asyncio.sleep(0.01)
         running.cancel()
 
@@ -169,10 +169,10 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.away = {"a"}
-            while job.replicator.council.deputies != ("b", "c"):
+            while job.replicator.quorum.followers != ("b", "c"):
                 await asyncio.sleep(0.01)
             job.away = {"a", "c"}
-            while job.replicator.council.deputies:
+            while job.replicator.quorum.followers:
                 await asyncio.sleep(0.01)
             await job.replicator.wait_for_commit()
             while "no other node can take over" not in job.logs[-1]:
@@ -191,7 +191,7 @@ def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
             job.full = {"a"}
             job.write("note", {"n": 1})
             await job.replicator.wait_for_commit()
-            while job.replicator.council.deputies != ("b", "c"):
+            while job.replicator.quorum.followers != ("b", "c"):
                 await asyncio.sleep(0.01)
             job.full = {"a", "b", "c"}
             job.write("note", {"n": 2})

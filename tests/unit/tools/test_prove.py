@@ -219,10 +219,10 @@ def test_fault_is_injected_when_its_worker_is_a_victim(tmp_path: Path) -> None:
     (tmp_path / "faults" / "1.done").write_text("2.0 worker 5\n")
     faults = read_faults(["rank=0,step=1", "rank=1,step=2"], ["rank=1,step=3"], 2)
     incidents = [{"number": 1, "victims": [{"worker": 4, "rank": 0, "step": 1}]}]
-    struck, marked_only, never = find_injections(faults, tmp_path, incidents)
-    assert (struck.worker, struck.incident, struck.why_not(STEPS)) == (4, 1, "")
-    assert not marked_only.struck and "worker 5 had already finished" in marked_only.why_not(STEPS)
-    assert not never.struck and "rank 1 never reached at=random" in never.why_not(STEPS)
+    injected, marked_only, never = find_injections(faults, tmp_path, incidents)
+    assert (injected.worker, injected.incident, injected.why_not(STEPS)) == (4, 1, "")
+    assert not marked_only.injected and "worker 5 had already finished" in marked_only.why_not(STEPS)
+    assert not never.injected and "rank 1 never reached at=random" in never.why_not(STEPS)
     assert deaths(incidents) == [Death(rank=0, step=1)]
     assert "the script has 2 steps, the last is step 1" in never.why_not(2)
 
@@ -237,7 +237,7 @@ def prove_with(
     second: Change = lambda rank, line: line,
     faulted: Change = lambda rank, line: line,
     faulted_exit: int = 0,
-    struck: bool = True,
+    injected: bool = True,
     faults: tuple[str, ...] = ("rank=1,step=2",),
 ) -> Proof:
     """Run the proof with fake jobs."""
@@ -254,14 +254,14 @@ def prove_with(
         with_faults = bool(given.get("faults"))
         change = faulted if with_faults else second if run_dir.name == "undisturbed-2" else None
         record = write_run(run_dir, change) if change else write_run(run_dir)
-        if with_faults and struck:
+        if with_faults and injected:
             (run_dir / "faults").mkdir()
             (run_dir / "faults" / "0.done").write_text("1.0 worker 1\n")
         return Run(
             record=record,
             exit_code=faulted_exit if with_faults else 0,
             seconds=1.0,
-            incidents=incidents if with_faults and struck else [],
+            incidents=incidents if with_faults and injected else [],
             last_output="the end",
         )
 
@@ -328,11 +328,11 @@ def test_failure_before_any_injected_fault_is_inconclusive(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(Inconclusive, match="code 1 before any fault was injected"):
-        prove_with(tmp_path, monkeypatch, faulted_exit=1, struck=False)
+        prove_with(tmp_path, monkeypatch, faulted_exit=1, injected=False)
 
 
 def test_fault_that_was_not_injected_is_inconclusive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    proof = prove_with(tmp_path, monkeypatch, struck=False)
+    proof = prove_with(tmp_path, monkeypatch, injected=False)
     assert (proof.exit_code, proof.identical) == (4, None)
     assert result_text(proof).startswith("Inconclusive: a fault was not injected")
 

@@ -71,10 +71,10 @@ def test_controller_pause_keeps_track_of_silent_agents() -> None:
 
 def test_longer_heartbeat_interval_extends_the_timeout() -> None:
     watch = HeartbeatMonitor(timeout_s=1.0)
-    heard = {"a": Agent(last_seen_s=0.0, heartbeat_s=1.0)}
+    connected_nodes = {"a": Agent(last_seen_s=0.0, heartbeat_s=1.0)}
     for tenth in range(41):
-        assert watch.step(heard, tenth / 10) == []
-    assert len(watch.step(heard, 4.1)) == 1
+        assert watch.step(connected_nodes, tenth / 10) == []
+    assert len(watch.step(connected_nodes, 4.1)) == 1
 
 
 def test_an_agent_that_disconnects_is_forgotten() -> None:

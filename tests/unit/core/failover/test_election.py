@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from keepstep.core.failover.election import (
-    FIRST_SEAT,
+    FIRST_VOTER,
     Follower,
     FollowerState,
     Quorum,
@@ -23,7 +23,7 @@ NODES = ("a", "b", "c", "d", "e")
 
 
 def test_two_of_three_voters_commit_an_entry() -> None:
-    quorum = Quorum(seats=(FIRST_SEAT, "a", "b"), held={"a": 3})
+    quorum = Quorum(seats=(FIRST_VOTER, "a", "b"), held={"a": 3})
     assert quorum.settled(3) and not quorum.settled(4)
     assert Quorum().settled(100), "a single voter is a majority"
 
@@ -44,11 +44,11 @@ def test_membership_changes_one_voter_at_a_time_and_keeps_a_quorum() -> None:
     ):
         if (seats := quorum.next_voters(wanted, responsive, gone)) is not None:
             quorum.seats = seats
-        seen.append("".join(quorum.deputies))
+        seen.append("".join(quorum.followers))
     assert seen == ["", "a", "ab", "ab", "b", "bc", "bcd", "cd", "c", ""]
-    successor = Quorum(seat="a", seats=(FIRST_SEAT, "a", "b"))
+    successor = Quorum(seat="a", seats=(FIRST_VOTER, "a", "b"))
     assert successor.next_voters((), "b", ()) == ("a", "b"), "the responsive follower stays"
-    stuck = Quorum(seats=(FIRST_SEAT, "a", "b"))
+    stuck = Quorum(seats=(FIRST_VOTER, "a", "b"))
     assert stuck.next_voters((), (), "ab") is None, "no change without a responsive majority"
 
 
@@ -68,7 +68,7 @@ def test_at_most_half_of_the_followers_have_no_ranks() -> None:
 def request(
     *hashes: str, term: int = 1, after: int = 0, before: str = "", whole: bool = True
 ) -> AppendEntries:
-    seats = (FIRST_SEAT, "a", "b")
+    seats = (FIRST_VOTER, "a", "b")
     return AppendEntries(
         ledger="l", term=term, seats=seats, after=after, before=before, hashes=hashes, whole=whole
     )
@@ -124,7 +124,7 @@ def test_newer_term_wins_over_a_longer_ledger() -> None:
 
 
 def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
-    quorum = Quorum(seats=(FIRST_SEAT, "a", "b"))
+    quorum = Quorum(seats=(FIRST_VOTER, "a", "b"))
     follower = Follower("a")
     part = request("1", "2", whole=False)
     quorum.answered("a", part, follower.keep(part))
@@ -138,12 +138,12 @@ def test_only_whole_ledgers_commit_and_a_newer_term_supersedes() -> None:
 
 def test_single_follower_must_acknowledge_only_the_removal_of_the_other() -> None:
     quorum = Quorum()
-    quorum.set_voters((FIRST_SEAT, "a"), 3)
+    quorum.set_voters((FIRST_VOTER, "a"), 3)
     assert quorum.settled(9), "it died before a second follower was added"
-    quorum.set_voters((FIRST_SEAT, "a", "b"), 10)
+    quorum.set_voters((FIRST_VOTER, "a", "b"), 10)
     assert not quorum.settled(10)
     quorum.held["a"] = 10
-    quorum.set_voters((FIRST_SEAT, "a"), 11)
+    quorum.set_voters((FIRST_VOTER, "a"), 11)
     assert not quorum.settled(11), "a and b may have elected one of them"
     quorum.held["a"] = 11
     assert quorum.settled(20)
@@ -151,9 +151,9 @@ def test_single_follower_must_acknowledge_only_the_removal_of_the_other() -> Non
 
 def test_late_request_does_not_restore_a_removed_voter() -> None:
     follower = Follower("a")
-    follower.keep(replace(request("1", "2"), seats=(FIRST_SEAT, "a")))
+    follower.keep(replace(request("1", "2"), seats=(FIRST_VOTER, "a")))
     follower.keep(request("1"))
-    assert follower.promise.seats == (FIRST_SEAT, "a")
+    assert follower.promise.seats == (FIRST_VOTER, "a")
 
 
 def test_follower_that_gave_up_its_seat_does_not_vote() -> None:
@@ -233,7 +233,7 @@ class World:
     def send(self) -> None:
         if (one := self.one()) is not None:
             after = self.random.choice((0, 0, len(one.ledger) - 1, self.random.randrange(len(one.ledger))))
-            to = self.random.choice((*one.quorum.deputies, *one.quorum.deputies, *NODES))
+            to = self.random.choice((*one.quorum.followers, *one.quorum.followers, *NODES))
             if to in self.followers and to != one.quorum.seat:
                 self.requests.append((one, to, one.request(after, self.random.choice((2, 1000, 1000)))))
 

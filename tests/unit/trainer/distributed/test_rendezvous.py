@@ -51,7 +51,7 @@ class Ranks:
                     store=agent.client(f"g{number}/"),
                     fabric=fabric,
                     local_barrier=None,
-                    identity=SimpleNamespace(node=f"node-{rank}", page_path=""),
+                    identity=SimpleNamespace(node=f"node-{rank}", segment_path=""),
                     segment=SimpleNamespace(generation=number, workload=Workload()),
                     link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
                 )

@@ -94,11 +94,11 @@ class Rank:
             worker=1,
             node="a",
             slot=0,
-            page_path=str(folder / "page"),
+            segment_path=str(folder / "page"),
             run_dir=str(folder),
         )
         self.directory = PeerDirectory(self.identity)
-        self.page = WorkerSegment.create(self.identity.page_path, 1, 1 << 20)
+        self.page = WorkerSegment.create(self.identity.segment_path, 1, 1 << 20)
         self.events: list[Any] = []
         self.messages: list[str] = []
         self.interrupted = False

@@ -77,7 +77,7 @@ class Worker:
         self.messages: queue.Queue[Any] = queue.Queue()
         self.orphaned: queue.Queue[float] = queue.Queue()
         identity = Identity(
-            socket_path=str(path), token="t", job="j", worker=3, node="n", slot=0, page_path="", run_dir=""
+            socket_path=str(path), token="t", job="j", worker=3, node="n", slot=0, segment_path="", run_dir=""
         )
         self.link = AgentClient(identity, self.messages.put, self.orphaned.put)
         self.link.start()
