@@ -116,13 +116,18 @@ class NcclFabric(GlooFabric):
         self.collect_errors()
         self.check()
 
-    def synchronize(self, works: Iterable[Any]) -> None:
-        """Wait once for the current stream and `works`. Raises RuntimeError unless all of them succeeded."""
+    def synchronize(self, works: Iterable[Any], enqueue: Callable[[], None] | None = None) -> None:
+        """Wait once for the current stream and `works`. Raises RuntimeError unless all of them succeeded.
+
+        `enqueue` may add work to the stream. That work runs after `works`, and the wait covers it.
+        """
         try:
             self.stream = torch.cuda.current_stream(self.device)
             for work in works:
                 if isinstance(work, DeviceWork):
                     work.block_stream()
+            if enqueue is not None:
+                enqueue()
             self.wait_for_event(self.stream.record_event())
             self.may_hold_unsent_data = False  # a barrier follows, which the receivers must reach too
         except RuntimeError as error:

@@ -16,6 +16,7 @@ import torch
 from keepstep.core.worker.events import ApplyUpdate, BarrierPassed, EnterBarrier, GradientsCompleted
 from keepstep.errors import UsageError
 from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.cuda.prefetch import BufferPrefetch
 from keepstep.trainer.distributed.barriers import NetworkBarrier
 from keepstep.trainer.distributed.interrupt import install_backward_hooks
 from keepstep.trainer.distributed.registry import Place
@@ -29,6 +30,7 @@ from keepstep.trainer.recovery.state_sync import StateExchange
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.state.tensor_bytes import StartedCopy
 from keepstep.trainer.validation.late_backward import reject_late_backward
 from keepstep.trainer.validation.update_inputs import RegistrationChecker
 from keepstep.wire.shared_memory import Phase
@@ -71,6 +73,7 @@ class CommitBarrier:
         self._recorder = recorder
         self._exchange = exchange
         self._warmup = warmup
+        self._prefetch = BufferPrefetch(recorder.own_buffers)
         self.passed = False  # in the current block
         self._known: set[int] = set()
         self._registration = RegistrationChecker(session.protected)
@@ -166,10 +169,11 @@ class CommitBarrier:
 
     def _pass(self, final_barriers: int) -> None:
         session, loop = self._session, self._loop
-        if isinstance(session.fabric, NcclFabric) and not session.groups.poisoned:
-            self._wait_for_device(session.fabric)
-        if session.groups.finish_outstanding():
+        if isinstance(session.fabric, NcclFabric):
+            prepared = self._prepare_on_device(session.fabric, final_barriers)
+        elif prepared := session.groups.finish_outstanding():
             loop.before_barrier(final_barriers)
+        if prepared:
             if self._migration_source.active:
                 self._migration_source.request_switch()
             actions = session.dispatch(_GRADIENTS_COMPLETED)
@@ -198,17 +202,30 @@ class CommitBarrier:
             return
         loop.interrupt(outcome)
 
-    def _wait_for_device(self, fabric: NcclFabric) -> None:
-        """Wait for the GPU, once per step. A rank whose GPU work failed or was aborted must not enter the
-        barrier.
+    def _prepare_on_device(self, fabric: NcclFabric, final_barriers: int) -> bool:
+        """Wait for the GPU, once per step, and write the record.
+
+        Returns False if GPU work failed or was aborted: such a rank must not enter the barrier.
         """
         groups = self._session.groups
+        copy: StartedCopy | None = None  # set only if the wait succeeds
+
+        def wait() -> None:
+            nonlocal copy
+            copy = self._prefetch.synchronize(fabric, (one.work for one in groups.outstanding))
+
         try:
-            groups.waits.on_stream(lambda: fabric.synchronize(one.work for one in groups.outstanding))
+            if not groups.poisoned:
+                groups.waits.on_stream(wait)
         except RuntimeError as error:
             groups.poison(str(error).partition("\n")[0][:200])
             if groups.observing:
                 raise
+        if not groups.finish_outstanding():
+            return False
+        with self._prefetch.reading(copy):
+            self._loop.before_barrier(final_barriers)
+        return True
 
     def _reduce(self, pending: int) -> int | None:
         """Run the all-reduce and return the maximum, or None after a failure, which has already been
