@@ -18,7 +18,7 @@ from keepstep.trainer.replicas.checksums import as_bytes
 from keepstep.trainer.replicas.inventory import Inventory
 from keepstep.trainer.state import serialization, stateful
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.state.tensor_bytes import device_bytes, host_bytes
+from keepstep.trainer.state.tensor_bytes import device_bytes, extend_read_ahead, host_bytes
 from keepstep.trainer.state.tensors import in_memory_order, local_part
 from keepstep.trainer.state.value_format import Segment
 
@@ -49,20 +49,28 @@ class Samples:
         self._views: dict[torch.device, dict[str, Tensor]] = {}
         self._index = b""
 
-    def take(self) -> list[bytes]:
-        """Return an index and the sampled bytes, with one device-to-host copy per device. Empty if there are none."""
+    def take(self, gathered: list[Tensor] | None = None) -> list[bytes]:
+        """Return an index and the sampled bytes, with one device-to-host copy per device. Empty if there are none.
+
+        `gathered` is the result of the latest `gather`, if the caller has one.
+        """
         if not self._tensors:
             return []
+        data = b"".join(map(_to_host, self.gather() if gathered is None else gathered))
+        return [self._index, data]
+
+    def gather(self) -> list[Tensor]:
+        """Return the sampled bytes in one tensor per device."""
         if self._buffers:  # a module can rebind its buffers
             self._tensors.update(one for one in self._protected.buffers().items() if one[0] in self._buffers)
         addresses = [getattr(one, "_local_tensor", one).data_ptr() for one in self._tensors.values()]
         moved, self._addresses = addresses != self._addresses, addresses
         if moved or not self._views:
             self._make_views()
-        data = b"".join(_to_host(list(views.values())) for views in self._views.values())
+        gathered = [torch.cat(list(views.values())) for views in self._views.values()]
         if moved:
             self._views = {}  # they would keep memory alive that the script frees or offloads
-        return [self._index, data]
+        return gathered
 
     def _make_views(self) -> None:
         self._views = {}
@@ -99,8 +107,7 @@ class Samples:
         return False
 
 
-def _to_host(views: list[Tensor]) -> Segment:
-    joined = torch.cat(views)
+def _to_host(joined: Tensor) -> Segment:
     return host_bytes(joined) if joined.is_cpu else device_bytes([joined])[0]
 
 
@@ -129,10 +136,16 @@ class Annex:
             self._tracked[name] = self._objects[name]
         return name in self._tracked
 
-    def at_boundary(self) -> bytes:
+    def gather_samples(self) -> list[Tensor]:
+        """Gather the samples for `at_boundary` early, so that the boundary's first device copy includes them."""
+        gathered = self._samples.gather()
+        extend_read_ahead(gathered)
+        return gathered
+
+    def at_boundary(self, gathered: list[Tensor] | None = None) -> bytes:
         """Take the snapshot between two steps."""
         before = self._states
-        objects, self._sampled = self._pack_objects(), self._samples.take()
+        objects, self._sampled = self._pack_objects(), self._samples.take(gathered)
         for name, data in objects.items():
             if self._at_barrier.get(name, data) != data:
                 late = self._late.setdefault(name, set())

@@ -74,9 +74,11 @@ class ReplicaChecker:
     def _at_boundary(self) -> None:
         session = self._session
         step = session.machine.step_count
+        gathered = None
         if not self._knows_set:
             self._find_set(step)
         elif self._period and step % (interval := max(1, self._period // ROUNDS)) == 0:
+            gathered = self._annex.gather_samples()
             rounds = min(ROUNDS, self._period)
             share = step // interval % rounds
             table = encode(self._table(lambda name: zlib.crc32(name.encode()) % rounds == share))
@@ -85,7 +87,7 @@ class ReplicaChecker:
         pending = self._protected.diverged.pending
         while pending:
             self._keep_per_rank([pending.popleft() for _ in range(len(pending))])
-        self._recorder.annex = self._annex.at_boundary()
+        self._recorder.annex = self._annex.at_boundary(gathered)
         if self._in_annex and (grown := {name for name in self._in_annex if not self._annex.track(name)}):
             self._in_annex -= grown
             self._promote(grown)

@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import functools
 import random
+import struct
 from collections.abc import Mapping
 
 import torch
 from torch import Tensor
+
+from keepstep.trainer.state.tensor_bytes import device_bytes
 
 _COLUMNS = 509  # prime, so that faults at power-of-two strides fall into different columns
 _ROW_BYTES = 8 * _COLUMNS
@@ -44,8 +47,15 @@ def checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
             _sum_columns(as_bytes(tensors[name]), row)
         sums = rows.view(torch.int64)
         sums ^= (sums >> 31) & ((1 << 33) - 1)  # otherwise two flipped sign bits would cancel
-        found.update(zip(names, sums.mul_(_weights(device)).sum(1).cpu().tolist(), strict=True))
+        found.update(zip(names, _to_integers(sums.mul_(_weights(device)).sum(1)), strict=True))
     return found
+
+
+def _to_integers(values: Tensor) -> list[int]:
+    if not values.is_cuda:
+        return values.tolist()
+    [data] = device_bytes([values])  # between steps, this copy also fetches what the record needs
+    return list(struct.unpack(f"={values.numel()}q", data))
 
 
 def _sum_columns(data: Tensor, row: Tensor) -> None:
