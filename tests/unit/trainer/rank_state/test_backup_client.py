@@ -251,7 +251,7 @@ def test_generation_uses_the_store_on_the_node_it_names(rank: Rank, agent: Any) 
         store.connect(rank.directory.dial_store(Generation(number=0, ranks=(0, 1), store="b")))
     stores[0].set("key", b"value")
     assert stores[1].get("key") == b"value" and stores[1].add("n", 2) == 2
-    with pytest.raises(ProtectionError, match="store on z, and nobody said where that is"):
+    with pytest.raises(ProtectionError, match="is on z, whose address is unknown"):
         rank.directory.dial_store(Generation(number=0, ranks=(0, 1), store="z"))
     outcome: list[StoreAborted] = []
 
