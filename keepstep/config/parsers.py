@@ -18,7 +18,7 @@ from keepstep.wire.shared_memory import MAX_RECORD_BYTES
 MAX_RANKS = 4096
 _NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
 
-# Health sources (keepstep.monitor), in the order of docs/health.md.
+# Health sources (keepstep.monitor), in the order of docs/reference/signals.md.
 SOURCES = ("host", "kernel", "nvml", "report", "prometheus", "infiniband", "slurm", "kubernetes")
 
 Parse = Callable[[str], Any]

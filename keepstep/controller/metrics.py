@@ -1,7 +1,7 @@
 """The controller's Prometheus metrics, computed from the job's snapshot on each GET /metrics.
 
 No series is labeled by rank or worker, so cardinality does not depend on job size; the agents export
-per-worker metrics. See docs/metrics.md.
+per-worker metrics. See docs/reference/metrics.md.
 """
 
 from __future__ import annotations

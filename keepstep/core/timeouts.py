@@ -37,7 +37,7 @@ class Rule:
         return max(self.minimum_s, min(scaled_s, MAX_TIMEOUT_S))
 
 
-# By their names in --timeouts; docs/timeouts.md describes them.
+# By their names in --timeouts; docs/reference/timeouts.md describes them.
 RULES = {
     "members": Rule(600.0, steps=10, copies=1, startups=3),
     "abort": Rule(60.0, steps=4),

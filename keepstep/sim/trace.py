@@ -1,4 +1,4 @@
-"""Failure traces in CSV or JSON Lines format (see docs/commands/simulate.md).
+"""Failure traces in CSV or JSON Lines format (see docs/guides/cost-estimates.md).
 
 The bundled sample has the causes and counts published for Llama 3. Times and ranks were not published and are
 random.

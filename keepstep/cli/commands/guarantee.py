@@ -26,7 +26,7 @@ def _text(name: str, help: str, metavar: str) -> typer.models.OptionInfo:
 def guarantee() -> None:
     """Report the share of failures recovered without lost progress.
 
-    The figures are computed from job ledgers, by the rules in docs/guarantee.md.
+    The figures are computed from job ledgers, by the rules in docs/reference/guarantee.md.
     """
 
 

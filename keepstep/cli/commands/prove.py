@@ -1,4 +1,4 @@
-"""The `keepstep prove` command. Its exit codes are described in docs/commands/prove.md."""
+"""The `keepstep prove` command. Its exit codes are described in docs/reference/exit-codes.md."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from typing import Any
 from keepstep.client.views.incident import span
 from keepstep.core.replicas.formatting import counted
 
-RULES = "docs/guarantee.md"
+RULES = "docs/reference/guarantee.md"
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; margin: 2rem auto; max-width: 76rem; padding: 0 1rem }
 table { border-collapse: collapse; margin: 1rem 0 } th, td { text-align: left; vertical-align: top; padding: .3rem .8rem .3rem 0 }

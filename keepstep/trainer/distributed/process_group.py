@@ -79,7 +79,7 @@ MISPLACED_MESSAGES = {
     Place.FINISH: (
         "{name} inside run.finish(): only rank 0 runs that function. Move code that needs all ranks, "
         "such as gathering a sharded model's state dict, into `with step.aside():` of one extra step "
-        "(docs/script.md, The end)."
+        "(docs/guides/checkpoints.md)."
     ),
 }
 

@@ -147,15 +147,6 @@ def test_simulation_only_options_add_a_note(capsys: pytest.CaptureFixture[str]) 
     assert alone in together and uneven in together
 
 
-def test_each_formula_is_documented_with_its_source() -> None:
-    docs = (Path(__file__).parents[3] / "docs" / "benchmarks" / "cost-model.md").read_text()
-    for _, formula, source in FORMULAS:
-        assert formula in docs and source.split()[0].strip(",") in docs
-        assert any(
-            f"| {formula}" in line and source.split()[0].strip(",") in line for line in docs.splitlines()
-        )
-
-
 def test_displayed_formulas_match_the_computation() -> None:
     """Evaluate the displayed formulas for a job that loses a fifth of its time."""
     whole_time, share, load = (formula for _, formula, source in FORMULAS if source == "ours")

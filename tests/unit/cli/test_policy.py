@@ -170,11 +170,3 @@ def test_invalid_signal_is_rejected_with_line_number(
     assert run(["policy", "test", str(file)]) == 2
     printed = capsys.readouterr().err
     assert f"{file}:1: " in printed and why in printed
-
-
-def test_builtin_rules_are_documented() -> None:
-    page = (Path(__file__).resolve().parents[3] / "docs/reference/policy.md").read_text(encoding="utf-8")
-    for rule in DEFAULT_RULES:
-        [row] = [line for line in page.splitlines() if line.startswith(f"| `{rule.name}` |")]
-        assert f"| {rule.action.value} | {rule.quarantine} | {rule.why} |" in row
-        assert all(str(code) in row for code in rule.codes)

@@ -8,7 +8,6 @@ from keepstep.config.settings import SOURCES
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
-NODE_LEVEL_SOURCES = ("host", "infiniband")  # their signals apply to the node, not to a slot
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "signals.md"
 
 
