@@ -20,6 +20,7 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument(
         "--save-traces",
+        "--keep-ways",  # its name in 0.1.0
         action="store_true",
         help="save the counterexample of each slow mutant, for the tests to replay",
     )
