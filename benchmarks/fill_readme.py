@@ -77,7 +77,7 @@ TABLES = {
     "control": {
         "From a failure report until the decision is received (p99)": "{decision_p99_s:.2f} s",
         "From a failure report until all agents have the decision (p99)": "{everywhere_p99_s:.2f} s",
-        "Controller CPU, with an incident every four seconds": "{cpu_share:.2f} cores",
+        "Controller CPU, with an incident every few seconds": "{cpu_share:.2f} cores",
         "Controller CPU, without failures": "{calm_cpu_share:.2f} cores",
         "Controller memory": "{memory_mb:.0f} MB",
         "One decision at 16,384 ranks": "{core_decision_s:.4f} s",
