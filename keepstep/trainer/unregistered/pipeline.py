@@ -86,15 +86,15 @@ class PipelineState:
             is_registered = path not in unregistered
             if not path.keys & self._flow.live or (is_registered and not self._reads_ahead):
                 continue
-            token = objects.fingerprint(value, set())
-            if token is None or token[0] not in ("scalar", "tensor", "container", "sequence"):
+            fingerprint = objects.fingerprint(value, set())
+            if fingerprint is None or fingerprint[0] not in ("scalar", "tensor", "container", "sequence"):
                 continue
-            self._previous[path] = token
-            changed = previous.get(path, token) != token
-            affects = self._effect(path, value, token[0], changed=changed, is_registered=is_registered)
+            self._previous[path] = fingerprint
+            changed = previous.get(path, fingerprint) != fingerprint
+            affects = self._effect(path, value, fingerprint[0], changed=changed, is_registered=is_registered)
             if affects is not None:
                 fix = DERIVE_FIX if self._reads_ahead else REGISTER_FIX
-                yield path.text, SEQUENCE_FIX if token[0] == "sequence" else fix, affects
+                yield path.text, SEQUENCE_FIX if fingerprint[0] == "sequence" else fix, affects
 
     def _effect(
         self, path: Path, value: Any, kind: str, *, changed: bool, is_registered: bool
