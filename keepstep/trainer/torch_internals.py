@@ -169,6 +169,7 @@ INSTANCE_ATTRIBUTES: dict[str, str] = {
     "DataLoaderIter._num_workers": LOADERS,
     "DataLoaderIter._prefetch_factor": LOADERS,
     "DataLoaderIter._workers": LOADERS,
+    "DataLoaderIter._workers_done_event": LOADERS,
     "DataLoaderIter._worker_pids_set": LOADERS,
     "DataLoaderIter._index_queues": LOADERS,
     "DataLoaderIter._worker_result_queue": LOADERS,

@@ -25,6 +25,7 @@ from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
 _PINNED_POLL_S = 0.05  # a pinning thread's queue has no file descriptor to wait on
 _JOIN_S = 1.0
+_STOP_GRACE_S = 5.0  # as long as PyTorch waits before it terminates a worker
 _DEATH_GRACE_S = 5.0  # how long to wait for a worker to exit after a failed read, on a busy machine
 
 
@@ -188,7 +189,7 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
             _sigchld.receiving = None
 
     def discard(self) -> None:
-        """Kill the workers. PyTorch's own shutdown can block on a lock held by a dead worker."""
+        """Stop the workers within a deadline. PyTorch's own shutdown can block on a lock held by a dead worker."""
         if self._shutdown:
             return
         self._shutdown = True
@@ -196,6 +197,7 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         self._worker_pids_set = False
         if hasattr(self, "_pin_memory_thread"):
             self._pin_memory_thread_done_event.set()
+        self._request_stop(time.monotonic() + _STOP_GRACE_S)
         for worker in self._workers:
             worker.kill()
         for worker in self._workers:
@@ -206,3 +208,19 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         for queue in queues:
             queue.cancel_join_thread()
             queue.close()
+
+    def _request_stop(self, deadline_s: float) -> None:
+        """Let the workers finish their current batch and exit.
+
+        A killed worker would leave the dataset's cross-process locks held, and its successor would block on them.
+        Hugging Face datasets takes such a lock, tqdm's, for every batch.
+        """
+        setter = threading.Thread(target=self._workers_done_event.set, daemon=True)
+        setter.start()
+        setter.join(max(0.0, deadline_s - time.monotonic()))
+        if setter.is_alive():  # a dead worker holds the event's lock
+            return
+        for queue in self._index_queues:
+            queue.put(None)
+        for worker in self._workers:
+            worker.join(max(0.0, deadline_s - time.monotonic()))

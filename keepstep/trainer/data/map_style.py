@@ -194,7 +194,7 @@ class Cursor(DataCursor):
         return (text,) if text else ()
 
     def close(self) -> None:
-        """Kill the loader's workers. Idempotent. The next use starts new ones."""
+        """Stop the loader's workers. Idempotent. The next use starts new ones."""
         if isinstance(self._iterator, WatchedIterator):
             self._iterator.discard()
         self._iterator = None

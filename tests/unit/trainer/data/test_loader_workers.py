@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import signal
 import time
@@ -136,3 +137,39 @@ def test_worker_death_does_not_raise_in_user_code_after_a_plain_loader_ran():
     install_sigchld_handler()
     assert len(run_to_end(cursor)) == 5
     cursor.close()
+
+
+class LockedDataset:
+    """Loads under a lock that all processes share, as Hugging Face datasets does through tqdm."""
+
+    def __init__(self):
+        self.lock, self.loading_second = multiprocessing.Lock(), multiprocessing.Event()
+
+    def __len__(self):
+        return 4
+
+    def __getitem__(self, index):
+        with self.lock:
+            if index == 1:
+                self.loading_second.set()
+                time.sleep(0.5)
+            return torch.tensor(index)
+
+
+def test_closing_a_cursor_lets_its_workers_release_shared_locks():
+    dataset = LockedDataset()
+    cursor = Cursor(DataLoader(dataset, num_workers=1), 1)
+    cursor.next_batch()
+    assert dataset.loading_second.wait(30)
+    cursor.close()
+    assert dataset.lock.acquire(block=False)
+
+
+def test_closing_a_cursor_kills_workers_that_cannot_stop(monkeypatch):
+    monkeypatch.setattr("keepstep.trainer.data.loader_workers._STOP_GRACE_S", 0.2)
+    cursor = Cursor(DataLoader(range(8), num_workers=1), 1)
+    cursor.next_batch()
+    [worker] = cursor._iterator._workers
+    with cursor._iterator._workers_done_event._cond:  # as if a dead worker had held it
+        cursor.close()
+        assert worker.exitcode == -signal.SIGKILL
