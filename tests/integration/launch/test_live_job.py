@@ -76,11 +76,12 @@ def assert_watch_redraws(job: FakeWorkerJob) -> None:
     def step_advanced() -> bool:
         nonlocal drawn
         drawn += os.read(leader, 4096)  # raises if the watcher has exited
-        return len(set(re.findall(rb"running  step (\d+)  generation 0", drawn))) > 1
+        steps = set(re.findall(rb"running  step (\d+)  generation 0", drawn))
+        return len(steps) > 1 and drawn.count(b"playing") >= 4  # a read can end between title and rows
 
     try:
         job.until(step_advanced)
-        assert drawn.count(b"playing") >= 4 and ERASE_LINE in drawn, "the table must be redrawn in place"
+        assert ERASE_LINE in drawn, "the table must be redrawn in place"
     finally:
         watcher.kill()
         watcher.wait()
