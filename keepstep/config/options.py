@@ -294,20 +294,11 @@ def _node(
         slots=slots,
         labels={**own, **settings["labels"]},
         advertise=settings["advertise"] or given.get("local_addr"),
-        peer_port=settings["peer_port"],
         run_dir=None,
-        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
-        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
-        signals=settings["signals_to_handle"],
-        numa_binding=settings["numa_binding"],
-        join_timeout_s=settings["join_timeout"],
-        isolation_timeout_s=settings["isolation_timeout"],
-        drain_grace_s=settings["drain_grace"],
-        drain_signal=settings["drain_signal"],
         shown_slots=ranks_filter(given.get("local_ranks_filter")),
-        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
+        **_common_node_fields(settings),
     )
 
 
@@ -327,21 +318,28 @@ def resolve_agent_options(
         slots=settings["slots"] or 1,
         labels=labels,
         advertise=settings["advertise"],
-        peer_port=settings["peer_port"],
         run_dir=settings["log_dir"],
-        stop_grace_s=_grace_s(settings, FAILURE_GRACE_S),
-        signal_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
-        signals=settings["signals_to_handle"],
-        numa_binding=settings["numa_binding"],
-        join_timeout_s=settings["join_timeout"],
-        isolation_timeout_s=settings["isolation_timeout"],
-        drain_grace_s=settings["drain_grace"],
-        drain_signal=settings["drain_signal"],
-        metrics=resolve_metrics(settings),
         sources=sources,
         trust=trust,
+        **_common_node_fields(settings),
     )
     return node, endpoint
+
+
+def _common_node_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `NodeOptions` fields that `keepstep run` and `keepstep agent` resolve in the same way."""
+    return {
+        "peer_port": settings["peer_port"],
+        "stop_grace_s": _grace_s(settings, FAILURE_GRACE_S),
+        "signal_grace_s": _grace_s(settings, SIGNAL_GRACE_S),
+        "signals": settings["signals_to_handle"],
+        "numa_binding": settings["numa_binding"],
+        "join_timeout_s": settings["join_timeout"],
+        "isolation_timeout_s": settings["isolation_timeout"],
+        "drain_grace_s": settings["drain_grace"],
+        "drain_signal": settings["drain_signal"],
+        "metrics": resolve_metrics(settings),
+    }
 
 
 def short_host() -> str:
