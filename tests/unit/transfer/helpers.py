@@ -26,6 +26,7 @@ from keepstep.transfer import (
     receive,
 )
 from keepstep.transfer.buffers import view
+from keepstep.transfer.client import CONNECT_TIMEOUT_S
 from keepstep.transfer.protocol import CHUNK_BYTES, greeting
 from tests.prefork.commands import WITH_TORCH
 
@@ -91,8 +92,23 @@ def copy(
         )
         return received, state
     finally:
-        left = [thread for thread in threading.enumerate() if thread.name.startswith("keepstep-transfer-in")]
-        assert not left, "a thread may still write into the target's memory"
+        assert_no_later_writes(state)
+
+
+def assert_no_later_writes(state: Sequence[torch.Tensor]) -> None:
+    """A stream that was still connecting may outlive the transfer, but must exit without writing."""
+    left = [thread for thread in threading.enumerate() if thread.name.startswith("keepstep-transfer-in")]
+    if not left:
+        return
+    received = [tensor.clone() for tensor in state]
+    for tensor in state:
+        tensor.zero_()
+    for thread in left:
+        thread.join(CONNECT_TIMEOUT_S + 1)
+        assert not thread.is_alive(), "a thread may still write into the target's memory"
+    assert not any(tensor.any() for tensor in state), "a thread wrote after the transfer had ended"
+    for tensor, before in zip(state, received, strict=True):
+        tensor.copy_(before)
 
 
 def matches_source(state: Sequence[torch.Tensor]) -> bool:
