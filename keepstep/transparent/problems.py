@@ -1,0 +1,29 @@
+"""What transparent mode reports when it cannot protect or restore a script."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from keepstep.errors import KeepstepError
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that a recovery could not reproduce.
+
+    Attributes:
+        path: Where the script holds it, such as `train().loader._queue`.
+        reason: Why it cannot be captured.
+        fix: What the user can change.
+    """
+
+    path: str
+    reason: str
+    fix: str
+
+    def __str__(self) -> str:
+        return f"{self.path}: {self.reason}. {self.fix}"
+
+
+class RestoreError(KeepstepError):
+    """A replacement cannot take on the state in a snapshot."""
