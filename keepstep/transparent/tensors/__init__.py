@@ -1,0 +1,7 @@
+"""Decides where the bytes of every tensor come from in a recovery: the snapshot, a replica or the warm-up."""
+
+from __future__ import annotations
+
+from keepstep.transparent.tensors.state import TensorState, install
+
+__all__ = ["TensorState", "install"]
