@@ -1,0 +1,81 @@
+"""Rules for types whose state cannot be copied attribute by attribute."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from keepstep.errors import KeepstepError
+
+
+class UncopyableError(KeepstepError):
+    """Raised by `Rule.capture` for an object that a restore could not reproduce."""
+
+    def __init__(self, reason: str, fix: str) -> None:
+        super().__init__(f"{reason}. {fix}")
+        self.reason = reason
+        self.fix = fix
+
+
+class Rule:
+    """How to capture and restore the instances of one type and its subclasses.
+
+    A restore calls `create` while it builds the objects, and `restore` once all of them are filled. Random
+    number generators are set after that, so `restore` may draw from them.
+    """
+
+    #: Whether `capture` gives the same state for as long as the object lives. It is then called once.
+    constant = False
+
+    def applies(self, obj: Any) -> bool:
+        """Return False to have this instance captured as if there were no rule."""
+        return True
+
+    def capture(self, obj: Any) -> object:
+        """Return the object's state, without changing the object.
+
+        The state is captured like any other value, so it may refer to the script's objects. Tuples of plain
+        values and existing objects are the cheapest. The object's own attributes are not captured.
+
+        Raises:
+            UncopyableError: If the object cannot be restored.
+        """
+        raise NotImplementedError
+
+    def create(self, cls: type, state: Any, existing: Any | None) -> object:
+        """Return the object that will take on `state`. Mutable objects in `state` may still be empty.
+
+        Args:
+            cls: The type of the captured object.
+            state: What `capture` returned.
+            existing: This process's object of that type at the same path, if there is one.
+        """
+        return object.__new__(cls) if existing is None else existing
+
+    def restore(self, obj: Any, state: Any) -> None:
+        """Make the result of `create` take on `state`."""
+
+
+class KeepOwn(Rule):
+    """For objects that belong to the process: the replacement keeps the one that it has at the same path."""
+
+
+_rules: dict[type | str, Rule] = {}
+
+
+def register_rule(cls: type | str, rule: Rule) -> None:
+    """Capture the instances of `cls` and of its subclasses by `rule`.
+
+    Args:
+        cls: The type, or its `module.qualname`, which needs no import. It may be a Keepstep class.
+        rule: The rule. Register it in every process, before an instance is captured.
+    """
+    _rules[cls] = rule
+
+
+def rule_for(cls: type) -> Rule | None:
+    """Return the rule of the nearest base class that has one."""
+    for base in cls.__mro__:
+        rule = _rules.get(base) or _rules.get(f"{base.__module__}.{base.__qualname__}")
+        if rule is not None:
+            return rule
+    return None
