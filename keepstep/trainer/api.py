@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import math
 import multiprocessing
 import os
 from collections.abc import Callable, Iterator
@@ -16,12 +15,10 @@ import torch.distributed as dist
 
 from keepstep.core.actions import CheckSpare, ServeMigration
 from keepstep.core.events import KeepPerRank, WorkerIdle
-from keepstep.core.types import Generation
-from keepstep.core.worker.events import Connect, Connected
-from keepstep.errors import ProtectionError, StepInterrupted, UsageError
+from keepstep.core.worker.events import Connected
+from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer import passthrough
-from keepstep.trainer.cuda import nccl
 from keepstep.trainer.data.factory import cursor_for
 from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.distributed import ddp
@@ -35,8 +32,8 @@ from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.parallel.pipelines import patch_pipeline_schedules
 from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
 from keepstep.trainer.rank_state.recorder import check_per_rank
+from keepstep.trainer.recovery.joining import configure_nccl, connect_new_group, rank_in, start_fresh
 from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
-from keepstep.trainer.recovery.recovery import connect_group, open_fabric, rendezvous
 from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import devices, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
@@ -47,7 +44,6 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.shutdown import ExitHooks, has_invalid_results
-from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.step import Step
 from keepstep.trainer.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unregistered.watch import watch_unregistered
@@ -178,9 +174,7 @@ def _init_protected(
         raise UsageError(ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
-        setup_s = math.ceil(timeout_s(session, "communicator"))
-        for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
-            session.log(notice)
+        configure_nccl(session)
     session.segment.enter(Phase.PARKED)
     spare_check.run_initial_check()
     if session.device_type == "cuda":  # after the check, which reports a faulty GPU as such
@@ -192,14 +186,15 @@ def _init_protected(
     register(groups, devices=["cpu", "cuda"] if session.device_type == "cuda" else ["cpu"])
     track_ddp_wrappers()
     track_joins()
-    groups.connect_new = functools.partial(_connect_new_group, session)
+    groups.connect_new = functools.partial(connect_new_group, session)
     if generation is not None and generation.fresh:
-        rank = _rank_in(session, generation)
+        rank = rank_in(session, generation)
         # If this generation follows an incident, the first commit closes it.
         progress.resumption_due = generation.number > 0
-        _start_fresh(session, generation)
+        groups.replay_log = ReplayLog()
+        start_fresh(session, generation)
     else:
-        rank = _warmup_rank(session) if generation is None else _rank_in(session, generation)
+        rank = _warmup_rank(session) if generation is None else rank_in(session, generation)
         session.warming_up = True
         groups.set_state(solo=True)
         groups.replay_log = fetch_replay_log(session, rank)
@@ -213,56 +208,12 @@ def _init_protected(
     return Run(_Worker(session, progress, faults, migration_source, promotion, reports, unmanaged))
 
 
-def _connect_new_group(session: Session, group: Any) -> None:
-    assert session.store is not None
-    try:
-        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
-        arrivals = f"arrived/{group.short_key}/"
-        session.store.set(f"{arrivals}{group.getRank()}", "1")
-        session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
-        connect_group(session, group)
-    except (RuntimeError, ProtectionError, TimeoutError) as error:
-        session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
-        if session.groups.place is not Place.SETUP:
-            raise
-        session.await_restart()
-
-
-def _rank_in(session: Session, generation: Generation) -> int:
-    rank = generation.rank_of(session.worker)
-    if rank is None:
-        raise ProtectionError(f"generation {generation.number} does not include worker {session.worker}")
-    return rank
-
-
 def _warmup_rank(session: Session) -> int:
     if session.prepare is not None:
         priority.deprioritize()
         return session.prepare.rank
     assert session.standby is not None
     return session.standby.rehearse_rank
-
-
-def _start_fresh(session: Session, generation: Generation) -> None:
-    """Join a generation that starts from scratch.
-
-    Groups connect as the script creates them, because building a model runs collectives.
-    """
-    session.join()
-    action = session.next_action()
-    if not isinstance(action, Connect):
-        raise ProtectionError(f"expected Connect as the first action of a fresh generation, got {action}")
-    try:
-        open_fabric(session, generation)
-        rendezvous(session, generation)
-    except (ProtectionError, TimeoutError) as error:
-        session.groups.poison(f"setup: {error}")
-        session.await_restart()
-    groups = session.groups
-    groups.replay_log = ReplayLog()
-    groups.set_state(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
-    if groups.poisoned:
-        session.await_restart()
 
 
 def _end_setup(session: Session) -> None:

@@ -168,6 +168,76 @@ def report_resumed(session: Session, reports: Reports) -> None:
     )
 
 
+def report_received(session: Session, generation: Generation, copied: TransferResult) -> None:
+    """Report a completed state transfer to the controller."""
+    session.link.send(
+        StateReceived(
+            worker=session.worker,
+            generation=generation.number,
+            transfer_s=copied.seconds,
+            bytes=copied.bytes,
+            sources=copied.sources,
+            bit_exact=copied.bit_exact,
+        )
+    )
+
+
+def attempt(session: Session, work: Callable[..., None], generation: Generation, *arguments: Any) -> bool:
+    """Run `work(generation, ...)` and return whether it succeeded.
+
+    A failure is reported, unless a newer generation explains it.
+    """
+    try:
+        work(generation, *arguments)
+    except UsageError:
+        raise  # a script error: retrying would not help
+    except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
+        if isinstance(session.fabric, NcclFabric):
+            session.fabric.check_device()  # no new generation would repair this worker's own GPU
+        lines = str(error).splitlines()
+        reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
+        with session.lock:
+            if session.is_current(generation):
+                session.log(f"recovery failed: {reason}")
+                session.dispatch(CollectiveFailed(reason=reason))
+        return False
+    return True
+
+
+def exchange_votes(
+    session: Session, generation: Generation, vote: Vote, *, connect_s: float, in_step: bool
+) -> bool:
+    """Vote, compute the recovery plan and report it. Returns False if a newer generation has been announced."""
+    store = session.store
+    assert store is not None
+    started_s = time.monotonic()
+    members = generation.members
+    store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
+    votes, limit_s = [], timeouts.timeout_s(session, "vote")
+    for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
+        other = codec.decode(data)
+        if not isinstance(other, Vote) or other.worker != member:
+            raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
+        votes.append(other)
+    session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
+    recovery_plan = session.machine.recovery_plan
+    if recovery_plan is None or not session.is_current(generation):
+        return False
+    session.link.send(
+        RecoveryPlanned(
+            worker=session.worker,
+            generation=generation.number,
+            target=recovery_plan.target,
+            course=recovery_plan.courses[session.worker].value,
+            reason=recovery_plan.reason,
+            connect_s=connect_s,
+            vote_s=time.monotonic() - started_s,
+            recomputed=0 if generation.planned and not in_step else None,
+        )
+    )
+    return True
+
+
 class Recovery:
     """Executes the state machine's queued actions until training can continue."""
 
@@ -204,13 +274,15 @@ class Recovery:
             action = session.next_action()
             match action:
                 case Connect(generation=generation):
-                    self._attempt(self._connect, generation)
+                    attempt(session, self._connect, generation)
                 case CastVote(vote=vote):
-                    self._attempt(self._vote, self._generation(), vote)
+                    attempt(session, self._vote, self._generation(), vote)
                 case ServeState():
-                    self._attempt(lambda generation, action: self._serve(action), self._generation(), action)
+                    attempt(
+                        session, lambda generation, action: self._serve(action), self._generation(), action
+                    )
                 case ReceiveState():
-                    if self._attempt(self._copy, self._generation(), action):
+                    if attempt(session, self._copy, self._generation(), action):
                         return Outcome.RECEIVED
                 case RedoStep():
                     return Outcome.REDO
@@ -225,28 +297,6 @@ class Recovery:
         generation = self._session.machine.generation
         assert generation is not None
         return generation
-
-    def _attempt(self, work: Callable[..., None], generation: Generation, *arguments: Any) -> bool:
-        """Run `work(generation, ...)` and return whether it succeeded.
-
-        A failure is reported, unless a newer generation explains it.
-        """
-        session = self._session
-        try:
-            work(generation, *arguments)
-        except UsageError:
-            raise  # a script error: retrying would not help
-        except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
-            if isinstance(session.fabric, NcclFabric):
-                session.fabric.check_device()  # no new generation would repair this worker's own GPU
-            lines = str(error).splitlines()
-            reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
-            with session.lock:
-                if session.is_current(generation):
-                    session.log(f"recovery failed: {reason}")
-                    session.dispatch(CollectiveFailed(reason=reason))
-            return False
-        return True
 
     def _connect(self, generation: Generation) -> None:
         session = self._session
@@ -290,50 +340,15 @@ class Recovery:
 
     def _vote(self, generation: Generation, vote: Vote) -> None:
         session = self._session
-        store = session.store
-        assert store is not None
-        started_s = time.monotonic()
         self._faults.at("vote")
-        members = generation.members
-        store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
-        votes, limit_s = [], timeouts.timeout_s(session, "vote")
-        for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
-            other = codec.decode(data)
-            if not isinstance(other, Vote) or other.worker != member:
-                raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
-            votes.append(other)
-        session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
-        recovery_plan = session.machine.recovery_plan
-        if recovery_plan is None or not session.is_current(generation):
-            return
-        self._progress.resumption_due = True
-        session.link.send(
-            RecoveryPlanned(
-                worker=session.worker,
-                generation=generation.number,
-                target=recovery_plan.target,
-                course=recovery_plan.courses[session.worker].value,
-                reason=recovery_plan.reason,
-                connect_s=self._connect_s,
-                vote_s=time.monotonic() - started_s,
-                recomputed=0 if generation.planned and not self.in_step else None,
-            )
-        )
-        report_inexact(session, "; ".join(session.protected.inexact_reasons()))
+        if exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=self.in_step):
+            self._progress.resumption_due = True
+            report_inexact(session, "; ".join(session.protected.inexact_reasons()))
 
     def _copy(self, generation: Generation, action: ReceiveState) -> None:
         session = self._session
         copied = self._receive(action)
-        session.link.send(
-            StateReceived(
-                worker=session.worker,
-                generation=generation.number,
-                transfer_s=copied.seconds,
-                bytes=copied.bytes,
-                sources=copied.sources,
-                bit_exact=copied.bit_exact,
-            )
-        )
+        report_received(session, generation, copied)
         report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:
             session.log("this rank's per-rank state was not found; training continues, but not bit-exactly")
