@@ -5,6 +5,7 @@ from __future__ import annotations
 # Commands
 EXIT_FAILED = 1
 EXIT_USAGE = 2  # invalid arguments, or a script that uses the API in an unsupported way
+EXIT_UNPROTECTED = 69  # EX_UNAVAILABLE: --require-protection was given, and the job is not protected
 EXIT_INTERNAL = 70  # EX_SOFTWARE: a bug in Keepstep
 EXIT_TEMPFAIL = 75  # EX_TEMPFAIL: no spare or no controller in time, or a migration that is still running
 EXIT_INTERRUPTED = 130
@@ -24,4 +25,5 @@ EXIT_WARMUP_FAILED = 77
 EXIT_PEER_LOST = 78  # its collectives failed because of another worker
 EXIT_HARDWARE = 79
 EXIT_CHECK_FAILED = 80  # a spare failed its check, and no controller stopped it
+EXIT_RESTART_IN_PLACE = 81  # a survivor cannot replay its collectives, and is restarted on its own slot
 EXIT_RANK_READ = 83  # a hot spare exits instead of giving its script a provisional rank variable

@@ -116,6 +116,9 @@ class RunOptions:
     failover_state: FailoverState | None = None
     hang_timeout_s: float | None
     replica_check_steps: int
+    transparent: bool
+    require_protection: bool
+    drill_interval_s: float
     timeouts: Mapping[str, float]
     state_transport: Literal["auto", "nccl", "tcp"]
     signals: tuple[signal.Signals, ...]
@@ -151,6 +154,8 @@ def resolve_run_options(
     command = "controller" if controller_only else "run"
     if both:
         raise UsageError("--module and --no-python are mutually exclusive")
+    if settings["require_protection"] and settings["mode"] == "observe":
+        raise UsageError("--require-protection and --mode observe are mutually exclusive")
     if not script:
         raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
     if not controller_only:  # a controller's machine need not have the script
@@ -203,6 +208,9 @@ def resolve_run_options(
         max_restarts=settings["max_restarts"],
         hang_timeout_s=settings["hang_timeout"],
         replica_check_steps=settings["replica_check_steps"],
+        transparent=not settings["no_transparent"],
+        require_protection=settings["require_protection"],
+        drill_interval_s=settings["drill_interval"],
         timeouts=settings["timeouts"],
         state_transport=settings["state_transport"],
         takeover_s=settings["takeover_timeout"],

@@ -118,6 +118,10 @@ class Setting(Flag):
         return environ.get(self.variable), self.variable
 
 
+def _switch(enabled: bool) -> str | None:
+    return "yes" if enabled else None
+
+
 SETTINGS = (
     Setting(
         name="nproc-per-node",
@@ -270,6 +274,37 @@ SETTINGS = (
         metavar="UNIT",
         default_text="rank",
         description="What to replace after a failure: rank, or node for all ranks of the node.",
+        failover=True,
+    ),
+    Setting(
+        name="no-transparent",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="Run a script that does not call keepstep.init() unprotected, as torchrun would.",
+        failover=True,
+        format=_switch,
+    ),
+    Setting(
+        name="require-protection",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.yes_or_no,
+        default_text="no",
+        description="End the job with an error if it is not protected, instead of continuing to train.",
+        failover=True,
+        format=_switch,
+    ),
+    Setting(
+        name="drill-interval",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="1h",
+        description="Time between the drills that verify recovery in transparent mode; 0 turns drills off, "
+        "which leaves recoveries unverified.",
         failover=True,
     ),
     Setting(
@@ -543,7 +578,7 @@ SETTINGS = (
         default_text="no",
         description="Let processes on this machine read /metrics without a token.",
         failover=True,
-        format=lambda enabled: "yes" if enabled else None,
+        format=_switch,
     ),
     Setting(
         name="sources",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from keepstep.core.types import StatePart
 
@@ -397,6 +397,41 @@ class KeepPerRank:
 ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
 REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
 
+# ---- modes ---------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModeChosen:
+    """A worker's script called `keepstep.init()` or `init_process_group`. Sent before any other report."""
+
+    worker: int
+    mode: Literal["model-aware", "transparent"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VerificationDone:
+    """A census or a drill ended in a transparent job. If not `ok`, `detail` says what it found."""
+
+    worker: int
+    check: Literal["census", "drill"]
+    ok: bool
+    detail: str = ""
+    step: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreFailed:
+    """A replacement or a migration target in a transparent job cannot restore `rank`, and exits.
+
+    `retry` is True if another worker might succeed, as after an exception during the warm-up.
+    """
+
+    worker: int
+    rank: int
+    reason: str
+    retry: bool = False
+
+
 # ---- the end of a script -------------------------------------------------------------------------
 
 
@@ -723,6 +758,9 @@ Event = (
     | ReplicaEvent
     | SelfCheckFailed
     | SelfCheckPassed
+    | ModeChosen
+    | VerificationDone
+    | RestoreFailed
     | ScriptFailed
     | ScriptEnded
     | UsageRejected

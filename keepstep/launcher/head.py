@@ -430,6 +430,7 @@ def _spec(options: RunOptions) -> JobSpec:
         env=options.env,
         hang_timeout_s=options.hang_timeout_s,
         replica_check_steps=options.replica_check_steps,
+        drill_interval_s=options.drill_interval_s,
         timeouts=options.timeouts,
         state_transport=options.state_transport,
         judged_above=value_thresholds(options.policy),

@@ -13,6 +13,7 @@ from keepstep.core import events
 
 PROTOCOL_VERSION = 13
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
+NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
 # After a reconnect, the latest event of each of these types is resent, both from worker to agent and from
 # agent to controller. Receivers must tolerate duplicates.
@@ -21,7 +22,9 @@ RESENT_EVENTS = (
     events.FingerprintTaken,
     events.MigrationSourceReady,
     events.MigrationTargetReady,
+    events.ModeChosen,
     events.RecoveryInexact,
+    events.RestoreFailed,
     events.Resumed,
     events.ScriptEnded,
     events.ScriptFailed,
@@ -32,9 +35,16 @@ RESENT_EVENTS = (
     events.StateReceived,
     events.UsageRejected,
     events.RecoveryPlanned,
+    events.VerificationDone,
     events.WorkerFinished,
     events.WorkerIdle,
 )
+
+
+def resend_key(message: object) -> tuple[type, str]:
+    """Return what a resent message supersedes: the earlier one of its type that is about the same check."""
+    return type(message), getattr(message, "check", "")
+
 
 # ---- worker and agent ----
 
@@ -62,6 +72,7 @@ class Welcome:
         advertise: The address that this node's process groups bind to.
         record_ack_s: How long the commit barrier waits for the backup node to acknowledge a state record.
         mode: With "observe", collective failures reach the script as they would without Keepstep.
+        drill_interval_s: The time between drills in transparent mode. 0 turns them off.
     """
 
     job: str
@@ -75,6 +86,7 @@ class Welcome:
     timeouts: Mapping[str, float] = field(default_factory=dict)
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     mode: Literal["run", "observe"] = "run"
+    drill_interval_s: float = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -110,7 +122,8 @@ class ReplayLogStored:
 class Fetch:
     """A worker's request for a rank's state record with this `lineage`, or for its replay log ("journal").
 
-    For a replay log, `lineage=WHOLE` accepts only one that includes the first steps.
+    For a replay log, `lineage=WHOLE` accepts only one that includes the first steps. For a state record,
+    `lineage=NEWEST` asks for the last one that the rank stored, which may not have been committed.
     """
 
     request: int
@@ -270,6 +283,7 @@ class JobSpec:
         ranks_per_node: As requested at launch, even if ranks move later. 0 puts all ranks on one node.
         launch: "script" (a Python file), "module" (python -m) or "program" (run directly).
         replica_check_steps: All replicated state is compared within this many steps. 0 disables the check.
+        drill_interval_s: See `Welcome`.
         timeouts: Seconds by name, overriding the defaults in `keepstep.core.timeouts`.
         state_transport: How GPU state is copied between workers.
         hang_timeout_s: See `VitalsConfig`.
@@ -294,6 +308,7 @@ class JobSpec:
     orphan_timeout_s: float = 600.0
     record_ack_s: float = 0.2
     replica_check_steps: int = 100
+    drill_interval_s: float = 3600.0
     timeouts: Mapping[str, float] = field(default_factory=dict)
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     hang_timeout_s: float | None = None

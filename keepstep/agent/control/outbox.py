@@ -25,6 +25,7 @@ from keepstep.core.events import (
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaChecked,
+    RestoreFailed,
     Resumed,
     ScriptEnded,
     ScriptFailed,
@@ -33,7 +34,7 @@ from keepstep.core.events import (
     WorkerExited,
 )
 from keepstep.core.job.batching import batch_key, merge_events
-from keepstep.wire.messages import RESENT_EVENTS, Answer
+from keepstep.wire.messages import RESENT_EVENTS, Answer, resend_key
 
 LIMIT = 10_000
 BATCH_WINDOW_S = 0.005  # batching window: the ranks of a node recover from a failure together
@@ -145,7 +146,7 @@ _GENERATION_EVENTS = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
 
 
 # Events that still matter after a worker has exited, and how many of them to keep.
-_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected)
+_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected, RestoreFailed)
 _MAX_EXIT_REASONS = 64
 
 
@@ -153,12 +154,12 @@ class ResendBuffer:
     """Keeps the latest event of each type per worker, for resending after a reconnect."""
 
     def __init__(self) -> None:
-        self._events: OrderedDict[tuple[int, type], Event] = OrderedDict()
+        self._events: OrderedDict[tuple[int, type, str], Event] = OrderedDict()
 
     def record(self, event: Event) -> None:
         """Keep a worker's event if it is of a type that must not be lost."""
         if isinstance(event, RESENT_EVENTS):
-            key = (event.worker, type(event))
+            key = (event.worker, *resend_key(event))
             self._events[key] = event
             self._events.move_to_end(key)
 

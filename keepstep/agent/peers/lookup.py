@@ -17,7 +17,7 @@ from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
 from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.workers.membership import Membership
 from keepstep.wire.chunks import digests_of
-from keepstep.wire.messages import WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
+from keepstep.wire.messages import NEWEST, WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
 
 DEADLINE_S = 1.0
 # How long to keep waiting after the first match. A live agent replies within milliseconds, a lost node never.
@@ -51,7 +51,8 @@ class StateLookup:
         """
         if fetch.what == "journal":
             return await self._replay_log(fetch)
-        search = _Search(self._records.find(fetch.rank, fetch.lineage), set(self._records.steps(fetch.rank)))
+        local = self._records.find(fetch.rank, fetch.lineage)
+        search = _Search(fetch.lineage, local, set(self._records.steps(fetch.rank)))
         predecessor = next((w for w in self._announcements.rank_history(fetch.rank) if w != worker), None)
         if not search.ended(predecessor):
             async for node, answer in self._ask_all(self._peer_request(fetch), search.successful):
@@ -140,6 +141,8 @@ class StateLookup:
         missing_replies = (
             f" (no reply from {', '.join(sorted(search.unresponsive))})" if search.unresponsive else ""
         )
+        if fetch.lineage == NEWEST:
+            return f"no state record of rank {fetch.rank} is stored {where}{missing_replies}"
         lineage = fetch.lineage or "(initial)"
         return f"no state record of rank {fetch.rank} matches lineage {lineage}: {stored}{missing_replies}"
 
@@ -148,6 +151,7 @@ class StateLookup:
 class _Search:
     """The best record so far, the steps seen and the nodes that did not reply."""
 
+    lineage: str
     best: RecordMatch | None
     steps: set[int]
     unresponsive: list[str] = field(default_factory=list)
@@ -176,5 +180,5 @@ class _Search:
             data=answer.data,
             node=node,
         )
-        if self.best is None or found.order < self.best.order:
+        if self.best is None or found.sort_key(self.lineage) < self.best.sort_key(self.lineage):
             self.best = found

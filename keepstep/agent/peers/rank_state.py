@@ -6,12 +6,12 @@ This serves both local workers and other agents, and never uses the network.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.workers.membership import Membership
 from keepstep.wire.chunks import Chunk, read_chunk
-from keepstep.wire.messages import PeerFetch, PeerFetched
+from keepstep.wire.messages import NEWEST, PeerFetch, PeerFetched
 from keepstep.wire.shared_memory import WorkerSegment
 
 
@@ -38,6 +38,10 @@ class RecordMatch:
         """
         return (self.played < 0, self.kind != "start", -self.played, not self.final, -self.sequence)
 
+    def sort_key(self, lineage: str) -> tuple[int, ...]:
+        """The sort key among the results of a request for `lineage`, with the best record lowest."""
+        return (-self.played, -self.step, *self.order) if lineage == NEWEST else self.order
+
     def describe(self) -> str:
         where = f" on {self.node}" if self.node else ""
         return f"{self.kind} of step {self.step}, saved by worker {self.worker}{where}"
@@ -57,9 +61,12 @@ class LocalRecords:
         self._backups = backups
 
     def find(self, rank: int, lineage: str) -> RecordMatch | None:
-        """Return the best local record with this lineage."""
-        matching = [found for found in self._all(rank) if found[0] == lineage]
-        return min((found for _, found in matching), key=lambda found: found.order, default=None)
+        """Return the best local record with this lineage, or with `NEWEST` the newest of any lineage."""
+        matching = [found for stored, found in self._all(rank) if lineage in (stored, NEWEST)]
+        best = min(matching, key=lambda found: found.sort_key(lineage), default=None)
+        if best is not None and lineage == NEWEST and self._segment_of(best.worker) is None:
+            return replace(best, final=False)  # a backup may lag behind the worker's own node
+        return best
 
     def chunk(self, rank: int, digest: bytes) -> bytes | None:
         """Return a chunk of one of the rank's large records, if it is on this node."""

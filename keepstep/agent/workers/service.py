@@ -20,7 +20,9 @@ from keepstep.core.events import (
     FingerprintTaken,
     MigrationSourceReady,
     MigrationTargetReady,
+    ModeChosen,
     RecoveryPlanned,
+    RestoreFailed,
     Resumed,
     ScriptEnded,
     ScriptFailed,
@@ -30,6 +32,7 @@ from keepstep.core.events import (
     StateDescribed,
     StateReceived,
     UsageRejected,
+    VerificationDone,
     WorkerFinished,
     WorkerIdle,
     WorkerSuspected,
@@ -40,6 +43,8 @@ from keepstep.errors import WireError
 from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, ReplayLogStored, Welcome
 
 _FORWARDED = (
+    ModeChosen,
+    VerificationDone,
     WorkerIdle,
     RecoveryPlanned,
     StateReceived,
@@ -114,6 +119,7 @@ class WorkerService:
                 record_ack_s=spec.record_ack_s,
                 mode=spec.mode,
                 replica_check_steps=spec.replica_check_steps,
+                drill_interval_s=spec.drill_interval_s,
                 hang_timeout_s=spec.hang_timeout_s,
                 timeouts=spec.timeouts,
                 state_transport=spec.state_transport,
@@ -141,7 +147,7 @@ class WorkerService:
                     link.worker, message.rank
                 ):  # else it is a late message from a fenced worker
                     self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
-            case ScriptFailed() | ScriptEnded() | UsageRejected():
+            case ScriptFailed() | ScriptEnded() | UsageRejected() | RestoreFailed():
                 self._send(message)
                 link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason
             case _ if isinstance(message, _FORWARDED):

@@ -30,6 +30,7 @@ from keepstep.wire.messages import (
     Hello,
     ReplayLogStored,
     Welcome,
+    resend_key,
 )
 
 HANDSHAKE_TIMEOUT_S = 30.0
@@ -101,7 +102,7 @@ class AgentClient:
         self._replies: dict[int, Fetched] = {}
         self._changed = threading.Condition()
         self._sending = threading.Lock()
-        self._to_resend: OrderedDict[type, Any] = OrderedDict()
+        self._to_resend: OrderedDict[tuple[type, str], Any] = OrderedDict()
         self._connected = True
         self._exit_acks = 0  # exit reasons that an agent has acknowledged
         self._liveness: LivenessSockets | None = None
@@ -130,8 +131,8 @@ class AgentClient:
         data = codec.encode(message)
         with self._sending:
             if isinstance(message, _RESENT_MESSAGES):
-                self._to_resend[type(message)] = message
-                self._to_resend.move_to_end(type(message))
+                self._to_resend[resend_key(message)] = message
+                self._to_resend.move_to_end(resend_key(message))
             return self._put(data)
 
     def deliver(self, message: Any) -> bool:
