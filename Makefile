@@ -20,12 +20,13 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda demo test retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
+.PHONY: help venv venv-cuda demo test test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
 	@echo "make test    run the test suite"
+	@echo "make test-transparent  kill unmodified scripts and compare them with torchrun"
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
 	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
@@ -51,7 +52,10 @@ demo: venv
 	$(RUN)/keepstep demo --out build/demo
 
 test: venv
-	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests -m "not soak" -n 3 --durations=15
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent -m "not soak" -n 3 --durations=15
+
+test-transparent: venv
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/transparent -n 2 --durations=15
 
 # For debugging only: CI never retries.
 retest: venv

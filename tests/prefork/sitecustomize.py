@@ -66,6 +66,8 @@ gc.set_threshold(THRESHOLD, 10, 10)
 # Fork servers freeze their imports themselves, so their workers collect only the script's objects.
 if not FORK_SERVERS & set(sys.orig_argv):
     atexit.register(gc.freeze)
+if "TEST_PROBE_SOCKET" in os.environ:  # a job of tests/transparent
+    import tests.transparent.probe  # noqa: F401
 if server := os.environ.get("TEST_PREFORK_SOCKET"):
     if FORK_SERVER in sys.orig_argv:
         _delegate_fork_server(server)

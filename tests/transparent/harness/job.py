@@ -1,0 +1,49 @@
+"""The description of a job: which script to run, and how to launch it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+
+SCRIPTS = Path(__file__).parents[1] / "scripts"
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A script and its launch options. It runs in an empty directory, whose files are its outputs.
+
+    Attributes:
+        script: A name in tests/transparent/scripts, or an absolute path.
+        nodes: With more than one, a controller and one agent per node run the job, and `spares` counts spare
+            nodes. All nodes share the working directory.
+        preload: Modules that are imported once per test session, besides torch. All workers are forked from
+            that process, so they share its hash seed. None starts a new interpreter for each worker, as does
+            KEEPSTEP_TEST_PRELOAD=0.
+        options: More flags for `keepstep run`.
+        environment: More variables, for the baseline too.
+        inputs: Files that exist in the working directory before the job starts.
+        volatile: Patterns of output files that must exist, but whose content may differ.
+        ignored: Patterns of output files that are not compared at all.
+        baseline: "torchrun", or "keepstep" for a run without kills. By default torchrun is used for up to two
+            ranks. With more, the order of a reduction's additions differs between the two.
+    """
+
+    script: str | Path
+    arguments: Sequence[str] = ()
+    _: KW_ONLY
+    ranks: int = 2
+    spares: int = 1
+    nodes: int = 1
+    preload: Sequence[str] | None = ()
+    options: Sequence[str] = ()
+    environment: Mapping[str, str] = field(default_factory=dict)
+    inputs: Mapping[str, bytes] = field(default_factory=dict)
+    volatile: Sequence[str] = ()
+    ignored: Sequence[str] = ()
+    baseline: str | None = None
+    timeout_s: float = 240.0
+
+    @property
+    def command(self) -> list[str]:
+        return [str(SCRIPTS / self.script), *self.arguments]

@@ -1,0 +1,85 @@
+"""Run a job to its end while answering its probes."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import select
+import socket
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from keepstep.wire.shared_memory import WorkerSegment
+from tests.transparent.harness.injector import Injector
+from tests.transparent.harness.job import Job
+from tests.transparent.harness.launch import Launch
+from tests.transparent.harness.outcome import Announcement, Outcome
+from tests.transparent.harness.plan import Call, Kill
+
+POLL_S = 0.1
+MESSAGE_BYTES = 4096
+MESSAGE_TIMEOUT_S = 30.0
+
+
+def run_baseline(folder: Path, job: Job) -> Outcome:
+    """Run the job without kills in `folder`, and assert that it succeeds. See `Job.baseline`."""
+    launcher = job.baseline or ("torchrun" if job.ranks <= 2 else "keepstep")
+    start = {"torchrun": Launch.start_torchrun, "keepstep": Launch.start_keepstep}[launcher]
+    outcome = _run(folder, job, start, (), 0)
+    assert outcome.exit_code == 0, f"the baseline failed\n{outcome.describe()}"
+    return outcome
+
+
+def run_protected(folder: Path, job: Job, plan: Sequence[Kill | Call] = (), *, seed: int = 0) -> Outcome:
+    """Run the job under Keepstep in `folder`, and carry out the plan. Nothing is asserted."""
+    return _run(folder, job, Launch.start_keepstep, plan, seed)
+
+
+def _run(
+    folder: Path, job: Job, start: Callable[[Launch], None], plan: Sequence[Kill | Call], seed: int
+) -> Outcome:
+    launch = Launch(job, folder.absolute())
+    outcome = Outcome(job, launch.folder)
+    injector = Injector(launch, outcome, plan, seed)
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(f"\0{launch.name}")
+            listener.listen(128)
+            start(launch)
+            _serve(listener, launch, injector)
+        outcome.exit_code = launch.exit_code
+        if outcome.exit_code is not None:
+            injector.finish()
+            outcome.leftovers = launch.leftovers()
+    except Exception as error:
+        error.add_note(outcome.describe())
+        raise
+    finally:
+        launch.end()
+    return outcome
+
+
+def _serve(listener: socket.socket, launch: Launch, injector: Injector) -> None:
+    deadline_s = time.monotonic() + launch.job.timeout_s
+    while launch.exit_code is None and (now_s := time.monotonic()) < deadline_s:
+        if injector.due_s is not None and injector.due_s <= now_s:
+            injector.fire()
+        wait_s = POLL_S if injector.due_s is None else min(POLL_S, injector.due_s - now_s)
+        if select.select([listener], [], [], wait_s)[0]:
+            with listener.accept()[0] as probe:  # closing it lets the sender continue
+                if (announcement := _receive(probe)) is not None:
+                    injector.on_announcement(announcement)
+
+
+def _receive(probe: socket.socket) -> Announcement | None:
+    """Return the next announcement, or None if its sender has been killed."""
+    probe.settimeout(MESSAGE_TIMEOUT_S)
+    with contextlib.suppress(ConnectionError, FileNotFoundError):
+        if data := probe.recv(MESSAGE_BYTES):
+            fields, step = json.loads(data), 0
+            if path := fields.pop("segment"):
+                with WorkerSegment.open(path) as segment:
+                    step = segment.step
+            return Announcement(**fields, step=step, time_s=time.monotonic())
+    return None
