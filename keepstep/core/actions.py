@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from keepstep.core.events import KeepPerRank
 from keepstep.core.types import Generation
@@ -27,7 +27,13 @@ class Persist:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StartWorker:
-    """Start a worker process on a slot. `rank` is exported in its environment, and is None for a spare."""
+    """Start a worker process on a slot. `rank` is exported in its environment, and is None for a spare.
+
+    Attributes:
+        bootstrap: How it prepares for transparent mode. "rank" installs the hooks, "restart" also waits for
+            its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
+        launch_age_s: For a "spare", the time since all ranks were last started.
+    """
 
     worker: int
     node: str
@@ -36,6 +42,8 @@ class StartWorker:
     rank: int | None = None
     master_addr: str = ""
     restart_count: int = 0
+    bootstrap: Literal["", "rank", "restart", "spare"] = ""
+    launch_age_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +59,16 @@ class CheckSpare:
     """Ask an idle worker to repeat its self-test. It replies with `SpareChecked` unless it is given a rank."""
 
     worker: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartDrill:
+    """Tell an idle spare to repeat a step of `rank`, which serves it at `address`. It replies with `DrillFinished`."""
+
+    worker: int
+    drill: int
+    rank: int
+    address: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -233,6 +251,7 @@ Action = (
     | StartWorker
     | StandBy
     | CheckSpare
+    | StartDrill
     | KeepPerRank
     | ServeMigration
     | Prepare
@@ -254,5 +273,5 @@ Action = (
 )
 
 # Actions that the agent only forwards to the worker.
-FOR_ONE_WORKER = (CheckSpare, KeepPerRank, ServeMigration, Prepare)
+FOR_ONE_WORKER = (CheckSpare, StartDrill, KeepPerRank, ServeMigration, Prepare)
 FOR_BACKFILL_JOBS = (StartBackfill, StopBackfill)

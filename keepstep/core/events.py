@@ -409,12 +409,27 @@ class ModeChosen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class VerificationDone:
-    """A census or a drill ended in a transparent job. If not `ok`, `detail` says what it found."""
+class CensusTaken:
+    """A census ended on a rank of a transparent job. If not `ok`, `detail` says what its snapshots miss.
+
+    `drill_address` is where the rank serves drills, or empty if it does not.
+    """
 
     worker: int
-    check: Literal["census", "drill"]
     ok: bool
+    detail: str = ""
+    step: int = 0
+    drill_address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillFinished:
+    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why."""
+
+    worker: int
+    drill: int
+    rank: int
+    outcome: Literal["passed", "failed", "skipped"]
     detail: str = ""
     step: int = 0
 
@@ -759,7 +774,8 @@ Event = (
     | SelfCheckFailed
     | SelfCheckPassed
     | ModeChosen
-    | VerificationDone
+    | CensusTaken
+    | DrillFinished
     | RestoreFailed
     | ScriptFailed
     | ScriptEnded

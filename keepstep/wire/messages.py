@@ -18,6 +18,8 @@ NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage
 # After a reconnect, the latest event of each of these types is resent, both from worker to agent and from
 # agent to controller. Receivers must tolerate duplicates.
 RESENT_EVENTS = (
+    events.CensusTaken,
+    events.DrillFinished,
     events.FailureReported,
     events.FingerprintTaken,
     events.MigrationSourceReady,
@@ -35,7 +37,6 @@ RESENT_EVENTS = (
     events.StateReceived,
     events.UsageRejected,
     events.RecoveryPlanned,
-    events.VerificationDone,
     events.WorkerFinished,
     events.WorkerIdle,
 )

@@ -15,6 +15,8 @@ from keepstep.core.events import (
     REPLICA_EVENTS,
     BackupMissed,
     BackupRegained,
+    CensusTaken,
+    DrillFinished,
     Event,
     FailureReported,
     FingerprintTaken,
@@ -32,7 +34,6 @@ from keepstep.core.events import (
     StateDescribed,
     StateReceived,
     UsageRejected,
-    VerificationDone,
     WorkerFinished,
     WorkerIdle,
     WorkerSuspected,
@@ -44,7 +45,8 @@ from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, Re
 
 _FORWARDED = (
     ModeChosen,
-    VerificationDone,
+    CensusTaken,
+    DrillFinished,
     WorkerIdle,
     RecoveryPlanned,
     StateReceived,
