@@ -1,0 +1,145 @@
+"""Captures and restores a rank's whole state at a commit point: stack, heap, tensors and process groups."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from dataclasses import dataclass
+from types import FrameType
+
+from torch.optim import Optimizer
+
+from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.records import Record, Route, SavedState, Waypoint
+from keepstep.transparent.snapshot import Heap, Image
+from keepstep.transparent.tensors import TensorState
+
+MAX_WAYPOINTS = 64
+
+OUTSIDE_SCRIPT = Problem(
+    "optimizer.step()",
+    "it is not called from the script's main module",
+    "Train in the main thread, and not from an exit handler.",
+)
+TOO_MANY_PHASES = Problem(
+    "optimizer.step()",
+    f"it has been called from more than {MAX_WAYPOINTS} different places or on as many optimizers",
+    "Reuse the optimizer, or run each phase as a job of its own.",
+)
+UNREACHABLE = Problem(
+    "optimizer.step()",
+    "a replacement cannot reach this call, because the step that led to it could not be captured",
+    "Fix the problem that was reported for that step.",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CommitPoint:
+    """A call of `optimizer.step()` by the frame `caller`. `loss` is what its closure returned, if it has one."""
+
+    optimizer: Optimizer
+    caller: FrameType
+    loss: object = None
+
+    def stack(self) -> list[FrameType]:
+        """Return the frames from the main module's to the caller. Empty if the main module is not running."""
+        frames: list[FrameType] = []
+        frame: FrameType | None = self.caller
+        while frame is not None:
+            frames.append(frame)
+            frame = frame.f_back
+        frames.reverse()
+        main = vars(sys.modules["__main__"])
+        for depth, frame in enumerate(frames):
+            # With `python -m`, the command that starts Keepstep has the same globals.
+            if frame.f_globals is main and frame.f_code.co_filename != "<string>":
+                return frames[depth:]
+        return []
+
+
+@dataclass(frozen=True, slots=True)
+class Captured:
+    """The result of a capture. `native_count` is the number of process-local objects in it."""
+
+    state: SavedState
+    native_count: int
+    problems: tuple[Problem, ...]
+
+
+class ScriptState:
+    """The state of the script in this process."""
+
+    def __init__(self, heap: Heap, tensors: TensorState, collectives: Collectives) -> None:
+        self.heap = heap
+        self.tensors = tensors
+        self.collectives = collectives
+        self._sites: set[str] = set()
+
+    def capture(self, point: CommitPoint, step: int) -> Captured:
+        """Capture the state at commit point `step`."""
+        stack = point.stack()
+        self.tensors.before_capture(point.optimizer)
+        snapshot = self.heap.capture(stack, point.loss)
+        pages, tensor_problems = self.tensors.after_capture()
+        site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
+        if site not in self._sites:
+            self._sites.add(site)
+            self.heap.mark_established()
+        state = SavedState(
+            step=step, site=site, heap=snapshot.pages, tensors=pages, groups=self.collectives.state()
+        )
+        problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
+        return Captured(state, len(snapshot.native), problems)
+
+    def restore(self, point: CommitPoint, state: SavedState, image: Image, *, final: bool) -> object:
+        """Take on `state`, right after a capture at `point`, and return the closure's result.
+
+        `final` is False for a waypoint, whose tensors keep their contents. Raises RestoreError.
+        """
+        self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
+        loss = self.heap.restore(image, point.stack())
+        self.collectives.load_state(state.groups)
+        return loss
+
+
+class RouteTracker:
+    """Builds a live rank's records, and keeps the waypoints that a warm-up would need."""
+
+    def __init__(self, collectives: Collectives) -> None:
+        self._collectives = collectives
+        self._route = Route()
+        self._previous: SavedState | None = None  # None if it cannot be restored
+        self._unreachable: dict[str, Problem] = {}  # by site
+
+    def resume(self, record: Record) -> None:
+        """Continue from the record of the worker that this one replaces."""
+        self._route, self._previous = record.route, record.state
+
+    def record(self, captured: Captured) -> tuple[Record, tuple[Problem, ...]]:
+        """Return the record of a capture, and what keeps it from being restored. Call once per commit point."""
+        route, state = self._route, captured.state
+        new_site = state.site not in route.sites and len(route.sites) <= MAX_WAYPOINTS
+        if state.step == 0:
+            results = self._collectives.take_results()
+            route = Route(setup_results=results, sites=(state.site,), native_count=captured.native_count)
+        elif new_site or captured.native_count > route.native_count:
+            route = self._with_waypoint(captured, new_site=new_site)
+        self._route, self._previous = route, None if captured.problems else state
+        unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
+        return Record(state, route), captured.problems + ((unreachable,) if unreachable else ())
+
+    def _with_waypoint(self, captured: Captured, *, new_site: bool) -> Route:
+        route, site = self._route, captured.state.site
+        waypoints = route.waypoints
+        if self._previous is None:
+            if new_site:
+                self._unreachable[site] = UNREACHABLE
+        elif new_site or len(waypoints) < MAX_WAYPOINTS:
+            waypoints += (
+                Waypoint(start=self._previous, results=self._collectives.take_results(), leads_to=site),
+            )
+        sites = (*route.sites, site) if new_site else route.sites
+        return dataclasses.replace(
+            route, waypoints=waypoints, sites=sites, native_count=captured.native_count
+        )

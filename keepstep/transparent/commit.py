@@ -1,0 +1,263 @@
+"""A live rank's commit points: store a snapshot, pass the commit barrier, and account for the update."""
+
+from __future__ import annotations
+
+import time
+import traceback
+from collections.abc import Sequence
+
+from torch.optim import Optimizer
+
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.loop.reports import Reports
+from keepstep.trainer.recovery.recovery import report_inexact, report_resumed
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
+from keepstep.transparent.census import Census
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.records import Record, RecordStore
+from keepstep.transparent.recovery import RecoveryThread
+from keepstep.wire.shared_memory import Phase
+
+RECORD_CHECK = "record"
+MAX_LISTED = 3
+
+MISALIGNED = (
+    "the ranks call optimizer.step() different numbers of times, so they have no common step to recover to. "
+    "Give every rank the same number of batches."
+)
+COMMUNICATES_IN_UPDATE = (
+    "the optimizer communicates during its update, where a failure could not be repaired. "
+    "Use an optimizer whose update is local."
+)
+INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
+
+
+class Commits:
+    """The commit points of this rank. Call `before_update` and `after_update` around each update."""
+
+    def __init__(
+        self,
+        session: Session,
+        script: ScriptState,
+        recovery: RecoveryThread,
+        *,
+        store: RecordStore,
+        census: Census,
+        faults: Faults,
+        progress: Progress,
+    ) -> None:
+        self._session = session
+        self._script = script
+        self._collectives = script.collectives
+        self._recovery = recovery
+        self._store = store
+        self._census = census
+        self._faults = faults
+        self._progress = progress
+        self._reports = Reports(session.identity.run_dir, session.worker)
+        self._routes = RouteTracker(script.collectives)
+        self._uses_barriers = True
+        self._collectives_before_update = 0
+        self._committed_ns = 0
+
+    @property
+    def _captures(self) -> bool:
+        return not self._session.groups.observing
+
+    def resume(self, record: Record) -> None:
+        """Continue after the commit point of `record`, which this replacement has restored."""
+        lineage = self._session.machine.lineage
+        self._routes.resume(record)
+        self._census.restored()
+        self._save(record, lineage.step, lineage.digest)
+        self._store.mark_committed()
+        self._begin_segment()
+
+    def before_update(self, point: CommitPoint) -> None:
+        """Return when the step is committed. After a failure, that is once the replacement has caught up."""
+        session = self._session
+        self._faults.end_block()
+        if self._uses_barriers:
+            began_ns, generation = time.monotonic_ns(), session.machine.generation
+            self._recovery.start()
+            self._uses_barriers = self._commit(point)
+            if session.machine.generation is generation:  # do not count time spent in a recovery
+                session.segment.count_barrier(time.monotonic_ns() - began_ns)
+        session.groups.waits.end(session.segment.phase_since_ns)
+        session.segment.enter(Phase.UPDATE)
+        self._faults.at("after_gate")
+        if self._captures:
+            self._script.tensors.before_update(point.optimizer)
+        self._faults.begin_update()
+        self._collectives_before_update = session.groups.collectives
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Count the step, also if the update raised an exception that the script may handle."""
+        session = self._session
+        self._faults.end_block()
+        if session.groups.collectives != self._collectives_before_update:
+            session.unsupported(COMMUNICATES_IN_UPDATE)
+        if self._captures:
+            self._script.tensors.after_update(optimizer)
+        self._faults.at("block_end")
+        if not self._uses_barriers:
+            session.segment.step += 1
+            session.segment.enter(Phase.STEP)
+            return
+        with session.lock:
+            session.segment.enter(Phase.STEP)
+            session.dispatch(BlockEnded())
+            session.segment.step = session.machine.step_count
+            if self._progress.resumption_due and self._recovery.settled:
+                self._progress.resumption_due = False
+                report_resumed(session, self._reports)
+        self._begin_segment()
+
+    def finish(self) -> None:
+        """Wait until every rank's script has ended, so that the code after the last step is protected too."""
+        session = self._session
+        steps = session.segment.step
+        if not (self._uses_barriers and steps):
+            return
+        self._faults.end_block()
+        # The worker stays masked after this barrier: it must not vote for a step that has no snapshot.
+        if (self._collectives.wait_idle() and self._pass_barrier(None, final=True)) or session.released:
+            self._progress.final_step, self._progress.final_barriers = steps, 1
+            session.groups.set_state(place=Place.CLOSING)
+            session.segment.enter(Phase.DONE)
+        self._stop_barriers()
+
+    def _begin_segment(self) -> None:
+        session, now_ns = self._session, time.monotonic_ns()
+        spent_ns = now_ns - self._committed_ns
+        computed_ns = session.groups.waits.take(spent_ns)
+        if self._committed_ns:
+            session.segment.count_step(spent_ns, computed_ns)
+        self._committed_ns = now_ns
+        if self._faults.ordered:
+            self._faults.note_block_time()
+            self._faults.at("between")
+            self._faults.begin_block()
+
+    def _commit(self, point: CommitPoint) -> bool:
+        """Return False if there can be no more barriers."""
+        session = self._session
+        if self._collectives.wait_idle() and self._pass_barrier(self._capture(point), final=False):
+            self._store.mark_committed()
+            self._collectives.commit()
+            session.groups.set_state(place=Place.STEP)
+            return True
+        self._stop_barriers()
+        return False
+
+    def _stop_barriers(self) -> None:
+        self._uses_barriers = False
+        if self._collectives.misaligned:
+            self._session.unsupported(MISALIGNED)
+        self._collectives.stop_logging()
+
+    # ---- the snapshot ---------------------------------------------------------------------------
+
+    def _capture(self, point: CommitPoint) -> Record | None:
+        """Return this commit point's record, or None if it could not be restored."""
+        if not self._captures:
+            return None
+        session = self._session
+        step = session.machine.step_count
+        try:
+            self._report_missed_changes()
+            self._census.at_commit_point(step)
+            captured = self._script.capture(point, step)
+            self._census.after_capture()
+            record, problems = self._routes.record(captured)
+            problems += self._collectives.problems()
+            shard = self._script.tensors.shard()
+        except Exception as error:  # protection may fail; training must not
+            session.log(traceback.format_exc())
+            session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
+            return None
+        with session.lock:
+            session.machine.shard = session.machine.held_shard = shard
+        if problems:
+            session.checks.failed(RECORD_CHECK, _listed(problems), step)
+            return None
+        return record
+
+    def _save(self, record: Record, step: int, lineage: str) -> None:
+        session = self._session
+        try:
+            self._store.store(record, step, lineage)
+        except OSError as error:
+            session.checks.failed(
+                RECORD_CHECK, f"its snapshot of step {step} cannot be stored: {error}", step
+            )
+            return
+        session.backup.wait_for_backup()
+        session.checks.held(RECORD_CHECK)
+
+    def _report_missed_changes(self) -> None:
+        """After a recovery, look for changes that snapshots miss: the lost rank probably had them too."""
+        session = self._session
+        with session.lock:
+            due, self._recovery.verification_due = self._recovery.verification_due, False
+        if due and (missed := [*self._script.heap.scan_all(), *self._census.scan()]):
+            report_inexact(session, f"the snapshots missed a change in {_listed(missed)}")
+
+    # ---- the barrier ----------------------------------------------------------------------------
+
+    def _pass_barrier(self, record: Record | None, *, final: bool) -> bool:
+        """Pass the barrier, or learn in a recovery that another rank has. Returns False if that cannot happen."""
+        session, machine = self._session, self._session.machine
+        while True:
+            with session.lock:
+                session.lock.wait_for(
+                    lambda: self._recovery.settled or machine.phase is WorkerPhase.ROLL or session.released
+                )
+                if machine.phase is WorkerPhase.ROLL:
+                    return True
+                if session.released:
+                    return False
+                generation, after = machine.generation, session.next_lineage
+            assert generation is not None
+            if self._captures and self._progress.resumption_due:
+                self._report_missed_changes()
+                report_inexact(session, self._script.tensors.verify_recovery())
+            if record is not None:
+                self._save(record, after.step, after.digest)
+            self._faults.at("gate")
+            if self._try_barrier(generation, final=final):
+                return True
+            if self._collectives.misaligned:
+                return False
+
+    def _try_barrier(self, generation: Generation, *, final: bool) -> bool:
+        """Run the barrier once. A whole recovery may happen whenever the lock is not held."""
+        session, machine = self._session, self._session.machine
+        with session.lock:
+            if machine.generation is not generation or not self._recovery.settled:
+                return False
+            (entry,) = session.dispatch(GradientsCompleted())
+            session.segment.enter(Phase.GATE)
+        assert isinstance(entry, EnterBarrier)
+        pending = self._collectives.barrier(entry.pending, final=final)
+        self._faults.miss_barrier()
+        with session.lock:
+            if (
+                pending is None
+                or machine.generation is not generation
+                or machine.phase is not WorkerPhase.GATE
+            ):
+                return False
+            session.dispatch(BarrierPassed(pending=pending))
+        return True
+
+
+def _listed(items: Sequence[Problem | str]) -> str:
+    more = f" (and {len(items) - MAX_LISTED} more)" if len(items) > MAX_LISTED else ""
+    return "; ".join(map(str, items[:MAX_LISTED])) + more

@@ -1,0 +1,223 @@
+"""The entry points of transparent mode: `init_process_group`, `optimizer.step()` and the end of the script.
+
+The hooks do nothing until the script initializes its process group itself. Until then, it may still call
+`keepstep.init()`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import functools
+import gc
+import inspect
+import io
+import os
+import sys
+import threading
+from collections.abc import Callable
+from types import FrameType
+from typing import Any, Protocol
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+from torch.optim import Optimizer
+
+from keepstep.trainer import torch_internals
+from keepstep.transparent import cpython, loaders, tensors, trackers
+from keepstep.transparent.capture import CommitPoint
+from keepstep.transparent.warmup import Restored
+
+_BACKENDS = frozenset({"gloo", "nccl"})
+_WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+
+OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
+IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
+REPEATED_CLOSURE = (
+    "the optimizer evaluates its closure more than once in a step, as LBFGS does. "
+    "Use an optimizer that evaluates it once."
+)
+
+
+class ScriptObserver(Protocol):
+    """What the hooks drive: a worker, or a drill. See `keepstep.transparent.worker.Worker`."""
+
+    def init_process_group(
+        self, original: Callable[..., None], backend: str | None, **options: Any
+    ) -> None: ...
+
+    def is_commit_point(self, optimizer: Optimizer) -> bool: ...
+
+    def unsupported(self, reason: str) -> None: ...
+
+    def before_update(self, point: CommitPoint) -> Restored | None: ...
+
+    def after_update(self, optimizer: Optimizer) -> None: ...
+
+    def script_ended(self, *, succeeded: bool) -> None: ...
+
+
+ObserverFactory = Callable[[str | None], ScriptObserver]
+
+
+class _UpdateSkipped(BaseException):
+    """Unwinds an optimizer from its closure, after a snapshot was restored there."""
+
+    def __init__(self, restored: Restored) -> None:
+        self.restored = restored
+
+
+class _Hooks:
+    def __init__(self, factory: ObserverFactory) -> None:
+        self._factory = factory
+        self._pid = os.getpid()
+        self._observer: ScriptObserver | None = None
+        self._declined = False
+        self._ended = False
+        self._in_step = False
+
+    def wrap_init(self, original: Callable[..., None]) -> Callable[..., None]:
+        signature = inspect.signature(original)
+
+        @functools.wraps(original)
+        def init_process_group(*args: Any, **kwargs: Any) -> None:
+            options = dict(signature.bind(*args, **kwargs).arguments)
+            if self._observer is None and not self._declined and os.getpid() == self._pid:
+                self._start(options, sys._getframe(1))
+            if self._observer is None or os.getpid() != self._pid:
+                return original(*args, **kwargs)
+            backend = options.pop("backend", None)
+            options.pop("rank", None)
+            return self._observer.init_process_group(original, backend and str(backend), **options)
+
+        return init_process_group
+
+    def _start(self, options: dict[str, Any], caller: FrameType) -> None:
+        self._declined = True
+        if caller.f_globals.get("__name__", "").startswith("keepstep."):
+            return  # model-aware mode
+        if reason := _obstacle(options):
+            print(f"keepstep: this script runs unprotected: {reason}", file=sys.stderr, flush=True)
+            return
+        backend = options.get("backend")
+        self._observer = self._factory(backend and str(backend))
+        atexit.register(lambda: self.script_ended(succeeded=not hasattr(sys, "last_value")))
+
+    def wrap_step(self, update: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap an optimizer class's own `step`, inside of PyTorch's wrapper that runs the step hooks."""
+
+        @functools.wraps(update)
+        def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            if self._observer is None or torch.compiler.is_compiling():
+                return update(optimizer, *args, **kwargs)
+            return self._step(update, optimizer, args, kwargs)
+
+        return step
+
+    def _step(self, update: Callable[..., Any], optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        observer = self._observer
+        assert observer is not None
+        if (
+            self._in_step
+            or self._ended
+            or os.getpid() != self._pid
+            or not observer.is_commit_point(optimizer)
+        ):
+            return update(optimizer, *args, **kwargs)
+        if threading.current_thread() is not threading.main_thread():
+            observer.unsupported(OTHER_THREAD)
+            return update(optimizer, *args, **kwargs)
+        if torch._C._current_graph_task_id() >= 0:
+            observer.unsupported(IN_BACKWARD)
+            return update(optimizer, *args, **kwargs)
+        caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
+
+        @torch.compiler.disable
+        def commit(loss: object) -> object:
+            nonlocal committed
+            if committed:
+                observer.unsupported(REPEATED_CLOSURE)
+            elif (restored := observer.before_update(CommitPoint(optimizer, caller, loss))) is not None:
+                raise _UpdateSkipped(restored)
+            committed = True
+            return loss
+
+        self._in_step = True
+        try:
+            # Lightning runs forward and backward in the closure, so the commit point follows it.
+            if args and callable(closure := args[0]):
+                args = (lambda *a, **k: commit(closure(*a, **k)), *args[1:])
+            elif callable(closure := kwargs.get("closure")):
+                kwargs = {**kwargs, "closure": lambda *a, **k: commit(closure(*a, **k))}
+            else:
+                commit(None)
+            return update(optimizer, *args, **kwargs)
+        except _UpdateSkipped as skipped:
+            return skipped.restored.loss
+        finally:
+            self._in_step = False
+            if committed:
+                observer.after_update(optimizer)
+
+    def script_ended(self, *, succeeded: bool) -> None:
+        if self._observer is None or self._ended or os.getpid() != self._pid:
+            return
+        self._ended = True
+        _flush_files()  # once all ranks have ended, nobody would write their contents again
+        self._observer.script_ended(succeeded=succeeded)
+
+
+def _obstacle(options: dict[str, Any]) -> str:
+    """Return why a process group with these arguments cannot be protected, or an empty string."""
+    named = {part.rpartition(":")[2] for part in str(options.get("backend") or "gloo").lower().split(",")}
+    if unsupported := named - _BACKENDS:
+        return f"Keepstep cannot reconnect the backend {unsupported.pop()}. Use gloo or nccl."
+    if options.get("world_size", -1) not in (-1, None, int(os.environ["WORLD_SIZE"])):
+        return "the world_size of init_process_group() differs from WORLD_SIZE."
+    missing = [
+        one for one in torch_internals.missing() if one.purpose not in torch_internals.OPTIONAL_FEATURES
+    ]
+    if missing:
+        return torch_internals.explain(missing)
+    return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or cpython.self_test()
+
+
+def _flush_files() -> None:
+    # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
+    for file in [one for one in gc.get_objects() if type(one) in _WRITERS]:
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            file.flush()
+
+
+def _start_worker(backend: str | None) -> ScriptObserver:
+    from keepstep.transparent.worker import Worker  # not needed by a script that never communicates
+
+    return Worker(backend)
+
+
+_hooks: _Hooks | None = None
+
+
+def install(factory: ObserverFactory = _start_worker) -> None:
+    """Install the hooks, once torch is imported. `factory` is called with the script's backend."""
+    global _hooks
+    if _hooks is not None or not dist.is_available():
+        return
+    hooks = _hooks = _Hooks(factory)
+    dist.init_process_group = c10d.init_process_group = hooks.wrap_init(c10d.init_process_group)
+    with_step_hooks = Optimizer.profile_hook_step
+
+    def profile_hook_step(update: Callable[..., Any]) -> Callable[..., Any]:
+        return with_step_hooks(hooks.wrap_step(update))
+
+    Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
+    tensors.install()
+    loaders.install()
+    trackers.install()
+
+
+def script_ended(succeeded: bool) -> None:
+    """Call when the script has returned or raised SystemExit."""
+    if _hooks is not None:
+        _hooks.script_ended(succeeded=succeeded)

@@ -1,0 +1,234 @@
+"""A rank's state record in transparent mode: its contents, its authenticated encoding, and its storage.
+
+A record is self-contained. It is stored as chunks, so pages that have not changed are neither copied nor sent again.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import struct
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.trainer.rank_state.chunks import ChunkFiles
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.problems import RestoreError
+from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
+
+_MAGIC = b"KST1"
+# A record is this prefix (magic, signature), the digests of the large pages, the head, and the large pages.
+_PREFIX = struct.Struct("<4s32s")
+_HEAD = struct.Struct("<I")  # a length. The head is a JSON text with its length, and then the small pages.
+_SMALL_PAGE_BYTES = 16 << 10
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SavedState:
+    """A rank's state at commit point `step`. `site` names the call stack and the optimizer."""
+
+    step: int
+    site: str
+    heap: tuple[bytes, ...]
+    tensors: tuple[bytes, ...]
+    groups: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Waypoint:
+    """The start of a segment that a warm-up must run, because it builds objects that no snapshot can hold.
+
+    Attributes:
+        results: The small results of the segment's collectives.
+        leads_to: The site of the commit point that ends the segment.
+    """
+
+    start: SavedState
+    results: bytes
+    leads_to: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Route:
+    """What a warm-up needs to reach the current commit point.
+
+    Attributes:
+        setup_results: The small results of the collectives before the first commit point.
+        sites: All sites so far.
+        native_count: The most process-local objects in any snapshot since the last new site.
+    """
+
+    setup_results: bytes = b""
+    waypoints: tuple[Waypoint, ...] = ()
+    sites: tuple[str, ...] = ()
+    native_count: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """Everything that a replacement needs, apart from a replica's tensors."""
+
+    state: SavedState
+    route: Route
+
+
+class RecordCodec:
+    """Encodes and decodes the records of one rank. Snapshots contain code, so each record is signed."""
+
+    def __init__(self, secret: str, job: str, rank: int) -> None:
+        self._key = hmac.digest(secret.encode(), f"snapshot/{job}/{rank}".encode(), "sha256")
+        self._chunks: dict[int, tuple[bytes, list[Chunk]]] = {}  # of the last record's large pages, by id
+
+    def encode(self, record: Record) -> list[Chunk]:
+        """Return the record's chunks. Their concatenation is the argument of `decode`."""
+        pages = _PageTable()
+        route = record.route
+        contents = {
+            "state": _pack_state(record.state, pages),
+            "setup": pages.add(route.setup_results),
+            "waypoints": [
+                [_pack_state(one.start, pages), pages.add(one.results), one.leads_to]
+                for one in route.waypoints
+            ],
+            "sites": route.sites,
+            "native": route.native_count,
+            "sizes": [len(page) for page in pages.pages],
+        }
+        text = json.dumps(contents).encode()
+        small = [page for page in pages.pages if len(page) < _SMALL_PAGE_BYTES]
+        head = b"".join((_HEAD.pack(len(text)), text, *small))
+        self._chunks = {
+            id(page): self._chunks.get(id(page)) or (page, _split(page))
+            for page in pages.pages
+            if len(page) >= _SMALL_PAGE_BYTES
+        }
+        large = [chunk for _, chunks in self._chunks.values() for chunk in chunks]
+        digests = b"".join(chunk.digest for chunk in large)
+        signed = b"".join((_HEAD.pack(len(digests)), digests, _HEAD.pack(len(head)), head))
+        return [*_split(_PREFIX.pack(_MAGIC, self._sign(signed)) + signed), *large]
+
+    def decode(self, data: bytes) -> Record:
+        """Return the record in `data`. Raises RestoreError unless this rank of this job encoded it."""
+        digests, head, at = self._authenticate(data)
+        end = _HEAD.size + _HEAD.unpack_from(head)[0]
+        contents = json.loads(head[_HEAD.size : end])
+        pages, chunks = [], []
+        for size in contents["sizes"]:
+            if size < _SMALL_PAGE_BYTES:
+                pages.append(head[end : end + size])
+                end += size
+            else:
+                pages.append(page := data[at : at + size])
+                at += size
+                self._chunks[id(page)] = (page, _split(page))
+                chunks += self._chunks[id(page)][1]
+        if at != len(data) or b"".join(chunk.digest for chunk in chunks) != digests:
+            raise RestoreError("the snapshot does not match its signature")
+        waypoints = tuple(
+            Waypoint(start=_unpack_state(start, pages), results=pages[results], leads_to=leads_to)
+            for start, results, leads_to in contents["waypoints"]
+        )
+        route = Route(
+            setup_results=pages[contents["setup"]],
+            waypoints=waypoints,
+            sites=tuple(contents["sites"]),
+            native_count=contents["native"],
+        )
+        return Record(_unpack_state(contents["state"], pages), route)
+
+    def _authenticate(self, data: bytes) -> tuple[bytes, bytes, int]:
+        """Return the signed digests of the large pages, the signed head, and the offset of the large pages."""
+        parts, at = [], _PREFIX.size
+        try:
+            magic, signature = _PREFIX.unpack_from(data)
+            for _ in range(2):
+                start = at + _HEAD.size
+                at = start + _HEAD.unpack_from(data, at)[0]
+                parts.append(data[start:at])
+        except struct.error:
+            raise RestoreError("the snapshot is truncated") from None
+        if magic != _MAGIC or not hmac.compare_digest(signature, self._sign(data[_PREFIX.size : at])):
+            raise RestoreError("the snapshot was not signed by this rank of this job")
+        return parts[0], parts[1], at
+
+    def _sign(self, data: bytes) -> bytes:
+        return hmac.digest(self._key, data, hashlib.sha256)
+
+
+class _PageTable:
+    """Numbers pages by identity, because waypoints share pages with the current state."""
+
+    def __init__(self) -> None:
+        self.pages: list[bytes] = []
+        self._numbers: dict[int, int] = {}
+
+    def add(self, page: bytes) -> int:
+        number = self._numbers.setdefault(id(page), len(self.pages))
+        if number == len(self.pages):
+            self.pages.append(page)
+        return number
+
+    def add_all(self, pages: Iterable[bytes]) -> list[int]:
+        return [self.add(page) for page in pages]
+
+
+def _pack_state(state: SavedState, pages: _PageTable) -> list[Any]:
+    return [
+        state.step,
+        state.site,
+        pages.add_all(state.heap),
+        pages.add_all(state.tensors),
+        pages.add(state.groups),
+    ]
+
+
+def _unpack_state(packed: Sequence[Any], pages: Sequence[bytes]) -> SavedState:
+    step, site, heap, tensors, groups = packed
+    return SavedState(
+        step=step,
+        site=site,
+        heap=tuple(pages[number] for number in heap),
+        tensors=tuple(pages[number] for number in tensors),
+        groups=pages[groups],
+    )
+
+
+def _split(data: bytes) -> list[Chunk]:
+    return [Chunk(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
+
+
+class RecordStore:
+    """Stores this rank's records in its shared-memory segment and on its backup node."""
+
+    def __init__(self, session: Session, codec: RecordCodec) -> None:
+        self._session = session
+        self._codec = codec
+        self._files = ChunkFiles(session.segment)
+        self._committed: tuple[int, str, list[Chunk]] | None = None
+        self._latest: tuple[int, str, list[Chunk]] | None = None
+
+    def store(self, record: Record, step: int, lineage: str) -> None:
+        """Store the record with which the rank will start `step`. Raises OSError if there is no room."""
+        if self._latest is not None and self._latest[0] == step and self._committed is not None:
+            # Each recovery stores the same step under another lineage, which must not evict the committed one.
+            self._write(*self._committed)
+        self._latest = (step, lineage, self._codec.encode(record))
+        self._write(*self._latest)
+
+    def mark_committed(self) -> None:
+        """Note that the last stored record belongs to a committed step."""
+        self._committed = self._latest
+
+    def _write(self, step: int, lineage: str, chunks: list[Chunk]) -> None:
+        session, index = self._session, pack_index(chunks)
+        if len(index) > session.segment.record_bytes:
+            raise OSError("its chunk index does not fit into a record: raise --record-limit")
+        try:
+            self._files.add(chunks)
+            session.segment.write_record("gate", step, lineage, index)
+        finally:
+            self._files.prune()
+        session.backup.send("gate", step, lineage, index)
+        session.segment.count_record(sum(len(chunk.data) for chunk in chunks))

@@ -1,0 +1,168 @@
+"""The recovery thread: reconnects, votes and starts the replay while the training thread runs or waits.
+
+A survivor is never interrupted. Its collectives stay pending until the replacement has caught up.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+import traceback
+from collections.abc import Callable
+
+import torch
+
+from keepstep.core.types import Course, Generation, Vote
+from keepstep.core.worker.events import (
+    CastVote,
+    Connect,
+    Connected,
+    LoadCheckpoint,
+    ReceiveState,
+    ServeState,
+    WorkerAction,
+)
+from keepstep.core.worker.phase import WorkerPhase
+from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
+from keepstep.trainer.recovery.recovery import attempt, exchange_votes, open_fabric, rendezvous
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.session import Released, Session
+from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.tensors import TensorState
+from keepstep.wire.shared_memory import Phase
+
+Receive = Callable[[Generation, ReceiveState], bool]
+
+
+class RecoveryThread:
+    """Executes the state machine's actions.
+
+    Attributes:
+        receive: Set in a replacement until it has its state. Returns False if a newer generation intervened.
+        verification_due: A recovery has happened since the training thread last cleared this.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        collectives: Collectives,
+        tensors: TensorState,
+        faults: Faults,
+        progress: Progress,
+    ) -> None:
+        self._session = session
+        self._collectives = collectives
+        self._tensors = tensors
+        self._faults = faults
+        self._progress = progress
+        self._settled: Generation | None = session.machine.generation
+        self._connect_s = 0.0
+        self._device: int | None = None
+        self._thread = threading.Thread(target=self._run, name="keepstep-recovery", daemon=True)
+        self.receive: Receive | None = None
+        self.verification_due = False
+
+    def start(self) -> None:
+        """Start the thread, on the caller's GPU. Call at a commit point, when the script has selected it."""
+        if self._thread.ident is None:
+            self._device = torch.cuda.current_device() if torch.cuda.is_initialized() else None
+            self._thread.start()
+
+    @property
+    def settled(self) -> bool:
+        """Whether the worker may train and commit in its generation. Read it under the session's lock."""
+        machine = self._session.machine
+        return machine.phase is WorkerPhase.RUN and self._settled is machine.generation
+
+    def _run(self) -> None:
+        session = self._session
+        try:
+            if self._device is not None:
+                torch.cuda.set_device(self._device)
+            while True:
+                self._execute(session.next_action())
+        except Released:
+            pass
+        except Exception:  # without this thread, the job would wait forever
+            session.log(traceback.format_exc())
+            session.terminate("Keepstep failed during a recovery", status=EXIT_PEER_LOST)
+
+    def _execute(self, action: WorkerAction) -> None:
+        session = self._session
+        generation = session.machine.generation
+        assert generation is not None
+        match action:
+            case Connect():
+                attempt(session, self._connect, action.generation)
+            case CastVote(vote=vote):
+                attempt(session, self._vote, generation, vote)
+            case ServeState():
+                attempt(session, lambda _: self._tensors.offer(action), generation)
+            case LoadCheckpoint(recovery_plan=recovery_plan):
+                session.log(f"rollback: {recovery_plan.reason}")
+                session.await_restart()
+            case _:
+                pass  # `_vote` has acted on this worker's course
+
+    def _connect(self, generation: Generation) -> None:
+        session = self._session
+        started_s = time.monotonic()
+        session.segment.enter(Phase.WAITING)
+        self._tensors.withdraw()
+        self._collectives.disconnect()
+        open_fabric(session, generation)
+        rendezvous(session, generation)
+        if session.worker in generation.ranks:  # a donor only serves its state
+            self._collectives.connect(generation)
+        self._connect_s = time.monotonic() - started_s
+        with session.lock:
+            if session.is_current(generation):
+                session.groups.set_state(poisoned=False)
+                session.dispatch(Connected(generation=generation.number))
+
+    def _vote(self, generation: Generation, vote: Vote) -> None:
+        session = self._session
+        self._faults.at("vote")
+        if not exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=False):
+            return
+        with session.lock:
+            recovery_plan, sources = session.machine.recovery_plan, session.machine.sources
+            if (
+                recovery_plan is None
+                or recovery_plan.target is None
+                or session.worker not in generation.ranks
+            ):
+                return
+            course = recovery_plan.courses[session.worker]
+            # The training thread is waiting at the commit barrier, and applies the update.
+            session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLL)
+            if not session.is_current(generation):
+                return
+        if course is Course.RECEIVE and self.receive is None:
+            self._restart("its state is older than its replicas'")
+        plan = self._collectives.agree(generation, recovery_plan.target, keeps=course is Course.KEEP)
+        if session.rank in plan.restart:
+            self._restart("it no longer holds the collectives that the replacement needs")
+        if plan.restart:
+            return  # their exits lead to another generation
+        with session.lock:
+            serving, session.serving = session.serving, None
+        if serving is not None:
+            self._tensors.offer(serving)
+        if course is Course.RECEIVE:
+            assert self.receive is not None
+            if not self.receive(generation, ReceiveState(sources=sources, recovery_plan=recovery_plan)):
+                return
+            self.receive = None
+        self._collectives.start_replay(plan)
+        with session.lock:
+            if session.segment.phase is Phase.WAITING:
+                session.segment.enter(Phase.STEP)
+            self._settled, self.verification_due, self._progress.resumption_due = generation, True, True
+            session.lock.notify_all()
+
+    def _restart(self, reason: str) -> None:
+        self._session.terminate(
+            f"this rank restarts from its snapshot: {reason}", status=EXIT_RESTART_IN_PLACE
+        )

@@ -1,0 +1,171 @@
+"""Turns a spare into a rank: it warms up, joins the generation, restores the snapshot and receives the tensors.
+
+The training thread warms up and restores. The recovery thread votes, names the snapshot and receives.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from keepstep.core.events import RestoreFailed
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState
+from keepstep.exit_codes import EXIT_WARMUP_FAILED
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
+from keepstep.trainer.recovery.recovery import report_inexact, report_received
+from keepstep.trainer.runtime import priority
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent import sandbox
+from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.warmup import Restored, WarmUp
+
+_FETCH_ATTEMPTS, _FETCH_PAUSE_S = 3, 0.5  # an agent that is busy with a failure may miss a lookup's deadline
+
+
+class Replacement:
+    """A worker that takes over `rank`. `on_restored` gets the record, once the worker holds all its state."""
+
+    def __init__(
+        self,
+        session: Session,
+        script: ScriptState,
+        recovery: RecoveryThread,
+        codec: RecordCodec,
+        rank: int,
+        on_restored: Callable[[Record], None],
+    ) -> None:
+        self._session = session
+        self._script = script
+        self._recovery = recovery
+        self._codec = codec
+        self._rank = rank
+        self._on_restored = on_restored
+        self._warm_up = WarmUp(script)
+        self._newest = self._fetch(None)  # its step may never be committed
+        self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
+        self._restored = False
+        recovery.receive = self._receive
+
+    @property
+    def setup_results(self) -> bytes:
+        """The results of the collectives before the first commit point."""
+        return self._newest.route.setup_results
+
+    def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
+        """Tell the controller that this rank cannot be restored, and exit."""
+        session = self._session
+        session.link.deliver(
+            RestoreFailed(worker=session.worker, rank=self._rank, reason=reason[:2000], retry=retry)
+        )
+        session.terminate(f"cannot restore rank {self._rank}: {reason}", status=EXIT_WARMUP_FAILED)
+
+    # ---- the training thread --------------------------------------------------------------------
+
+    def at_commit_point(self, point: CommitPoint) -> Restored | None:
+        """Continue the warm-up, or end it. Returns None if the script must apply its update as usual."""
+        try:
+            self._warm_up.arrive(point)
+            if not self._session.joined and not self._is_near(self._newest):
+                return self._warm_up.continue_towards(point, self._newest)
+            record = self._planned_record()
+            if self._warm_up.obstacles(record.state):
+                return self._warm_up.continue_towards(point, record)
+            return self._take_over(point, record)
+        except RestoreError as error:
+            self.fail(str(error))
+
+    def _is_near(self, record: Record) -> bool:
+        """Return whether going further might pass the record before `record`, which the plan may name instead."""
+        if not self._warm_up.obstacles(record.state):
+            return True
+        waypoint = self._warm_up.next_waypoint(record)
+        return waypoint is not None and waypoint.start.step == record.state.step - 1
+
+    def _planned_record(self) -> Record:
+        """Join the job if necessary, and wait for the recovery plan."""
+        session = self._session
+        if not session.joined:
+            session.machine.shard = self._script.tensors.shard()
+            priority.restore_priority()
+            self._recovery.start()
+            session.groups.set_state(poisoned=True)
+            session.join()
+        self._wait_for(lambda: self._planned is not None)
+        assert self._planned is not None
+        return self._planned[1]
+
+    def _take_over(self, point: CommitPoint, record: Record) -> Restored:
+        session = self._session
+        for notice in sandbox.leave():
+            session.log(notice)
+        restored = self._warm_up.restore(point, record.state)
+        self._script.collectives.go_live()
+        with session.lock:
+            session.groups.set_state(place=Place.STEP)
+            session.warming_up, self._restored = False, True
+            session.lock.notify_all()
+        self._wait_for(lambda: self._recovery.receive is None)
+        self._on_restored(record)
+        return restored
+
+    def _wait_for(self, condition: Callable[[], bool]) -> None:
+        """Wait for the recovery thread, whose own waits have deadlines."""
+        session = self._session
+        with session.lock:
+            session.lock.wait_for(lambda: condition() or session.released)
+            if not condition():
+                session.terminate("the job has finished", status=0)
+
+    # ---- the recovery thread --------------------------------------------------------------------
+
+    def _receive(self, generation: Generation, action: ReceiveState) -> bool:
+        session, lineage = self._session, action.recovery_plan.lineage
+        assert lineage is not None
+        if self._planned is None:
+            planned = (lineage.digest, self._fetch(lineage.digest))
+        elif (planned := self._planned)[0] != lineage.digest:
+            self.fail("the other ranks have moved to another step", retry=True)
+        with session.lock:
+            self._planned = planned
+            session.lock.notify_all()
+            session.lock.wait_for(lambda: self._restored or not session.is_current(generation))
+            if not session.is_current(generation):
+                return False
+            session.dispatch(CopyStarted())
+        try:
+            result = self._script.tensors.receive(action)
+        except RestoreError as error:
+            self.fail(str(error))
+        with session.lock:
+            if not session.is_current(generation):
+                return False
+            session.dispatch(CopyCompleted())
+            if not session.machine.has_state:  # the generation has failed meanwhile
+                return False
+            session.segment.step = session.machine.step_count
+        report_received(session, generation, result)
+        report_inexact(session, "; ".join(session.protected.inexact_reasons()))
+        return True
+
+    def _fetch(self, lineage: str | None) -> Record:
+        """Return the rank's record of `lineage`, or its newest."""
+        session, rank = self._session, self._rank
+        for attempt in range(_FETCH_ATTEMPTS):
+            time.sleep(attempt and _FETCH_PAUSE_S)
+            answer = (
+                fetch_newest_record(session, rank)
+                if lineage is None
+                else fetch_record(session, rank, lineage)
+            )
+            if answer.data is not None:
+                try:
+                    return self._codec.decode(answer.data)
+                except RestoreError as error:
+                    self.fail(str(error))
+        self.fail(f"it has no snapshot: {answer.detail}")

@@ -1,0 +1,85 @@
+"""Steers a script that runs alone to a commit point at which a snapshot can be restored.
+
+Usually that is the script's first commit point. If the rank has since entered another training phase or built
+objects that no snapshot can hold, the warm-up restores a waypoint and runs the segment that follows it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.records import Record, SavedState, Waypoint
+from keepstep.transparent.snapshot import Image, decode
+
+MAX_STEPS_WITHOUT_WAYPOINT = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The script's state was replaced, so `optimizer.step()` must return `loss` without an update."""
+
+    loss: object
+
+
+class WarmUp:
+    """The progress of one warm-up. At each commit point, call `arrive`, and then `restore` or `continue_towards`."""
+
+    def __init__(self, script: ScriptState) -> None:
+        self._script = script
+        self._step = -1  # the commit point of the original run at which the script seems to be
+        self._site = ""
+        self._visited: set[int] = set()  # waypoints, by step
+        self._steps_without_waypoint = 0
+        self._image: tuple[SavedState, Image] | None = None
+
+    def arrive(self, point: CommitPoint) -> None:
+        """Capture this process's own state, which a restore is matched against."""
+        self._step += 1
+        self._site = self._script.capture(point, self._step).state.site
+
+    def obstacles(self, state: SavedState) -> list[str]:
+        """Return why `state` cannot be restored at this commit point."""
+        if state.site != self._site:
+            return ["the script is at another call of optimizer.step()"]
+        return self._script.heap.obstacles(self._decoded(state))
+
+    def restore(self, point: CommitPoint, state: SavedState, *, final: bool = True) -> Restored:
+        """Take on `state`, which must have no obstacles. Raises RestoreError."""
+        loss = self._script.restore(point, state, self._decoded(state), final=final)
+        self._step, self._image = state.step, None
+        return Restored(loss)
+
+    def next_waypoint(self, record: Record) -> Waypoint | None:
+        """Return the earliest waypoint that starts here and brings the script closer to `record`."""
+        waypoints = record.route.waypoints
+        ahead = [one for one in waypoints if one.start.step not in self._visited]
+        # A site that is seldom reached may have been passed on the way to later waypoints.
+        returning = [one for one in waypoints if one.leads_to == record.state.site != self._site]
+        return next((one for one in ahead or returning if not self.obstacles(one.start)), None)
+
+    def continue_towards(self, point: CommitPoint, record: Record) -> Restored | None:
+        """Prepare the next segment. Returns None if the script must apply its update as usual.
+
+        Raises:
+            RestoreError: If the script does not seem to get any closer to `record`.
+        """
+        waypoint = self.next_waypoint(record)
+        if waypoint is None or waypoint.start.step in self._visited:
+            self._steps_without_waypoint += 1
+            if self._steps_without_waypoint > MAX_STEPS_WITHOUT_WAYPOINT:
+                raise RestoreError("; ".join(self.obstacles(record.state)[:3]))
+        if waypoint is None:
+            self._script.collectives.load_results(b"")
+            return None
+        start = waypoint.start
+        self._visited.update(one.start.step for one in record.route.waypoints if one.start.step <= start.step)
+        restored = None if start.step == self._step else self.restore(point, start, final=False)
+        self._script.collectives.load_results(waypoint.results)
+        return restored
+
+    def _decoded(self, state: SavedState) -> Image:
+        if self._image is None or self._image[0].heap != state.heap:
+            self._image = (state, decode(state.heap))
+        return self._image[1]

@@ -1,0 +1,171 @@
+"""A worker in transparent mode: joins the job when the script initializes its process group."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch._dynamo
+from torch.optim import Optimizer
+
+from keepstep.core.actions import CheckSpare
+from keepstep.core.events import ModeChosen, VerificationDone, WorkerIdle
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import Connected
+from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh
+from keepstep.trainer.recovery.spare_check import SpareCheck
+from keepstep.trainer.runtime import output, priority
+from keepstep.trainer.runtime.agent_client import Identity
+from keepstep.trainer.runtime.faults import Faults, read_check_faults
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
+from keepstep.trainer.runtime.shutdown import ExitHooks
+from keepstep.transparent import sandbox
+from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.census import Census
+from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.commit import Commits
+from keepstep.transparent.records import RecordCodec, RecordStore
+from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.replacement import Replacement
+from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.warmup import Restored
+from keepstep.wire.messages import DumpStacks
+from keepstep.wire.shared_memory import Phase
+
+
+class Worker:
+    """This process as a rank or as a replacement. The constructor blocks until it has a rank."""
+
+    def __init__(self, backend: str | None) -> None:
+        output.tolerate_full_disk()
+        session = self._session = TransparentSession(Identity.from_environment())
+        uses_nccl = "nccl" in backend.lower() if backend else torch.cuda.is_available()
+        session.device_type = "cuda" if uses_nccl else "cpu"
+        progress, faults = Progress(), Faults.from_environment(session)
+        generation = self._await_generation(progress)
+        self._rank = self._choose_rank(generation)
+        set_rank_environment(self._rank)
+
+        tensors, collectives = TensorState(session), Collectives(session)
+        script = self._script = ScriptState(Heap(tensors), tensors, collectives)
+        session.checks.on_disabled = self._stop_protecting
+        if session.groups.observing:
+            collectives.stop_logging()
+        fresh = generation is not None and generation.fresh
+        if generation is not None and fresh:
+            # If this generation follows an incident, the first commit closes it.
+            progress.resumption_due = generation.number > 0
+            self._start_fresh(generation)
+        codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
+        recovery = RecoveryThread(session, collectives, tensors, faults, progress)
+        self._commits = Commits(
+            session,
+            script,
+            recovery,
+            store=RecordStore(session, codec),
+            census=Census(script.heap, self._report_census),
+            faults=faults,
+            progress=progress,
+        )
+        self._replacement: Replacement | None = None
+        if not fresh:
+            session.warming_up = True
+            session.groups.set_state(solo=True)
+            self._replacement = Replacement(
+                session, script, recovery, codec, self._rank, self._commits.resume
+            )
+            collectives.on_diverged = self._replacement.fail
+            collectives.load_results(self._replacement.setup_results)
+
+    def _await_generation(self, progress: Progress) -> Generation | None:
+        """Report to the agent and wait for a rank. Returns None in the target of a migration."""
+        session = self._session
+        spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
+        exit_hooks = ExitHooks(session, progress)
+        session.on_device_error = exit_hooks.device_failed
+        session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
+        session.subscribe(CheckSpare, lambda _: spare_check.recheck())
+        session.start()
+        session.link.send(ModeChosen(worker=session.worker, mode="transparent"))
+        enter_init(session)
+        torch._dynamo.trace_rules.add("keepstep")  # compiled code calls Keepstep, which must not be traced
+        if session.device_type == "cuda":
+            configure_nccl(session)
+        session.segment.enter(Phase.PARKED)
+        spare_check.run_initial_check()
+        session.link.send(WorkerIdle(worker=session.worker, readiness="warm", pid=os.getpid()))
+        generation = session.await_rank(symmetric=False)
+        session.segment.enter(Phase.SETUP)
+        return generation
+
+    def _choose_rank(self, generation: Generation | None) -> int:
+        session = self._session
+        if generation is not None:
+            return rank_in(session, generation)
+        assert session.prepare is not None
+        priority.deprioritize()
+        return session.prepare.rank
+
+    def _start_fresh(self, generation: Generation) -> None:
+        session = self._session
+        sandbox.leave()
+        start_fresh(session, generation)
+        try:
+            self._script.collectives.connect(generation)
+        except (RuntimeError, OSError) as error:
+            session.groups.poison(f"setup: {error}")
+            session.await_restart()
+        session.dispatch(Connected(generation=generation.number))
+
+    def _stop_protecting(self) -> None:
+        self._session.groups.observing = True
+        self._script.collectives.stop_logging()
+
+    def _report_census(self, passed: bool, detail: str) -> None:
+        session = self._session
+        step = session.machine.step_count
+        session.link.send(
+            VerificationDone(worker=session.worker, check="census", ok=passed, detail=detail, step=step)
+        )
+
+    # ---- the script's calls ---------------------------------------------------------------------
+
+    def init_process_group(self, original: Callable[..., None], backend: str | None, **options: Any) -> None:
+        """Create the default process group."""
+        self._script.collectives.init_process_group(original, backend, self._rank, **options)
+
+    def is_commit_point(self, optimizer: Optimizer) -> bool:
+        """Return whether the optimizer's steps are commit points."""
+        return self._script.tensors.is_commit_point(optimizer)
+
+    def unsupported(self, reason: str) -> None:
+        """Let the job continue without protection."""
+        if self._session.live:
+            self._session.unsupported(reason)
+
+    def before_update(self, point: CommitPoint) -> Restored | None:
+        """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
+        if self._replacement is None:
+            self._commits.before_update(point)
+            return None
+        restored = self._replacement.at_commit_point(point)
+        if self._session.live:
+            self._replacement = None
+        return restored
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """End a commit point."""
+        if self._replacement is None:
+            self._commits.after_update(optimizer)
+
+    def script_ended(self, *, succeeded: bool) -> None:
+        """Wait for the other ranks if the script has succeeded."""
+        if self._replacement is not None:
+            self._replacement.fail("the script ended during the warm-up", retry=not succeeded)
+        if succeeded:
+            self._commits.finish()
