@@ -1,0 +1,100 @@
+"""State that may change without being part of a snapshot. Every entry gives its reason.
+
+An entry is safe only if a process that lacks the change computes the same results.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+
+_COMPILER = "compiler state and caches: a replacement compiles again"
+_CONSOLE = "console output"
+_TRACKER = "an experiment tracker's connection and buffers, which never feed back into training"
+_CONNECTIONS = "connection pools and caches of file listings"
+
+# Packages, modules and single variables (`module.name`, `module.Class.name`).
+NAMES = {
+    "keepstep": "belongs to the worker process",
+    "__main__": "always part of the snapshot",
+    "__mp_main__": "another name of __main__",
+    "torch._dynamo": _COMPILER,
+    "torch._inductor": _COMPILER,
+    "torch._functorch": _COMPILER,
+    "torch._export": _COMPILER,
+    "torch._subclasses": _COMPILER,
+    "torch._guards": _COMPILER,
+    "torch._decomp": _COMPILER,
+    "torch._higher_order_ops": _COMPILER,
+    "torch.fx": _COMPILER,
+    "torch.jit": _COMPILER,
+    "torch._jit_internal": _COMPILER,
+    "triton": _COMPILER,
+    "sympy": _COMPILER,
+    "mpmath": _COMPILER,
+    "torch._ops": "operators, looked up on first use",
+    "torch.ops": "operators, looked up on first use",
+    "torch._library": "the operator registry",
+    "torch.library": "the operator registry",
+    "torch._logging": _CONSOLE,
+    "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
+    "torch.utils.hooks.RemovableHandle.next_id": "only has to be unique within the process",
+    "torch.multiprocessing": "handles of this process's shared memory",
+    "transformers.conversion_mapping._checkpoint_conversion_mapping_cache": "a table, built at the first save",
+    "tqdm": _CONSOLE,
+    "rich": _CONSOLE,
+    "colorama": _CONSOLE,
+    "wandb": _TRACKER,
+    "tensorboard": _TRACKER,
+    "tensorboardX": _TRACKER,
+    "mlflow": _TRACKER,
+    "sentry_sdk": _TRACKER,
+    "google.protobuf": "message classes, built on first use",
+    "fsspec": _CONNECTIONS,
+    "urllib3": _CONNECTIONS,
+    "httpx": _CONNECTIONS,
+    "filelock": "locks that this process holds",
+    "psutil": "measurements of this process",
+    "typing_extensions": "caches of type expressions",
+}
+
+# The standard library holds caches, the import machinery, logging, warning registries and handles of the
+# process. These modules are the exceptions.
+WATCHED_STANDARD_MODULES = frozenset({"random", "builtins"})
+
+# Attributes of any function or object.
+ATTRIBUTES = {"__dynamo_disable": "the wrapper that torch builds for a function at its first call"}
+
+# Instances of these classes and their subclasses.
+CLASSES = {
+    "_abc._abc_data": "a cache of subclass checks",
+    "logging.Filterer": "loggers and their handlers",
+    "logging.Manager": "loggers and their handlers",
+    "_io._IOBase": "a file of this process",
+    "threading.Thread": "a thread of this process",
+    "threading.Condition": "a lock",
+    "_weakrefset.WeakSet": "a registry of this process's objects",
+    "weakref.ReferenceType": "does not own its target",
+    "weakref.finalize": "clean-up of this process's objects",
+    "_frozen_importlib.ModuleSpec": "the import machinery",
+    "typing._Final": "a type expression",
+    "torch._ops.OperatorBase": "an operator and its dispatch cache",
+    "torch._ops.OpOverloadPacket": "an operator and its dispatch cache",
+    "torch.distributed.distributed_c10d.ProcessGroup": "a process group, which Keepstep rebuilds",
+}
+
+
+@functools.cache
+def is_exempt_module(name: str) -> bool:
+    """Return whether the module `name`, or a package that contains it, is exempt."""
+    if name in NAMES:
+        return True
+    package, _, _ = name.rpartition(".")
+    if package:
+        return is_exempt_module(package)
+    return name in sys.stdlib_module_names and name not in WATCHED_STANDARD_MODULES
+
+
+def is_special(name: object) -> bool:
+    """Return whether the interpreter manages this variable, like `__warningregistry__` or `__slotnames__`."""
+    return type(name) is not str or (name[:2] == "__" and name[-2:] == "__")

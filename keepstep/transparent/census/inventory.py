@@ -1,0 +1,282 @@
+"""The inventory: a watch on everything mutable that the loaded modules lead to and the snapshot does not hold."""
+
+from __future__ import annotations
+
+import gc
+import sys
+import types
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from keepstep.transparent.census import exemptions, objects
+from keepstep.transparent.census.objects import Kind, Probe
+from keepstep.transparent.census.watches import (
+    ABSENT,
+    Change,
+    DictVersions,
+    Namespace,
+    NativeState,
+    ObjectGroup,
+    Variable,
+)
+
+GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
+MAX_CONTAINER_ITEMS = 100_000  # of a larger one, only the length is watched
+MAX_OBJECTS = 2_000_000
+
+Watch = Namespace | ObjectGroup | NativeState
+
+
+class TooLargeError(Exception):
+    """The libraries hold more objects than the census can watch."""
+
+
+class Inventory:
+    """Watches library state.
+
+    An object belongs to the first variable that leads to it. `sys.modules` is ordered by the end of each import, so
+    that is normally a variable of the module that created the object.
+    """
+
+    def __init__(self, covers: Callable[[object], bool]) -> None:
+        self._covers = covers
+        self.watches: list[Watch] = []
+        self._modules: dict[int, types.ModuleType] = {}
+        self._module_count = 0
+        self._globals: list[Namespace] = []
+        self._versions: DictVersions | None = None
+        self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
+        self._classes: dict[int, tuple[Kind, Probe | None, type]] = {}
+        self._covered: dict[int, tuple[Variable, object]] = {}
+        self._group: list[object] = []
+        self._group_variables: list[Variable] = []
+        self._group_references = 0
+
+    # ---- building -------------------------------------------------------------------------------
+
+    def add_new_modules(self, *, installed_only: bool = False) -> None:
+        """Start watching the modules that were imported since the last call, or only those of installed packages."""
+        if self._module_count == len(sys.modules):
+            return
+        modules = sys.modules.copy()
+        self._module_count, count = 0 if installed_only else len(modules), len(self._globals)
+        new = [
+            (name, module)
+            for name, module in modules.items()
+            if id(module) not in self._modules and issubclass(type(module), types.ModuleType)
+        ]
+        self._seen.update(
+            (id(variables), variables) for variables in (objects.module_variables(m) for _, m in new)
+        )
+        for name, module in new:
+            variables = objects.module_variables(module)
+            alias = (own := variables.get("__name__")) != name and modules.get(own) is module
+            if alias or id(module) in self._modules:
+                continue
+            exempt = exemptions.is_exempt_module(name)
+            if installed_only and not exempt and not _is_installed(variables):
+                continue
+            self._modules[id(module)] = module
+            if exempt:
+                self._exclude(variables.copy().values())
+            elif not self._covers(module):
+                self._globals.append(Namespace(name, "", variables))
+                self._add_namespace(self._globals[-1])
+        self._close_group()
+        if len(self._globals) > count:
+            self._versions = DictVersions([one.variables for one in self._globals])
+
+    def refresh(self, covers: Callable[[object], bool]) -> None:
+        """Make the present state the baseline, and leave objects to the snapshot from now on if `covers` says so."""
+        self._covers = covers
+        for watch in self.watches[:]:
+            if isinstance(watch, Namespace):
+                self._add_variables(
+                    watch, [(name, new) for name, _, new in watch.compare() if new is not ABSENT]
+                )
+                continue
+            for change in self.compare(watch):
+                for referent in gc.get_referents(change.obj):
+                    self._add_objects(change.variable, referent)
+        self._close_group()
+
+    def _exclude(self, values: Iterable[object]) -> None:
+        """Keep exempt state out, also where another module has imported it."""
+        for value in values:
+            if self._classify(value)[0] is Kind.MUTABLE:
+                self._seen.setdefault(id(value), value)
+
+    def _add_namespace(self, namespace: Namespace) -> None:
+        self.watches.append(namespace)
+        self._add_variables(namespace, namespace.items())
+
+    def _add_variables(self, namespace: Namespace, variables: Iterable[tuple[str, Any]]) -> None:
+        module, prefix, classes = namespace.module, namespace.prefix, self._classes
+        skipped, function = Kind.SKIPPED, Kind.FUNCTION
+        for name, value in variables:
+            kind = (classes.get(id(type(value))) or self._classify(value))[0]
+            if kind is skipped or id(value) in self._seen:
+                continue
+            if kind is function and objects.is_stateless(value) and type(name) is str:  # the common case
+                self._seen[id(value)] = value
+                self._add_to_group(Variable(module, prefix + name), value.__dict__, 0)
+            elif exemptions.is_special(name) and (kind is not function or type(name) is not str):
+                continue
+            elif f"{module}.{prefix}{name}" in exemptions.NAMES:
+                self._exclude([value])
+            elif kind is Kind.CLASS and _is_importable(value):
+                if objects.class_location(value) == (module, prefix + name):
+                    self._add_class(module, prefix + name, value)
+            else:
+                self._add_objects(Variable(module, prefix + name), value)
+
+    def _add_class(self, module: str, name: str, cls: Any) -> None:
+        if objects.is_python_class(cls):
+            variables = objects.class_variables(cls)
+            self._seen[id(cls)], self._seen[id(variables)] = cls, variables
+            self._add_namespace(Namespace(module, f"{name}.", variables))
+
+    def _add_objects(self, variable: Variable, start: object) -> None:
+        for obj, probe, references in self._walk(start, self._seen, variable):
+            if probe is not None:
+                self.watches.append(NativeState(variable, obj, probe))
+            if references is not None:
+                self._add_to_group(variable, obj, references)
+
+    def _add_to_group(self, variable: Variable, obj: object, references: int) -> None:
+        self._group.append(obj)
+        self._group_variables.append(variable)
+        self._group_references += references + 1
+        if self._group_references >= GROUP_REFERENCES:
+            self._close_group()
+
+    def _close_group(self) -> None:
+        if self._group:
+            self.watches.append(ObjectGroup(self._group, self._group_variables))
+            self._group, self._group_variables, self._group_references = [], [], 0
+
+    def _classify(self, obj: object) -> tuple[Kind, Probe | None, type]:
+        cls = type(obj)
+        if (known := self._classes.get(id(cls))) is None:
+            known = self._classes[id(cls)] = (*objects.classify(cls), cls)
+        return known
+
+    def _walk(
+        self, start: object, seen: dict[int, object], variable: Variable | None
+    ) -> Iterator[tuple[object, Probe | None, int | None]]:
+        """Yield each new mutable object under `start`, its probe, and how many references of it to watch."""
+        pending: list[Any] = [start]
+        classes, covers = self._classes, self._covers
+        skipped, mutable, function, fixed = Kind.SKIPPED, Kind.MUTABLE, Kind.FUNCTION, Kind.FIXED
+        a_class, memo = Kind.CLASS, Kind.MEMO  # looking up an enum's member is slow
+        while pending:
+            obj = pending.pop()
+            kind, probe, cls = classes.get(id(type(obj))) or self._classify(obj)
+            if kind is skipped or id(obj) in seen:
+                continue
+            if kind is a_class:
+                if objects.is_python_class(obj) and not _is_importable(obj):
+                    seen[id(obj)] = obj
+                    variables = objects.class_variables(obj).copy()
+                    pending += [value for name, value in variables.items() if not exemptions.is_special(name)]
+                continue
+            if kind is mutable and covers(obj):
+                if variable is not None:
+                    self._covered[id(obj)] = variable, obj
+                continue
+            seen[id(obj)] = obj
+            if len(seen) > MAX_OBJECTS:
+                raise TooLargeError(f"{variable} leads to more than {MAX_OBJECTS:,} objects")
+            if kind is function:
+                pending += objects.function_state(obj)
+            elif kind is memo:
+                pending += objects.memo_contents(obj)
+            elif (cls is list or cls is dict or cls is set or cls is tuple) and len(
+                obj
+            ) > MAX_CONTAINER_ITEMS:
+                yield obj, len, None
+            else:
+                referents = gc.get_referents(obj)
+                pending += referents
+                if kind is not fixed:
+                    yield obj, probe, len(referents)
+
+    # ---- comparing ------------------------------------------------------------------------------
+
+    def compare_globals(self) -> list[Change]:
+        """Return the module globals that were rebound. This is fast enough for every step."""
+        touched = [] if self._versions is None else self._versions.compare()
+        return [change for index in touched for change in self.compare(self._globals[index])]
+
+    def compare(self, watch: Watch) -> list[Change]:
+        """Return the changes that `watch` sees and that the last snapshot does not hold."""
+        if isinstance(watch, Namespace):
+            return self._compare_namespace(watch)
+        if not (changes := watch.compare()):
+            return changes
+        covered = {id(change.obj): change for change in changes if self._covers(change.obj)}
+        if covered:
+            watch.remove(set(covered))
+            for key, change in covered.items():
+                self._seen.pop(key, None)
+                self._covered[key] = change.variable, change.obj
+        return [change for change in changes if id(change.obj) not in covered]
+
+    def _compare_namespace(self, namespace: Namespace) -> list[Change]:
+        changes = []
+        for name, old, new in namespace.compare():
+            variable = Variable(namespace.module, namespace.prefix + name)
+            if exemptions.is_special(name) or str(variable) in exemptions.NAMES:
+                continue
+            if not _is_import(namespace, old, new):
+                changes.append(Change(variable))
+        return changes
+
+    def watch_released(self) -> None:
+        """Watch the objects that a snapshot held when they were last seen, and no longer does."""
+        released = [key for key, (_, obj) in self._covered.items() if not self._covers(obj)]
+        for key in released:
+            variable, obj = self._covered.pop(key)
+            if self.leads_to(variable, obj):
+                self._add_objects(variable, obj)
+        self._close_group()
+
+    def leads_to(self, variable: Variable, obj: object) -> bool:
+        """Return whether `obj` is outside the snapshot and still reachable from `variable`."""
+        start = _resolve(variable.module, variable.name)
+        namespaces = (objects.module_variables(module) for module in self._modules.values())
+        seen: dict[int, object] = {id(variables): variables for variables in namespaces}
+        return any(found is obj for found, _, _ in self._walk(start, seen, None))
+
+
+def _is_installed(variables: dict[str, Any]) -> bool:
+    path = variables.get("__file__")
+    return type(path) is str and ("/site-packages/" in path or "/dist-packages/" in path)
+
+
+def _resolve(module: str, name: str) -> object:
+    found: Any = sys.modules.get(module)
+    if not issubclass(type(found), types.ModuleType):
+        return ABSENT
+    first, *rest = name.split(".")
+    found = objects.module_variables(found).get(first, ABSENT)
+    for part in rest:
+        if not issubclass(type(found), type):
+            return ABSENT
+        found = objects.class_variables(found).get(part, ABSENT)
+    return found
+
+
+def _is_importable(cls: Any) -> bool:
+    return _resolve(*objects.class_location(cls)) is cls
+
+
+def _is_import(namespace: Namespace, old: object, new: object) -> bool:
+    """Return whether a change only binds a submodule, or a name that a lazy module would import again."""
+    if issubclass(type(new), types.ModuleType):
+        return True
+    if old is not ABSENT or namespace.prefix:
+        return False
+    if type(sys.modules.get(namespace.module)) is not types.ModuleType:
+        return "__getattr__" in objects.class_variables(type(sys.modules.get(namespace.module)))
+    return "__getattr__" in namespace.variables and issubclass(type(new), (type, types.FunctionType))

@@ -1,0 +1,207 @@
+"""Looks into objects without running their code: no attribute hooks, properties, `__eq__` or `__hash__`."""
+
+from __future__ import annotations
+
+import _random
+import array
+import contextvars
+import ctypes
+import enum
+import functools
+import gc
+import sys
+import types
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from keepstep.transparent import cpython
+from keepstep.transparent.census import exemptions
+
+Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
+
+MAX_PROBED_BYTES = 1 << 16
+SCALARS = (int, float, complex, str, bytes)
+_PLAIN = frozenset(map(id, (*SCALARS, bool, type(None))))
+_ITERATOR_MODULES = ("builtins", "itertools", "_collections", "collections")
+_HEAP_TYPE = 1 << 9
+
+_class_variables = type.__dict__["__dict__"].__get__
+_class_name = type.__dict__["__qualname__"].__get__
+_class_module = type.__dict__["__module__"].__get__
+_class_flags = type.__dict__["__flags__"].__get__
+_class_bases = type.__dict__["__mro__"].__get__
+module_variables = types.ModuleType.__dict__["__dict__"].__get__
+
+
+class Kind(enum.Enum):
+    """How the census treats the instances of a class."""
+
+    SKIPPED = enum.auto()  # immutable, or exempt
+    FIXED = enum.auto()  # cannot change, but what it holds can
+    MUTABLE = enum.auto()
+    FUNCTION = enum.auto()
+    CLASS = enum.auto()
+    MEMO = enum.auto()  # may gain entries, but a cached object must not change
+
+
+_FIXED = (
+    tuple,
+    frozenset,
+    staticmethod,
+    classmethod,
+    property,
+    types.MethodType,
+    types.BuiltinFunctionType,
+    types.MappingProxyType,
+)
+_IMMUTABLE = (
+    *SCALARS,
+    type(None),
+    enum.Enum,
+    types.CodeType,
+    types.ModuleType,
+    types.FrameType,
+    types.GenericAlias,
+    types.UnionType,
+    types.GetSetDescriptorType,
+    types.MemberDescriptorType,
+    types.MethodDescriptorType,
+    types.WrapperDescriptorType,
+    types.ClassMethodDescriptorType,
+)
+
+
+def class_variables(cls: type) -> dict[str, Any]:
+    """Return the dictionary behind `cls.__dict__`. It must not be changed."""
+    return gc.get_referents(_class_variables(cls))[0]
+
+
+def is_python_class(cls: type) -> bool:
+    """Return whether attributes can be set on `cls`."""
+    return bool(_class_flags(cls) & _HEAP_TYPE)
+
+
+def class_location(cls: type) -> tuple[str, str]:
+    """Return the module and the qualified name that `cls` claims."""
+    try:
+        module = _class_module(cls)
+    except AttributeError:
+        module = ""
+    return module if type(module) is str else "", _class_name(cls)
+
+
+def classify(cls: type) -> tuple[Kind, Probe | None]:
+    """Return how to treat instances of `cls`, and the probe for state that the garbage collector cannot see."""
+    bases = _class_bases(cls)
+    inherited = set(map(id, bases))
+
+    def is_a(*classes: type) -> bool:
+        return not inherited.isdisjoint(map(id, classes))
+
+    names = {".".join(class_location(base)) for base in bases}
+    module = class_location(cls)[0]
+    if is_a(type):
+        return Kind.CLASS, None
+    if cls is types.FunctionType:
+        return Kind.FUNCTION, None
+    if cls is functools._lru_cache_wrapper:
+        return Kind.MEMO, None
+    if is_a(*_IMMUTABLE) or not names.isdisjoint(exemptions.CLASSES):
+        return Kind.SKIPPED, None
+    if module.partition(".")[0] not in sys.stdlib_module_names and exemptions.is_exempt_module(module):
+        return Kind.SKIPPED, None
+    if is_a(*_FIXED):
+        return Kind.FIXED, None
+    for base, probe in _PROBES:
+        if is_a(base):
+            return Kind.MUTABLE, probe
+    if "numpy.ndarray" in names:
+        return Kind.MUTABLE, _probe_array
+    if module == "numpy.random" or module.startswith("numpy.random."):
+        return Kind.MUTABLE, _probe_bit_generator if "state" in class_variables(cls) else None
+    if module in _ITERATOR_MODULES and "__next__" in class_variables(cls):
+        return Kind.MUTABLE, cpython.native_fields
+    return Kind.MUTABLE, None
+
+
+def is_stateless(function: types.FunctionType) -> bool:
+    """Return whether `function` has no closure, no attributes and only immutable defaults."""
+    if function.__closure__ or function.__dict__ or function.__kwdefaults__:
+        return False
+    return _PLAIN.issuperset(map(id, map(type, function.__defaults__ or ())))
+
+
+def function_state(function: types.FunctionType) -> list[object]:
+    """Return the parts of `function` that can hold state."""
+    home = dict.get(function.__globals__, "__name__")
+    attributes = function.__dict__
+    if type(home) is str and exemptions.is_exempt_module(home):  # such as a decorator's wrapper
+        return [attributes.get("__wrapped__")]
+    return [attributes, function.__closure__, function.__defaults__, function.__kwdefaults__]
+
+
+def memo_contents(memo: object) -> list[object]:
+    """Return the function and the results that an `lru_cache` holds, without the cache itself."""
+    contents: list[object] = []
+    for part in gc.get_referents(memo):
+        contents += part.values() if type(part) is dict else [part]
+    return contents
+
+
+def same_value(old: object, new: object) -> bool:
+    """Return whether replacing `old` by `new` changes nothing."""
+    cls = type(old)
+    return old is new or (cls is type(new) and id(cls) in _PLAIN and old == new)
+
+
+def _probe_buffer(buffer: Any) -> object:
+    with memoryview(buffer) as view:
+        return zlib.crc32(view.tobytes()) if view.nbytes <= MAX_PROBED_BYTES else view.nbytes
+
+
+def _probe_array(values: Any) -> object:
+    base = sys.modules["numpy"].ndarray
+    size = base.nbytes.__get__(values)
+    return zlib.crc32(base.tobytes(values)) if size <= MAX_PROBED_BYTES else size
+
+
+def _probe_tensor(tensor: torch.Tensor) -> object:
+    """The version counts in-place operations without a device synchronization. Only the checksum sees writes to `.data`."""
+    if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+        return None
+    with torch._C.DisableTorchFunction():
+        version = 0 if tensor.is_inference() else tensor._version
+        if not tensor.is_cpu or tensor.layout is not torch.strided:
+            return version
+        storage = tensor.untyped_storage()
+        if not storage.data_ptr() or storage.nbytes() > MAX_PROBED_BYTES:
+            return version
+        return version, zlib.crc32(ctypes.string_at(storage.data_ptr(), storage.nbytes()))
+
+
+def _probe_bit_generator(generator: Any) -> object:
+    def plain(state: Any) -> object:
+        if type(state) is dict:
+            return tuple(map(plain, state.values()))
+        return state if isinstance(state, SCALARS) else state.tobytes()
+
+    return plain(generator.state)
+
+
+def _probe_context_variable(variable: contextvars.ContextVar[Any]) -> object:
+    value = variable.get(None)
+    return value if id(type(value)) in _PLAIN else id(value)
+
+
+_PROBES: tuple[tuple[type, Probe], ...] = (
+    (torch.Tensor, _probe_tensor),
+    (torch.Generator, lambda generator: tuple(torch.Generator.get_state(generator).tolist())),
+    (_random.Random, lambda generator: hash(_random.Random.getstate(generator))),
+    (bytearray, _probe_buffer),
+    (array.array, _probe_buffer),
+    (contextvars.ContextVar, _probe_context_variable),
+    (types.GeneratorType, lambda generator: generator.gi_frame and generator.gi_frame.f_lasti),
+)

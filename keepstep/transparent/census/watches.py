@@ -1,0 +1,170 @@
+"""Watches compare variables and objects with what they held at the last look.
+
+An unchanged watch is checked without a Python-level loop. A watch holds the old values, so their addresses cannot be
+reused by new ones.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from operator import is_
+from typing import Any, NamedTuple
+
+import torch
+
+from keepstep.transparent import cpython
+from keepstep.transparent.census import exemptions
+from keepstep.transparent.census.objects import Probe, same_value
+
+ABSENT = object()
+_BOUNDARY = object()
+_SEPARATOR = (_BOUNDARY,)
+
+
+class Variable(NamedTuple):
+    """A module's global, or an attribute of one of its classes (`Class.name`)."""
+
+    module: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.module}.{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A variable was rebound, or `obj`, which it leads to, has changed."""
+
+    variable: Variable
+    obj: object = ABSENT
+
+
+def _identical(old: Sequence[object], new: Sequence[object]) -> bool:
+    return len(old) == len(new) and all(map(is_, old, new))
+
+
+class Namespace:
+    """The variables of a module or class."""
+
+    __slots__ = ("_old", "module", "prefix", "variables")
+
+    def __init__(self, module: str, prefix: str, variables: dict[str, Any]) -> None:
+        self.module, self.prefix, self.variables = module, prefix, variables
+        self._old = variables.copy()
+
+    def items(self) -> Iterator[tuple[str, object]]:
+        """Iterate over the variables as of the last look."""
+        return iter(self._old.items())
+
+    def compare(self) -> list[tuple[str, object, object]]:
+        """Return the name, old value and new value of each variable that has changed since the last look."""
+        old = self._old
+        if _identical(list(old.values()), list(self.variables.values())):
+            return []
+        new = self._old = self.variables.copy()
+        names = [name for name in (*new, *old) if type(name) is str]
+        pairs = ((name, old.get(name, ABSENT), new.get(name, ABSENT)) for name in dict.fromkeys(names))
+        return [pair for pair in pairs if not same_value(pair[1], pair[2])]
+
+
+class DictVersions:
+    """Finds the dictionaries that were written to, by their version numbers.
+
+    One gather reads thousands of them several times faster than a loop, because its cache misses overlap.
+    """
+
+    def __init__(self, dictionaries: Sequence[dict[str, Any]]) -> None:
+        self._dictionaries = list(dictionaries)  # keeps the addresses valid
+        addresses = [cpython.dict_version_address(one) for one in self._dictionaries]
+        first = min(addresses)
+        memory = (ctypes.c_char * (max(addresses) + 8 - first)).from_address(first)
+        self._words = torch.frombuffer(memory, dtype=torch.int64)
+        self._indices = torch.tensor([(address - first) // 8 for address in addresses], device="cpu")
+        self._old = self._words.index_select(0, self._indices)
+
+    def compare(self) -> list[int]:
+        """Return the indices of the dictionaries that were written to since the last look."""
+        old, self._old = self._old, self._words.index_select(0, self._indices)
+        return [] if old.equal(self._old) else (old != self._old).nonzero().view(-1).tolist()
+
+
+class ObjectGroup:
+    """Objects whose references to other objects are compared in one call."""
+
+    def __init__(self, objects: list[object], variables: list[Variable]) -> None:
+        self._variables = variables
+        self._objects: list[object] = [_SEPARATOR] * (2 * len(objects))
+        self._objects[::2] = objects
+        self._old = gc.get_referents(*self._objects)
+
+    def compare(self) -> list[Change]:
+        """Return the objects that have changed since the last look."""
+        old, new = self._old, gc.get_referents(*self._objects)
+        if _identical(old, new):
+            return []
+        self._old = new
+        rows = zip(self._variables, self._objects[::2], _split(old), _split(new), strict=True)
+        return [Change(variable, obj) for variable, obj, was, now in rows if _differ(obj, was, now)]
+
+    def remove(self, objects: set[int]) -> None:
+        """Stop watching the objects with these ids, and release what they held."""
+        rows = zip(self._variables, self._objects[::2], _split(self._old), strict=True)
+        kept = [row for row in rows if id(row[1]) not in objects]
+        self._variables = [variable for variable, _, _ in kept]
+        self._objects = [item for _, obj, _ in kept for item in (obj, _SEPARATOR)]
+        self._old = [item for _, _, held in kept for item in (*held, _BOUNDARY)]
+
+
+def _split(referents: list[object]) -> Iterator[list[object]]:
+    start = 0
+    for end, referent in enumerate(referents):
+        if referent is _BOUNDARY:
+            yield referents[start:end]
+            start = end + 1
+
+
+def _differ(obj: object, old: list[object], new: list[object]) -> bool:
+    if len(old) == len(new) and all(map(same_value, old, new)):
+        return False
+    if type(obj) is dict:
+        cached = {id(obj[name]) for name in exemptions.ATTRIBUTES if name in obj}
+        return not cached or not _identical(
+            *([x for x in held if id(x) not in cached] for held in (old, new))
+        )
+    if type(obj) is list or type(obj) is set:
+        return True
+    # An instance refers to its attributes directly until something asks for its `__dict__`.
+    before = set(map(id, old))
+    created = [item for item in new if type(item) is dict and id(item) not in before]
+    if len(created) != 1:
+        return True
+    return before != {id(item) for item in (*new, *created[0].values()) if item is not created[0]}
+
+
+class NativeState:
+    """An object with state that only a probe can see, such as a random number generator."""
+
+    __slots__ = ("_obj", "_old", "_probe", "_variable")
+
+    def __init__(self, variable: Variable, obj: object, probe: Probe) -> None:
+        self._variable, self._obj, self._probe = variable, obj, probe
+        self._old = self._read()
+
+    def _read(self) -> object:
+        try:
+            return self._probe(self._obj)
+        except Exception:  # such as a tensor without storage
+            return None
+
+    def compare(self) -> list[Change]:
+        """Return the object if it has changed since the last look."""
+        old, self._old = self._old, self._read()
+        return [] if old == self._old else [Change(self._variable, self._obj)]
+
+    def remove(self, objects: set[int]) -> None:
+        """Stop watching the object if it has one of these ids."""
+        if id(self._obj) in objects:
+            self._obj, self._old, self._probe = None, None, lambda _: None
