@@ -6,9 +6,11 @@ import dataclasses
 import sys
 from dataclasses import dataclass
 from types import FrameType
+from typing import cast
 
 from torch.optim import Optimizer
 
+from keepstep.transparent import sandbox, trackers
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, Route, SavedState, Waypoint
@@ -80,7 +82,7 @@ class ScriptState:
         """Capture the state at commit point `step`."""
         stack = point.stack()
         self.tensors.before_capture(point.optimizer)
-        snapshot = self.heap.capture(stack, point.loss)
+        snapshot = self.heap.capture(stack, (point.loss, trackers.capture()))
         pages, tensor_problems = self.tensors.after_capture()
         site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
         if site not in self._sites:
@@ -98,7 +100,9 @@ class ScriptState:
         `final` is False for a waypoint, whose tensors keep their contents. Raises RestoreError.
         """
         self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
-        loss = self.heap.restore(image, point.stack())
+        loss, runs = cast(tuple[object, object], self.heap.restore(image, point.stack()))
+        if not sandbox.active():
+            trackers.restore(runs)
         self.collectives.load_state(state.groups)
         return loss
 
@@ -121,8 +125,10 @@ class RouteTracker:
         route, state = self._route, captured.state
         new_site = state.site not in route.sites and len(route.sites) <= MAX_WAYPOINTS
         if state.step == 0:
-            results = self._collectives.take_results()
-            route = Route(setup_results=results, sites=(state.site,), native_count=captured.native_count)
+            results, files = self._collectives.take_results(), sandbox.record_first_commit()
+            route = Route(
+                setup_results=results, files=files, sites=(state.site,), native_count=captured.native_count
+            )
         elif new_site or captured.native_count > route.native_count:
             route = self._with_waypoint(captured, new_site=new_site)
         self._route, self._previous = route, None if captured.problems else state

@@ -171,19 +171,16 @@ class Commits:
         session = self._session
         step = session.machine.step_count
         try:
-            self._report_missed_changes()
+            self._verify_recovery()
             self._census.at_commit_point(step)
             captured = self._script.capture(point, step)
             self._census.after_capture()
             record, problems = self._routes.record(captured)
             problems += self._collectives.problems()
-            shard = self._script.tensors.shard()
         except Exception as error:  # protection may fail; training must not
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None
-        with session.lock:
-            session.machine.shard = session.machine.held_shard = shard
         if problems:
             session.checks.failed(RECORD_CHECK, _listed(problems), step)
             return None
@@ -201,12 +198,15 @@ class Commits:
         session.backup.wait_for_backup()
         session.checks.held(RECORD_CHECK)
 
-    def _report_missed_changes(self) -> None:
-        """After a recovery, look for changes that snapshots miss: the lost rank probably had them too."""
+    def _verify_recovery(self) -> None:
+        """After a recovery, check the copied tensors, and look for changes that the lost rank's snapshot missed."""
         session = self._session
         with session.lock:
             due, self._recovery.verification_due = self._recovery.verification_due, False
-        if due and (missed := [*self._script.heap.scan_all(), *self._census.scan()]):
+        if not due:
+            return
+        report_inexact(session, self._script.tensors.verify_recovery())
+        if missed := [*self._script.heap.scan_all(), *self._census.scan()]:
             report_inexact(session, f"the snapshots missed a change in {_listed(missed)}")
 
     # ---- the barrier ----------------------------------------------------------------------------
@@ -225,9 +225,8 @@ class Commits:
                     return False
                 generation, after = machine.generation, session.next_lineage
             assert generation is not None
-            if self._captures and self._progress.resumption_due:
-                self._report_missed_changes()
-                report_inexact(session, self._script.tensors.verify_recovery())
+            if self._captures:
+                self._verify_recovery()
             if record is not None:
                 self._save(record, after.step, after.digest)
             self._faults.at("gate")

@@ -16,7 +16,6 @@ import os
 import sys
 import threading
 from collections.abc import Callable
-from types import FrameType
 from typing import Any, Protocol
 
 import torch
@@ -24,8 +23,9 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 from torch.optim import Optimizer
 
+from keepstep.errors import ProtectionError
 from keepstep.trainer import torch_internals
-from keepstep.transparent import cpython, loaders, tensors, trackers
+from keepstep.transparent import cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.warmup import Restored
 
@@ -83,9 +83,9 @@ class _Hooks:
         @functools.wraps(original)
         def init_process_group(*args: Any, **kwargs: Any) -> None:
             options = dict(signature.bind(*args, **kwargs).arguments)
-            if self._observer is None and not self._declined and os.getpid() == self._pid:
-                self._start(options, sys._getframe(1))
-            if self._observer is None or os.getpid() != self._pid:
+            if launch.applies() and self._observer is None and not self._declined:
+                self._start(options)
+            if self._observer is None or not launch.applies():
                 return original(*args, **kwargs)
             backend = options.pop("backend", None)
             options.pop("rank", None)
@@ -93,13 +93,12 @@ class _Hooks:
 
         return init_process_group
 
-    def _start(self, options: dict[str, Any], caller: FrameType) -> None:
-        self._declined = True
-        if caller.f_globals.get("__name__", "").startswith("keepstep."):
-            return  # model-aware mode
+    def _start(self, options: dict[str, Any]) -> None:
         if reason := _obstacle(options):
+            self._declined = True
             print(f"keepstep: this script runs unprotected: {reason}", file=sys.stderr, flush=True)
             return
+        launch.await_rank()
         backend = options.get("backend")
         self._observer = self._factory(backend and str(backend))
         atexit.register(lambda: self.script_ended(succeeded=not hasattr(sys, "last_value")))
@@ -109,7 +108,7 @@ class _Hooks:
 
         @functools.wraps(update)
         def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-            if self._observer is None or torch.compiler.is_compiling():
+            if self._observer is None:
                 return update(optimizer, *args, **kwargs)
             return self._step(update, optimizer, args, kwargs)
 
@@ -175,12 +174,7 @@ def _obstacle(options: dict[str, Any]) -> str:
         return f"Keepstep cannot reconnect the backend {unsupported.pop()}. Use gloo or nccl."
     if options.get("world_size", -1) not in (-1, None, int(os.environ["WORLD_SIZE"])):
         return "the world_size of init_process_group() differs from WORLD_SIZE."
-    missing = [
-        one for one in torch_internals.missing() if one.purpose not in torch_internals.OPTIONAL_FEATURES
-    ]
-    if missing:
-        return torch_internals.explain(missing)
-    return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or cpython.self_test()
+    return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or ""
 
 
 def _flush_files() -> None:
@@ -200,10 +194,21 @@ _hooks: _Hooks | None = None
 
 
 def install(factory: ObserverFactory = _start_worker) -> None:
-    """Install the hooks, once torch is imported. `factory` is called with the script's backend."""
+    """Install the hooks, once torch is imported. `factory` is called with the script's backend.
+
+    Raises:
+        ProtectionError: If this Python or PyTorch is not supported. Nothing has been patched then.
+    """
     global _hooks
     if _hooks is not None or not dist.is_available():
         return
+    missing = [
+        one for one in torch_internals.missing() if one.purpose not in torch_internals.OPTIONAL_FEATURES
+    ]
+    if reason := torch_internals.explain(missing) if missing else cpython.self_test():
+        raise ProtectionError(reason)
+    if not sandbox.active():
+        sandbox.record_start()
     hooks = _hooks = _Hooks(factory)
     dist.init_process_group = c10d.init_process_group = hooks.wrap_init(c10d.init_process_group)
     with_step_hooks = Optimizer.profile_hook_step

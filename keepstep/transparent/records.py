@@ -56,11 +56,13 @@ class Route:
 
     Attributes:
         setup_results: The small results of the collectives before the first commit point.
+        files: Which files the job had created by then, for the sandbox.
         sites: All sites so far.
         native_count: The most process-local objects in any snapshot since the last new site.
     """
 
     setup_results: bytes = b""
+    files: bytes = b""
     waypoints: tuple[Waypoint, ...] = ()
     sites: tuple[str, ...] = ()
     native_count: int = 0
@@ -88,6 +90,7 @@ class RecordCodec:
         contents = {
             "state": _pack_state(record.state, pages),
             "setup": pages.add(route.setup_results),
+            "files": pages.add(route.files),
             "waypoints": [
                 [_pack_state(one.start, pages), pages.add(one.results), one.leads_to]
                 for one in route.waypoints
@@ -132,6 +135,7 @@ class RecordCodec:
         )
         route = Route(
             setup_results=pages[contents["setup"]],
+            files=pages[contents["files"]],
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
             native_count=contents["native"],

@@ -112,12 +112,16 @@ class RecoveryThread:
         self._tensors.withdraw()
         self._collectives.disconnect()
         open_fabric(session, generation)
+        assert session.store is not None
+        self._tensors.before_rendezvous(session.store)
         rendezvous(session, generation)
+        self._tensors.after_rendezvous(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
             self._collectives.connect(generation)
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
+                session.machine.shard = session.machine.held_shard = self._tensors.shard()
                 session.groups.set_state(poisoned=False)
                 session.dispatch(Connected(generation=generation.number))
 

@@ -18,7 +18,7 @@ from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
 from keepstep.trainer.recovery.recovery import report_inexact, report_received
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.session import Session
-from keepstep.transparent import sandbox
+from keepstep.transparent import launch, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import Record, RecordCodec
@@ -51,11 +51,8 @@ class Replacement:
         self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
         self._restored = False
         recovery.receive = self._receive
-
-    @property
-    def setup_results(self) -> bytes:
-        """The results of the collectives before the first commit point."""
-        return self._newest.route.setup_results
+        sandbox.load_history(self._newest.route.files)
+        script.collectives.load_results(self._newest.route.setup_results)
 
     def fail(self, reason: str, *, retry: bool = False) -> NoReturn:
         """Tell the controller that this rank cannot be restored, and exit."""
@@ -91,7 +88,6 @@ class Replacement:
         """Join the job if necessary, and wait for the recovery plan."""
         session = self._session
         if not session.joined:
-            session.machine.shard = self._script.tensors.shard()
             priority.restore_priority()
             self._recovery.start()
             session.groups.set_state(poisoned=True)
@@ -102,7 +98,9 @@ class Replacement:
 
     def _take_over(self, point: CommitPoint, record: Record) -> Restored:
         session = self._session
-        for notice in sandbox.leave():
+        notices = sandbox.leave()
+        launch.end_warm_up()
+        for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, record.state)
         self._script.collectives.go_live()

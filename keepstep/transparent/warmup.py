@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import Record, SavedState, Waypoint
@@ -75,7 +76,10 @@ class WarmUp:
             return None
         start = waypoint.start
         self._visited.update(one.start.step for one in record.route.waypoints if one.start.step <= start.step)
-        restored = None if start.step == self._step else self.restore(point, start, final=False)
+        restored = None
+        if start.step != self._step:
+            sandbox.reveal()  # a later phase may read what an earlier one has written
+            restored = self.restore(point, start, final=False)
         self._script.collectives.load_results(waypoint.results)
         return restored
 

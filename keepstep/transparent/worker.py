@@ -11,7 +11,7 @@ import torch._dynamo
 from torch.optim import Optimizer
 
 from keepstep.core.actions import CheckSpare
-from keepstep.core.events import ModeChosen, VerificationDone, WorkerIdle
+from keepstep.core.events import CensusTaken, ModeChosen, WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
 from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh
@@ -22,7 +22,6 @@ from keepstep.trainer.runtime.faults import Faults, read_check_faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
 from keepstep.trainer.runtime.shutdown import ExitHooks
-from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.collectives import Collectives
@@ -80,7 +79,6 @@ class Worker:
                 session, script, recovery, codec, self._rank, self._commits.resume
             )
             collectives.on_diverged = self._replacement.fail
-            collectives.load_results(self._replacement.setup_results)
 
     def _await_generation(self, progress: Progress) -> Generation | None:
         """Report to the agent and wait for a rank. Returns None in the target of a migration."""
@@ -113,7 +111,6 @@ class Worker:
 
     def _start_fresh(self, generation: Generation) -> None:
         session = self._session
-        sandbox.leave()
         start_fresh(session, generation)
         try:
             self._script.collectives.connect(generation)
@@ -129,9 +126,7 @@ class Worker:
     def _report_census(self, passed: bool, detail: str) -> None:
         session = self._session
         step = session.machine.step_count
-        session.link.send(
-            VerificationDone(worker=session.worker, check="census", ok=passed, detail=detail, step=step)
-        )
+        session.link.send(CensusTaken(worker=session.worker, ok=passed, detail=detail, step=step))
 
     # ---- the script's calls ---------------------------------------------------------------------
 
