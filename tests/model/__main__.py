@@ -6,9 +6,12 @@ import argparse
 import sys
 import time
 
+from tests.model.explore import Model as AnyModel
 from tests.model.explore import explore
 from tests.model.model import Model
 from tests.model.traces import save_trace
+from tests.model.transparent import worlds as transparent
+from tests.model.transparent.model import TransparentModel
 from tests.model.worlds import FULL, MUTANTS, QUICK, SLOW_MUTANTS
 
 
@@ -26,8 +29,12 @@ def main(argv: list[str] | None = None) -> int:
     )
     parser.add_argument("names", nargs="*", help="check only these worlds and mutants")
     arguments = parser.parse_args(argv)
-    worlds = {**QUICK, **(FULL if arguments.full or arguments.names else {})}
-    unknown = set(arguments.names) - set(worlds) - set(MUTANTS)
+    full = arguments.full or arguments.names
+    worlds = {**QUICK, **(FULL if full else {})}
+    transparent_worlds = {**transparent.QUICK, **(transparent.FULL if full else {})}
+    unknown = (
+        set(arguments.names) - set(worlds) - set(MUTANTS) - set(transparent_worlds) - set(transparent.MUTANTS)
+    )
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
     wrong = 0
@@ -41,10 +48,16 @@ def main(argv: list[str] | None = None) -> int:
         if wanted:
             model = Model(mutant.world, **mutant.options)
             wrong += report(f"without {name}", model, mutant.expected, name if arguments.save_traces else "")
+    for name, world in transparent_worlds.items():
+        if not arguments.names or name in arguments.names:
+            wrong += report(name, TransparentModel(world), "")
+    for name, mutant in transparent.MUTANTS.items():
+        if not arguments.names or name in arguments.names:
+            wrong += report(f"without {name}", TransparentModel(mutant.world, mutant.rules), mutant.expected)
     return 1 if wrong else 0
 
 
-def report(name: str, model: Model, expected: str, save_as: str = "") -> bool:
+def report(name: str, model: AnyModel, expected: str, save_as: str = "") -> bool:
     """Run and print one search. Return True if the result is not the expected one."""
     began_s = time.monotonic()
     found = explore(model)

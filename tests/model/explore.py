@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any, Protocol
 
+from keepstep.core.types import RecoveryPlan
 from keepstep.core.worker import machine as worker_module
 from keepstep.errors import InvariantError
-from tests.model.model import Model
-from tests.model.world import State
+
+
+class Model(Protocol):
+    """A transition system. Its states have a `key()`, and a violation found during a move in `bad`."""
+
+    decide: Callable[..., RecoveryPlan]
+
+    def start(self) -> Any: ...
+
+    def moves(self, state: Any) -> Iterator[tuple[str, Any, bool]]: ...
+
+    def violation(self, state: Any) -> str: ...
+
+    def is_goal(self, state: Any) -> bool: ...
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +41,7 @@ class SearchResult:
         return f"{self.states} states, {self.goals} goals: {self.violation or 'all invariants hold'}\n{steps}"
 
 
-def explore(model: Model, limit: int = 2_000_000, start: State | None = None) -> SearchResult:
+def explore(model: Model, limit: int = 2_000_000, start: Any = None) -> SearchResult:
     """Search up to `limit` states, from `start` or the initial state.
 
     Visited states are stored as 64-bit hashes.
@@ -36,7 +50,7 @@ def explore(model: Model, limit: int = 2_000_000, start: State | None = None) ->
         return _search(model, limit, start or model.start())
 
 
-def replay(model: Model, trace: Sequence[str]) -> tuple[list[State], str]:
+def replay(model: Model, trace: Sequence[str]) -> tuple[list[Any], str]:
     """Replay a trace as far as the model allows, and return the final states and any violation.
 
     There can be several final states, because different moves can have the same label.
@@ -64,10 +78,10 @@ def _use_planner_of(model: Model) -> Iterator[None]:
         worker_module.compute_plan = original
 
 
-def _search(model: Model, limit: int, start: State) -> SearchResult:
+def _search(model: Model, limit: int, start: Any) -> SearchResult:
     first = start.key()
     parents: dict[int, tuple[int, str] | None] = {first: None}
-    todo: deque[tuple[State, int]] = deque([(start, first)])
+    todo: deque[tuple[Any, int]] = deque([(start, first)])
     goals = 0
 
     def found(violation: str, key: int | None = None, last: str = "") -> SearchResult:
