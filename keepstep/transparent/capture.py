@@ -10,7 +10,7 @@ from typing import cast
 
 from torch.optim import Optimizer
 
-from keepstep.transparent import sandbox, trackers
+from keepstep.transparent import loaders, sandbox, trackers
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, Route, SavedState, Waypoint
@@ -99,6 +99,7 @@ class ScriptState:
 
         `final` is False for a waypoint, whose tensors keep their contents. Raises RestoreError.
         """
+        loaders.before_restore()
         self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
         loss, runs = cast(tuple[object, object], self.heap.restore(image, point.stack()))
         if not sandbox.active():

@@ -18,7 +18,7 @@ from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
 from keepstep.trainer.recovery.recovery import report_inexact, report_received
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.session import Session
-from keepstep.transparent import launch, sandbox
+from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import Record, RecordCodec
@@ -109,6 +109,7 @@ class Replacement:
             session.warming_up, self._restored = False, True
             session.lock.notify_all()
         self._wait_for(lambda: self._recovery.receive is None)
+        report_inexact(session, loaders.after_restore())
         self._on_restored(record)
         return restored
 

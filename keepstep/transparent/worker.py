@@ -14,6 +14,7 @@ from keepstep.core.actions import CheckSpare
 from keepstep.core.events import CensusTaken, ModeChosen, WorkerIdle
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
+from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh
 from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import output, priority
@@ -91,6 +92,9 @@ class Worker:
         session.start()
         session.link.send(ModeChosen(worker=session.worker, mode="transparent"))
         enter_init(session)
+        configure_multiprocessing(
+            os.path.dirname(session.identity.socket_path), session.identity.segment_path
+        )
         torch._dynamo.trace_rules.add("keepstep")  # compiled code calls Keepstep, which must not be traced
         if session.device_type == "cuda":
             configure_nccl(session)
