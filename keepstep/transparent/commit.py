@@ -117,6 +117,7 @@ class Commits:
             if self._progress.resumption_due and self._recovery.settled:
                 self._progress.resumption_due = False
                 report_resumed(session, self._reports)
+            self._recovery.migration.after_update(lambda: self._recovery.settled)
         self._begin_segment()
 
     def finish(self) -> None:
@@ -186,7 +187,7 @@ class Commits:
             return None
         return record
 
-    def _save(self, record: Record, step: int, lineage: str) -> None:
+    def _save(self, record: Record, step: int, lineage: str) -> bool:
         session = self._session
         try:
             self._store.store(record, step, lineage)
@@ -194,9 +195,10 @@ class Commits:
             session.checks.failed(
                 RECORD_CHECK, f"its snapshot of step {step} cannot be stored: {error}", step
             )
-            return
+            return False
         session.backup.wait_for_backup()
         session.checks.held(RECORD_CHECK)
+        return True
 
     def _verify_recovery(self) -> None:
         """After a recovery, check the copied tensors, and look for changes that the lost rank's snapshot missed."""
@@ -227,8 +229,8 @@ class Commits:
             assert generation is not None
             if self._captures:
                 self._verify_recovery()
-            if record is not None:
-                self._save(record, after.step, after.digest)
+            stored = record is not None and self._save(record, after.step, after.digest)
+            self._recovery.migration.before_barrier(restorable=stored)
             self._faults.at("gate")
             if self._try_barrier(generation, final=final):
                 return True

@@ -29,6 +29,7 @@ from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
 from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.migration import MigrationSource
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 
@@ -50,7 +51,9 @@ class RecoveryThread:
         tensors: TensorState,
         faults: Faults,
         progress: Progress,
+        migration: MigrationSource,
     ) -> None:
+        self.migration = migration
         self._session = session
         self._collectives = collectives
         self._tensors = tensors
@@ -114,6 +117,7 @@ class RecoveryThread:
         open_fabric(session, generation)
         assert session.store is not None
         self._tensors.before_rendezvous(session.store)
+        self.migration.before_rendezvous(generation, session.store)
         rendezvous(session, generation)
         self._tensors.after_rendezvous(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
@@ -128,6 +132,7 @@ class RecoveryThread:
     def _vote(self, generation: Generation, vote: Vote) -> None:
         session = self._session
         self._faults.at("vote")
+        self.migration.before_vote(generation)
         if not exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=False):
             return
         with session.lock:
@@ -145,6 +150,8 @@ class RecoveryThread:
                 return
         if course is Course.RECEIVE and self.receive is None:
             self._restart("its state is older than its replicas'")
+        if course is Course.KEEP and self.migration.stale:
+            self._restart("the other ranks have continued its step with a migration target")
         plan = self._collectives.agree(generation, recovery_plan.target, keeps=course is Course.KEEP)
         if session.rank in plan.restart:
             self._restart("it no longer holds the collectives that the replacement needs")

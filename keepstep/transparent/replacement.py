@@ -16,13 +16,13 @@ from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
 from keepstep.trainer.recovery.recovery import report_inexact, report_received
-from keepstep.trainer.runtime import priority
-from keepstep.trainer.runtime.session import Session
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.migration import MigrationTarget
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.warmup import Restored, WarmUp
 
 _FETCH_ATTEMPTS, _FETCH_PAUSE_S = 3, 0.5  # an agent that is busy with a failure may miss a lookup's deadline
@@ -33,7 +33,7 @@ class Replacement:
 
     def __init__(
         self,
-        session: Session,
+        session: TransparentSession,
         script: ScriptState,
         recovery: RecoveryThread,
         codec: RecordCodec,
@@ -46,6 +46,7 @@ class Replacement:
         self._codec = codec
         self._rank = rank
         self._on_restored = on_restored
+        self._migration = MigrationTarget(session, rank) if session.prepare is not None else None
         self._warm_up = WarmUp(script)
         self._newest = self._fetch(None)  # its step may never be committed
         self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
@@ -88,7 +89,8 @@ class Replacement:
         """Join the job if necessary, and wait for the recovery plan."""
         session = self._session
         if not session.joined:
-            priority.restore_priority()
+            if self._migration is not None:
+                self._migration.await_switch()
             self._recovery.start()
             session.groups.set_state(poisoned=True)
             session.join()

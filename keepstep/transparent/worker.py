@@ -17,7 +17,7 @@ from keepstep.core.worker.events import Connected
 from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh
 from keepstep.trainer.recovery.spare_check import SpareCheck
-from keepstep.trainer.runtime import output, priority
+from keepstep.trainer.runtime import output
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.faults import Faults, read_check_faults
 from keepstep.trainer.runtime.progress import Progress
@@ -27,6 +27,7 @@ from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.commit import Commits
+from keepstep.transparent.migration import MigrationSource
 from keepstep.transparent.records import RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.replacement import Replacement
@@ -62,7 +63,7 @@ class Worker:
             progress.resumption_due = generation.number > 0
             self._start_fresh(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
-        recovery = RecoveryThread(session, collectives, tensors, faults, progress)
+        recovery = RecoveryThread(session, collectives, tensors, faults, progress, MigrationSource(session))
         self._commits = Commits(
             session,
             script,
@@ -110,7 +111,6 @@ class Worker:
         if generation is not None:
             return rank_in(session, generation)
         assert session.prepare is not None
-        priority.deprioritize()
         return session.prepare.rank
 
     def _start_fresh(self, generation: Generation) -> None:

@@ -35,6 +35,20 @@ COPY_WAIT_S = 0.05
 MAX_COPY_WAITS = 3
 
 
+def all_sources_ready(session: Session, plan: Generation, step: int) -> bool:
+    """Publish that this source can switch after `step`, and return whether all sources of the plan can."""
+    store = session.store
+    if len(plan.donors) == 1:
+        return True
+    if store is None:
+        return False
+    try:
+        store.set(f"held/{plan.number}/{step}/{session.worker}", b"1")
+        return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
+    except (RuntimeError, OSError, ProtectionError):
+        return False  # the store was aborted; the cause is reported elsewhere
+
+
 class MigrationKeys:
     """The keys under which a source offers data to one target."""
 
@@ -126,7 +140,7 @@ class MigrationSource:
             self._await_copy(step)
         if self._forced:
             session.dispatch(PlanDue(number=plan.number, step=None))
-        elif self._held_step == step and self._all_hold(plan, step):
+        elif self._held_step == step and all_sources_ready(session, plan, step):
             session.dispatch(PlanDue(number=plan.number, step=step))
 
     def _await_copy(self, step: int) -> None:
@@ -136,19 +150,6 @@ class MigrationSource:
             self._waits_left -= 1
             with self._reported:
                 self._reported.wait_for(lambda: self._held_step == step or self._forced, COPY_WAIT_S)
-
-    def _all_hold(self, plan: Generation, step: int) -> bool:
-        """Publish that this source's target is ready, and return whether all targets of the plan are."""
-        store = self._session.store
-        if len(plan.donors) == 1:
-            return True
-        if store is None:
-            return False
-        try:
-            store.set(f"held/{plan.number}/{step}/{self._session.worker}", b"1")
-            return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
-        except (RuntimeError, OSError, ProtectionError):
-            return False  # the store was aborted; the cause is reported elsewhere
 
     def after_barrier(self, passed: int, recorder: Recorder, final_barriers: int) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.

@@ -1,0 +1,175 @@
+"""Planned migration in transparent mode: a recovery that begins at a commit point, while the source is alive.
+
+The target warms up like any replacement while training continues. Once it is ready, the source signals the planned
+generation in a commit barrier, and all ranks switch after that update. The source stops there and serves its tensors.
+The target restores the snapshot of that commit point, so every segment runs exactly once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.core.actions import Announce, Prepare, Release, ServeMigration
+from keepstep.core.events import MigrationSourceReady, MigrationTargetReady
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import PlanDue
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
+from keepstep.trainer.distributed.store import AgentStore, StoreAborted
+from keepstep.trainer.migration.source import all_sources_ready
+from keepstep.trainer.runtime import priority
+from keepstep.transparent.session import TransparentSession
+from keepstep.wire.shared_memory import Phase
+
+_SWITCHED_KEY = "switched"  # in the planned generation's store
+_POLL_S = 0.25  # how often a target that waits for the switch looks for an announcement
+
+
+class MigrationSource:
+    """A rank's part in its own migration.
+
+    Attributes:
+        stale: This worker has been a donor in the middle of a segment. It must not resume that segment,
+            because the ranks may have recomputed results that only it had.
+    """
+
+    def __init__(self, session: TransparentSession) -> None:
+        self._session = session
+        self._target: int | None = None  # requested, and not answered yet
+        self._restorable = False
+        self._paused = False
+        self.stale = False
+        session.subscribe(ServeMigration, self._on_request)
+        session.watchers.append(self._exit_if_released)
+
+    # ---- the listener thread --------------------------------------------------------------------
+
+    def _on_request(self, request: ServeMigration) -> None:
+        with self._session.lock:
+            self._target = request.target
+            self._answer()
+
+    def _answer(self) -> None:
+        """Let the target start, once there is a snapshot for its warm-up."""
+        session = self._session
+        if self._target is not None and self._restorable:
+            target, self._target = self._target, None
+            session.link.send(MigrationSourceReady(worker=session.worker, target=target, address=""))
+
+    def _exit_if_released(self, message: Any) -> None:
+        """Exit before the training thread wakes up and runs the rest of a script that the target has run."""
+        session = self._session
+        generation = session.machine.generation
+        if isinstance(message, Release) and generation is not None and session.worker in generation.donors:
+            session.terminate("its rank has migrated, and the job has finished", status=0)
+
+    # ---- the training thread --------------------------------------------------------------------
+
+    def before_barrier(self, *, restorable: bool) -> None:
+        """Signal a pending switch in the coming barrier, if every source has stored its snapshot."""
+        session = self._session
+        with session.lock:
+            self._restorable = restorable
+            self._answer()
+            plan, step = session.machine.planned, session.machine.step_count
+        is_source = plan is not None and session.worker in plan.donors
+        if plan is not None and is_source and restorable and all_sources_ready(session, plan, step):
+            session.dispatch(PlanDue(number=plan.number, step=step))
+
+    def after_update(self, may_continue: Callable[[], bool]) -> None:
+        """Wait until this worker is known to run the next segment. Hold the lock from `BlockEnded` on.
+
+        A donor waits here until it is retired, or until it gets its rank back because the target was lost.
+        """
+        session = self._session
+        self.stale = False
+        if may_continue():
+            return
+        self._paused = True
+        session.segment.enter(Phase.WAITING)
+        session.lock.wait_for(lambda: may_continue() or session.released)
+        session.segment.enter(Phase.STEP)
+        self._paused = False
+
+    # ---- the recovery thread --------------------------------------------------------------------
+
+    def before_rendezvous(self, generation: Generation, store: AgentStore) -> None:
+        """Call the targets into a planned generation."""
+        if generation.planned and self._session.worker in generation.donors:
+            store.set(_SWITCHED_KEY, b"1")
+
+    def before_vote(self, generation: Generation) -> None:
+        """Note whether the ranks may go on without results that this worker holds."""
+        with self._session.lock:
+            self.stale |= self._session.worker in generation.donors and not self._paused
+
+
+class MigrationTarget:
+    """Keeps a worker that warms up as `rank` out of the job until the switch."""
+
+    def __init__(self, session: TransparentSession, rank: int) -> None:
+        self._session = session
+        self._rank = rank
+        priority.deprioritize()
+        with session.lock:
+            session.watchers.append(self._on_message)
+            self._check_assignment(session.announced)
+
+    def _on_message(self, message: Any) -> None:
+        if self._session.joined:
+            return
+        if isinstance(message, Announce) and not message.ahead:
+            self._check_assignment(message.generation)
+        elif isinstance(message, Prepare):
+            self._check_rank(message.rank)
+
+    def _check_assignment(self, generation: Generation | None) -> None:
+        """Stop yielding the CPU once the ranks wait for this worker."""
+        if generation is not None and (rank := generation.rank_of(self._session.worker)) is not None:
+            self._check_rank(rank)
+            priority.restore_priority()
+
+    def _check_rank(self, rank: int) -> None:
+        if rank != self._rank:
+            reason = f"it is needed for rank {rank}, but has run the script as rank {self._rank}"
+            self._session.terminate(reason, status=EXIT_RESTART_IN_PLACE)
+
+    def await_switch(self) -> None:
+        """Report that the warm-up is done, and return when there is a generation to join.
+
+        The controller and the orphan timeout bound this wait.
+        """
+        session, answered = self._session, None
+        session.segment.enter(Phase.WAITING)
+        with session.lock:
+            while self._is_waiting() and session.plan is None:
+                if session.prepare is not answered:  # each recovery restarts the migration
+                    answered = session.prepare
+                    session.link.send(MigrationTargetReady(worker=session.worker, rank=self._rank))
+                session.lock.wait()
+        priority.restore_priority()
+        switched = session.plan is not None and self._await_source(session.plan)
+        with session.lock:
+            if switched and session.announced is None:
+                session.announced = session.plan
+            while self._is_waiting():
+                session.lock.wait()
+            self._check_assignment(session.announced)
+
+    def _await_source(self, plan: Generation) -> bool:
+        """Return whether a source has entered `plan`. Joining earlier would time out during a long segment."""
+        with contextlib.closing(AgentStore(f"g{plan.number}/")) as store, contextlib.suppress(StoreAborted):
+            if self._is_waiting():
+                store.connect(self._session.directory.dial_store(plan))
+            while self._is_waiting():
+                with contextlib.suppress(TimeoutError):
+                    store.get_within(_SWITCHED_KEY, _POLL_S)
+                    return True
+        return False  # a source that cannot reach the store reports that, which leads to an announcement
+
+    def _is_waiting(self) -> bool:
+        session = self._session
+        if session.released:
+            session.terminate("the job has finished", status=0)
+        return session.announced is None
