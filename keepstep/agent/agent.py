@@ -43,6 +43,7 @@ from keepstep.core.detection.hangs import Suspicion
 from keepstep.core.events import Event, UsageRejected, WorkerExited
 from keepstep.core.process_status import describe_status
 from keepstep.errors import ProtectionError, UsageError, WireError
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     AgentHello,
@@ -141,7 +142,7 @@ class Agent:
 
     @property
     def can_drain(self) -> bool:
-        """False while its workers run a script that has not called `keepstep.init()`."""
+        """False while its workers run a script that has not chosen a mode."""
         started = self._announcements.newest is not None
         return self.joined and (started or all(map(self._workers.is_spare, self._workers.living())))
 
@@ -343,6 +344,7 @@ class Agent:
                 rank=action.rank,
                 master_addr=action.master_addr,
                 restart_count=action.restart_count,
+                bootstrap=action.bootstrap,
             )
         except (UsageError, OSError) as error:
             self._controller.send(UsageRejected(worker=action.worker, message=str(error)))
@@ -350,7 +352,9 @@ class Agent:
             return
         self._notify(f"worker {action.worker} started on slot {action.slot}: {action.reason}", "info")
         self._adoption.save(immediately=True)
-        self._console_router.follow(action.worker, action.slot, action.rank)
+        self._console_router.follow(
+            action.worker, action.slot, action.rank, warms_up=action.bootstrap == "spare"
+        )
 
     def _announce(self, announce: Announce) -> None:
         self._diagnostics.announced(announce)
@@ -382,7 +386,7 @@ class Agent:
 
     def _worker_exited(self, worker: Worker, event: WorkerExited) -> None:
         self._controller.send(event)
-        failed = event.status != 0 and not self._stopping
+        failed = event.status not in (0, EXIT_RESTART_IN_PLACE) and not self._stopping
         expected = worker.killed_on_purpose or self._announcements.exit_expected(worker.number)
         if failed and not expected and not (event.gone and worker.dying):
             self._tasks.spawn(self._diagnostics.record_death(worker, event), wanted=True)

@@ -1,17 +1,33 @@
-"""Check, without running it, whether a script calls `keepstep.init()`.
+"""Find out what can be known about a script's mode without running it.
 
-If it does, spares start together with the ranks. Otherwise they start when a rank has made the call, which may be
-in an imported module.
+If it calls `keepstep.init()`, spares start together with the ranks. Otherwise they start when a rank has chosen
+the mode, which may happen in an imported module.
 """
 
 from __future__ import annotations
 
 import ast
+import re
+import shutil
 import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
 MAX_SCRIPT_BYTES = 4 << 20
+_MAX_SHEBANG_BYTES = 256
+_PYTHON = re.compile(r"python[\d.]*")
+
+
+def is_python_program(program: str) -> bool:
+    """Return whether an executable is a Python interpreter, or a script whose first line names one."""
+    if _PYTHON.fullmatch(Path(program).name):
+        return True
+    try:
+        with open(shutil.which(program) or program, "rb") as file:
+            line = file.readline(_MAX_SHEBANG_BYTES)
+    except OSError:
+        return False
+    return line.startswith(b"#!") and b"python" in line
 
 
 def calls_init(script: Path) -> bool:

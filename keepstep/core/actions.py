@@ -32,7 +32,6 @@ class StartWorker:
     Attributes:
         bootstrap: How it prepares for transparent mode. "rank" installs the hooks, "restart" also waits for
             its rank before the script starts, and "spare" also enters the sandbox. Empty: not at all.
-        launch_age_s: For a "spare", the time since all ranks were last started.
     """
 
     worker: int
@@ -43,7 +42,6 @@ class StartWorker:
     master_addr: str = ""
     restart_count: int = 0
     bootstrap: Literal["", "rank", "restart", "spare"] = ""
-    launch_age_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -28,7 +28,7 @@ from keepstep.client.views.status import MAX_ROWS, draw_table, progress_line
 from keepstep.config import gpu_count, numa
 from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import NodeOptions, RunOptions
-from keepstep.config.script_scan import calls_init
+from keepstep.config.script_scan import calls_init, is_python_program
 from keepstep.config.settings import STOP_SIGNALS
 from keepstep.controller import resume
 from keepstep.controller.api.app import build_app
@@ -174,6 +174,7 @@ class _Job:
         )
         spec = _spec(options) if resumed is None else resumed.spec
         config = replace(_machine_config(options), job=spec.job)
+        self._mode = _expected_mode(config)
         self._entries = () if resumed is None else resumed.entries
         self.controller = Controller(
             machine=JobMachine(config) if resumed is None else resumed.machine(config),
@@ -206,7 +207,7 @@ class _Job:
             log_line(warning, "warning")
         job = self.controller.spec.job
         size = f"{counted(options.world_size, 'rank')}, {counted(options.spares, 'spare')}"
-        log_line(f"job {job}: {size}, run directory {self._run_dir.path}")
+        log_line(f"job {job}: {size}, {self._mode}, run directory {self._run_dir.path}")
         if self._resumed is not None:
             count = len(self._resumed.entries)
             log_line(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
@@ -386,7 +387,33 @@ def slurm_backend(options: RunOptions, run_dir: RunDirectory, url: str, job: str
     )
 
 
+def _obstacle_to_transparent_mode(options: RunOptions) -> str:
+    if not options.transparent:
+        return "--no-transparent is set"
+    if options.mode == "observe":
+        return "--mode observe excludes transparent mode"
+    if options.launch == "program" and not is_python_program(options.script):
+        return (
+            f"transparent mode needs a Python script, because a spare would repeat the side effects of "
+            f"{options.script} (move keepstep run into it, in place of python or torchrun)"
+        )
+    return ""
+
+
+def _expected_mode(config: JobConfig) -> str:
+    """Name the mode in the start-up line. The controller logs it again once a worker has chosen it."""
+    if config.expects_init:
+        return "model-aware mode"
+    return (
+        "transparent mode unless the script calls keepstep.init()"
+        if config.transparent
+        else "transparent mode off"
+    )
+
+
 def _machine_config(options: RunOptions) -> JobConfig:
+    expects_init = options.launch == "script" and calls_init(Path(options.script))
+    obstacle = _obstacle_to_transparent_mode(options)
     optional: dict[str, Any] = {} if options.max_restarts is None else {"max_restarts": options.max_restarts}
     return JobConfig(
         world_size=options.world_size,
@@ -405,7 +432,12 @@ def _machine_config(options: RunOptions) -> JobConfig:
         replace_unit=options.replace_unit,
         policy=options.policy,
         default_restart_budget=options.max_restarts is None,
-        expects_init=options.launch == "script" and calls_init(Path(options.script)),
+        expects_init=expects_init,
+        transparent=not expects_init and not obstacle,
+        not_transparent_because="" if expects_init else obstacle,
+        require_protection=options.require_protection,
+        drill_interval_s=options.drill_interval_s,
+        setup_timeout_s=options.timeouts.get("setup", RULES["setup"].minimum_s),
         **optional,
     )
 

@@ -14,7 +14,8 @@ import torch._dynamo  # the first optimizer takes half a second to import it: a 
 import torch.distributed as dist
 
 from keepstep.core.actions import CheckSpare, ServeMigration
-from keepstep.core.events import KeepPerRank, WorkerIdle
+from keepstep.core.events import KeepPerRank, ModeChosen, WorkerIdle
+from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
@@ -35,7 +36,7 @@ from keepstep.trainer.rank_state.recorder import check_per_rank
 from keepstep.trainer.recovery.joining import configure_nccl, connect_new_group, rank_in, start_fresh
 from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
 from keepstep.trainer.recovery.spare_check import SpareCheck
-from keepstep.trainer.runtime import devices, output, priority
+from keepstep.trainer.runtime import devices, mode, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
 from keepstep.trainer.runtime.error_origin import caller_location
@@ -55,10 +56,6 @@ SPAWNED = (
     "keepstep.init() was called in a process spawned by multiprocessing (such as a DataLoader "
     "worker), which imports the script again. Put the training code under `if __name__ == "
     "'__main__':`."
-)
-ALREADY_INITIALIZED = (
-    "torch.distributed is already initialized: call keepstep.init() instead of dist.init_process_group(), "
-    "and before any library that makes that call, such as Accelerate."
 )
 GPUS_UNUSED = 'this machine has GPUs, but run.device is the CPU. To use them, call keepstep.init(backend="auto") or pass backend="cpu:gloo,cuda:nccl"'
 LATE_REPORT = (
@@ -125,6 +122,7 @@ def init(
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
+    mode.choose_model_aware()
     launched = "KEEPSTEP_SOCKET" in os.environ
     if launched:
         # multiprocessing uses the same flag to detect that a new process is still importing the script.
@@ -164,6 +162,7 @@ def _init_protected(
     session.subscribe(ServeMigration, lambda message: migration_source.begin(message.target))
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
     session.start()
+    session.link.send(ModeChosen(worker=session.worker, mode=MODEL_AWARE))
     enter_init(session)
     configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)
     track_schedulers()
@@ -171,7 +170,7 @@ def _init_protected(
         "keepstep"
     )  # compiled code calls Keepstep's groups and hooks, which Dynamo must not trace
     if dist.is_initialized():
-        raise UsageError(ALREADY_INITIALIZED)
+        raise UsageError(mode.ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"
     if session.device_type == "cuda":
         configure_nccl(session)

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
+# First, because transparent mode's hooks are installed when this import ends, and they import the trainer.
+import torch  # noqa: F401
+
 from keepstep.trainer import torch_internals
 
 

@@ -17,14 +17,15 @@ import torch
 import torch.distributed as dist
 
 from keepstep.core.actions import Announce, Release
-from keepstep.core.events import SelfCheckFailed, WorkerIdle
+from keepstep.core.events import ModeChosen, SelfCheckFailed, WorkerIdle
+from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.types import Generation
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer import passthrough
 from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
-from keepstep.trainer.runtime import devices
+from keepstep.trainer.runtime import devices, mode
 from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.peer_client import PeerDirectory
@@ -107,6 +108,7 @@ def init(
     global _current
     if _current is not None:
         raise UsageError("keepstep.init() was called twice in one process: call it once, at the start.")
+    mode.choose_model_aware()
     backend = devices.resolve_backend(backend)
     devices.select_cuda_device(backend)
     if os.environ.get("KEEPSTEP_DISABLE") == "1" or "KEEPSTEP_SOCKET" not in os.environ:
@@ -148,6 +150,7 @@ class _Worker:
         install_status_writer(self._identity.segment_path)
         self._segment.enter(Phase.PARKED)
         self._link.start()
+        self._link.send(ModeChosen(worker=worker, mode=MODEL_AWARE))
         self._link.send(SelfCheckFailed(worker=worker, check=CHECK, reason=REASON))
         self._link.send(WorkerIdle(worker=worker, readiness="warm", pid=os.getpid()))
         while not self._assigned.wait(1.0):  # the agent client exits the process if the agent is lost

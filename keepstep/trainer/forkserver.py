@@ -8,6 +8,7 @@ initialized before the fork.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -19,6 +20,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.trainer.runtime.forked_exit import keep_inherited, run_and_exit
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, recording_rank_reads
 from keepstep.trainer.runtime.script_runner import run, set_proc_cmdline
@@ -26,6 +28,8 @@ from keepstep.trainer.runtime.spare_start import wait_for_rank
 
 MAX_REQUEST_BYTES = 1 << 20  # the socket's own limit is lower
 KEEPSTEP_MODULES = ("keepstep.trainer.api",)  # every protected script imports these
+# Transparent mode is built on this package, so it is loaded by name.
+BOOTSTRAP, HOOKS = "keepstep.transparent.bootstrap", "keepstep.transparent.hooks"
 
 
 def serve(agent: socket.socket) -> dict[str, Any]:
@@ -91,6 +95,13 @@ def _cuda_is_initialized() -> bool:
     return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # fails before cuInit
 
 
+def preload_transparent_mode() -> None:
+    """Import what a worker needs in transparent mode. If that fails, the worker finds out and reports it."""
+    with contextlib.suppress(Exception):
+        importlib.import_module(BOOTSTRAP)
+        importlib.import_module(HOOKS)
+
+
 def main(agent: socket.socket, modules: str) -> None:
     """Import `modules`, report readiness and serve fork requests. In a child, run the worker's command."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -107,6 +118,7 @@ def main(agent: socket.socket, modules: str) -> None:
             if _cuda_is_initialized():
                 agent.send(json.dumps({"unsafe": f"importing {name} initializes CUDA"}).encode())
                 return
+    preload_transparent_mode()
     gc.freeze()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
     agent.send(json.dumps({"ready": True}).encode())
@@ -118,6 +130,8 @@ def main(agent: socket.socket, modules: str) -> None:
             "remove it from --preload",
             file=sys.stderr,
         )
+    if BOOTSTRAP_VARIABLE in os.environ:
+        run_and_exit(lambda: importlib.import_module(BOOTSTRAP).run(request["command"]), inherited)
     if "KEEPSTEP_SOCKET" in os.environ and "RANK" not in os.environ:
         guard_rank_variables(wait_for_rank)
     run_and_exit(lambda: run(request["command"]), inherited)

@@ -33,6 +33,7 @@ def main(path: str, modules: str) -> None:
             "torch.distributed.fsdp",
         ):
             importlib.import_module(name)
+        forkserver.preload_transparent_mode()
         gc.collect()
         gc.freeze()
         if os.fork() == 0:

@@ -20,6 +20,7 @@ from keepstep.agent.tasks import tick
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce
+from keepstep.core.state.launch import WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.wire.messages import JobSpec
 
@@ -75,8 +76,9 @@ class _Visibility(enum.Enum):
 class _Tail:
     """Reads complete lines from a growing file."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, warms_up: bool = False) -> None:
         self._path = path
+        self._warming_up = warms_up
         self._name = str(path)
         self._offset = 0
         self._partial = bytearray()
@@ -88,7 +90,16 @@ class _Tail:
         self._offset = self._size()
 
     def lines(self) -> Iterator[bytes]:
-        """Yield the new complete lines without line endings. A partial line is buffered."""
+        """Yield the new complete lines without line endings, except a warm-up's. A partial line is buffered."""
+        if self._warming_up and self._size() - self._offset > MAX_BACKLOG_BYTES:
+            self._warming_up = False  # its end may be among the skipped bytes
+        for line in self._all_lines():
+            if not self._warming_up:
+                yield line
+            elif line == WARM_UP_ENDED:
+                self._warming_up = False
+
+    def _all_lines(self) -> Iterator[bytes]:
         size = self._size()
         if size - self._offset > MAX_BACKLOG_BYTES:
             skipped = size - self._offset - MAX_BACKLOG_BYTES
@@ -105,7 +116,7 @@ class _Tail:
 
     def rest(self) -> Iterator[bytes]:
         """Yield the buffered partial line, if any. Call this when no more output will follow."""
-        if self._partial:
+        if self._partial and not self._warming_up:
             yield bytes(self._partial)
             self._partial.clear()
 
@@ -167,9 +178,15 @@ class Console:
             await tick(POLL_INTERVAL_S)
             self.poll()
 
-    def follow(self, worker: int, slot: int, *, from_now: bool = False) -> None:
-        """Follow a worker, holding its output until its role is known. `from_now` skips existing output."""
-        tails = {stream: _Tail(log_path(self._run_dir, worker, stream)) for stream in STREAMS}
+    def follow(self, worker: int, slot: int, *, from_now: bool = False, warms_up: bool = False) -> None:
+        """Follow a worker, holding its output until its role is known.
+
+        `from_now` skips existing output. `warms_up` hides the output that precedes `WARM_UP_ENDED`, in which a
+        replacement repeats the start of the script.
+        """
+        tails = {
+            stream: _Tail(log_path(self._run_dir, worker, stream), warms_up=warms_up) for stream in STREAMS
+        }
         if from_now:
             for tail in tails.values():
                 tail.skip()
@@ -296,10 +313,10 @@ class ConsoleRouter:
             self._console = Console(self._config.console, run_dir, spec.tee, spec.redirects)
         return self._console
 
-    def follow(self, worker: int, slot: int, rank: int | None = None) -> None:
+    def follow(self, worker: int, slot: int, rank: int | None = None, *, warms_up: bool = False) -> None:
         """Follow a new worker. If it has a rank, show its output from the first line."""
         if self._console is not None:
-            self._console.follow(worker, slot)
+            self._console.follow(worker, slot, warms_up=warms_up)
             if rank is not None:
                 self._console.promoted(worker, rank, 0, fresh=True)
 

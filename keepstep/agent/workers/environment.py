@@ -10,6 +10,7 @@ from pathlib import Path
 
 from keepstep.core.actions import StartBackfill
 from keepstep.core.devices import visible_devices
+from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 from keepstep.wire.tls import TlsFiles
@@ -27,11 +28,11 @@ _OUTER_LAUNCHER_VARS = (
 )
 _OUTER_LAUNCHER_PREFIX = "TORCHELASTIC_"
 # Launcher settings that workers do not inherit. Workers get the token as KEEPSTEP_TOKEN.
-_LAUNCHER_ONLY_VARS = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK")
+_LAUNCHER_ONLY_VARS = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK", BOOTSTRAP_VARIABLE)
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
-_START_SPARE = (
-    "import sys; sys.path.append(sys.path.pop(0)); from keepstep.trainer.runtime import spare_start; "
-    "sys.path.insert(0, sys.path.pop()); spare_start.main()"
+_STARTER = (
+    "import sys; sys.path.append(sys.path.pop(0)); from {} import main; "
+    "sys.path.insert(0, sys.path.pop()); main()"
 )
 
 
@@ -49,6 +50,7 @@ class WorkerPlacement:
     rank: int | None = None
     master_addr: str = ""
     restart_count: int = 0
+    bootstrap: str = ""
 
 
 def command_line(spec: JobSpec) -> list[str]:
@@ -62,9 +64,15 @@ def command_line(spec: JobSpec) -> list[str]:
             return [spec.script, *spec.args]
 
 
-def spare_command_line(spec: JobSpec) -> list[str]:
-    """Return the command for a worker without a rank. See `keepstep.trainer.runtime.spare_start`."""
-    return [sys.executable, "-u", "-c", _START_SPARE, *command_line(spec)]
+def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str] | None:
+    """Return the command for a worker that runs Keepstep's code before its script, or None if it does not."""
+    if placement.bootstrap:
+        module = "keepstep.transparent.bootstrap"
+    elif placement.rank is None:
+        module = "keepstep.trainer.runtime.spare_start"
+    else:
+        return None
+    return [sys.executable, "-u", "-c", _STARTER.format(module), *command_line(spec)]
 
 
 def worker_environment(
@@ -88,6 +96,8 @@ def worker_environment(
         KEEPSTEP_STACKS=str(placement.stacks),
         KEEPSTEP_RUN_DIR=str(placement.run_dir),
     )
+    if placement.bootstrap:
+        env[BOOTSTRAP_VARIABLE] = placement.bootstrap
     _add_torchrun_variables(env, spec, placement)
     if tls is not None:
         env.update(tls.environment())

@@ -22,7 +22,7 @@ from keepstep.agent.workers.environment import (
     WorkerPlacement,
     command_line,
     forkserver_environment,
-    spare_command_line,
+    starter_command_line,
     worker_environment,
 )
 from keepstep.agent.workers.forkserver import Preloader
@@ -165,6 +165,7 @@ class WorkerPool:
         rank: int | None = None,
         master_addr: str = "",
         restart_count: int = 0,
+        bootstrap: str = "",
     ) -> Worker:
         """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
         if number in self._workers:
@@ -182,6 +183,7 @@ class WorkerPool:
             rank=rank,
             master_addr=master_addr,
             restart_count=restart_count,
+            bootstrap=bootstrap,
         )
         try:
             process = self._spawn(spec, placement)
@@ -331,11 +333,11 @@ class WorkerPool:
         command = command_line(spec)
         try:
             server = self._preloader.server
-            if placement.rank is None and server is None:
+            if server is None and (starter := starter_command_line(spec, placement)):
                 program = os.path.join(spec.working_dir, command[0]) if os.sep in command[0] else command[0]
                 if shutil.which(program) is None:
                     raise UsageError(f"cannot run {command[0]!r}: No such file, or it is not executable")
-                command = spare_command_line(spec)
+                command = starter
             process = (Process.start if server is None else partial(Process.fork, server))(
                 command,
                 worker_environment(spec, placement, self._token, tls=self._tls),

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.process_status import OUT_OF_MEMORY
+from keepstep.core.state.incident import SCRIPT_ERROR
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -120,6 +121,7 @@ class Classification:
         because: The evidence for the cause.
         counted: It counts as a failure.
         supported: The guarantee covers it.
+        unverified: Why a recovery in transparent mode is not known to be exact. It still counts as resolved.
         wasted_gpu_s: Assumes one GPU per rank.
         at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
             If `steps_lost` is also 0, an unknown number of steps was lost.
@@ -132,6 +134,7 @@ class Classification:
     counted: bool
     supported: bool
     resolved: bool
+    unverified: str
     steps_lost: int
     steps_recomputed: int
     stalled_s: float
@@ -149,7 +152,8 @@ def classify(record: FailureRecord) -> Classification:
     if outcome in (Outcome.LOST, Outcome.OBSERVED):
         lost = max(lost, int(record.end.get("steps", 0)))
     stalled_s = float(record.incident.get("total_s") or 0.0)
-    exact = bool(record.incident.get("bit_exact", True))
+    unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
+    exact = bool(record.incident.get("bit_exact", True) or unverified)
     denied = any(one.get("resolved") is False for one in record.corrections)
     return Classification(
         cause=cause,
@@ -163,6 +167,7 @@ def classify(record: FailureRecord) -> Classification:
         and again <= MAX_RECOMPUTED
         and exact
         and not denied,
+        unverified=unverified,
         steps_lost=lost,
         steps_recomputed=again,
         stalled_s=stalled_s,
@@ -242,6 +247,8 @@ def _cause(record: FailureRecord) -> Finding:
             confidence,
             f"{record.health.get('source')}: {record.health.get('kind')} {record.health.get('detail', '')}",
         )
+    if (record.incident.get("evidence") or {}).get(SCRIPT_ERROR):
+        return Cause.SOFTWARE, HIGH, str(record.incident.get("reason", ""))
     if (again := _repeated_failure(record)) is not None:
         return again
     for line in record.kernel:

@@ -39,8 +39,10 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.forget_shards()
         state.divergence = ""
         state.comparisons = ComparisonState()
+        state.verification = state.verification.after_restart()
     state.resumed, state.failure_report, state.waiting = set(), None, None
     state.gather_until_s = state.idle_until_s = None
+    state.unrestorable = ""
     if state.incident is not None:
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())

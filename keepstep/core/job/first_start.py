@@ -1,7 +1,8 @@
 """The first start of a job: workers get their ranks up front, as under torchrun.
 
-Until a worker calls `keepstep.init()` there is no generation. A script that never calls it runs to its end in
-this state, unprotected: the job succeeds when every rank exits with 0, and fails when one does not.
+Until a worker chooses a mode, by calling `keepstep.init()` or `init_process_group`, there is no generation. A
+script that never does runs to its end in this state, unprotected: the job succeeds when every rank exits with 0,
+and fails when one does not.
 """
 
 from __future__ import annotations
@@ -9,16 +10,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.process_status import describe_status, exit_code_of
+from keepstep.core.recovery.protection import why_no_mode
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker
 from keepstep.exit_codes import EXIT_USAGE
 
 NOTICE_S = 10.0
-NOTICE = (
-    "no rank has called keepstep.init(): until one does, the job runs unprotected, as under torchrun, "
-    "and spares are not used"
-)
+NOTICE = "until it does, the job runs unprotected, as under torchrun, and spares are not used"
 
 
 def assign_ranks(state: JobState, now_s: float) -> None:
@@ -31,7 +30,8 @@ def assign_ranks(state: JobState, now_s: float) -> None:
     if len(slots) < config.world_size or members.for_spares(*slots[-1]):
         return
     if not launch.restart_count:
-        launch.notice_at_s = now_s + (config.wait_log_interval_s if config.expects_init else NOTICE_S)
+        expected = config.expects_init or config.transparent  # imports alone can take longer than NOTICE_S
+        launch.notice_at_s = now_s + (config.wait_log_interval_s if expected else NOTICE_S)
     launch.ranks = {members.next_number + rank: rank for rank in range(config.world_size)}
     launch.master_addr = state.nodes[slots[0][0]].peer.rpartition(":")[0].strip("[]")
     body = {"master_addr": launch.master_addr, "restart_count": launch.restart_count}
@@ -39,7 +39,7 @@ def assign_ranks(state: JobState, now_s: float) -> None:
 
 
 def before_init(state: JobState) -> bool:
-    """Return whether the ranks are running and no worker has called `keepstep.init()`."""
+    """Return whether the ranks are running and no worker has chosen a mode."""
     members = state.members
     launch = members.launch
     if state.generations or not launch.ranks:
@@ -51,7 +51,7 @@ def before_init(state: JobState) -> bool:
 
 
 def runs_unprotected(state: JobState) -> bool:
-    """Return whether to assume that the script never calls `keepstep.init()`. No more workers may start then."""
+    """Return whether to assume that the script never chooses a mode. No more workers may start then."""
     return (not state.config.expects_init or state.members.launch.exited_without_init) and before_init(state)
 
 
@@ -66,11 +66,15 @@ def supervise(state: JobState, now_s: float) -> bool:
         launch.relaunching, launch.ranks = False, {}
         return True
     ended = [worker for worker in members.inactive() if worker.number in launch.ranks]
+    failed = [worker for worker in ended if worker.status != 0]
+    if failed and state.transparent:
+        _fail_or_relaunch(state, failed[0], now_s)
+        return state.over is None and supervise(state, now_s)
     if not before_init(state):
         for worker in ended:
             if worker.status == 0:
                 reason = (
-                    f"{_name(state, worker)} exited without calling keepstep.init(), although other ranks "
+                    f"{_name(state, worker)} exited without calling {init_call(state)}, although other ranks "
                     "call it"
                 )
                 state.end(EXIT_USAGE, reason, now_s, by="usage")
@@ -78,23 +82,24 @@ def supervise(state: JobState, now_s: float) -> bool:
     unprotected = runs_unprotected(state)
     if launch.notice_at_s is not None and (now_s >= launch.notice_at_s or launch.exited_without_init):
         launch.notice_at_s = None
-        state.log(NOTICE, "warning")
+        state.log(f"{why_no_mode(state)}: {NOTICE}", "warning")
     if not unprotected:
         return True
     state.waiting, state.idle_until_s = None, launch.notice_at_s
-    if failed := [worker for worker in ended if worker.status != 0]:
+    if failed:
         _fail_or_relaunch(state, failed[0], now_s)
         return state.over is None and supervise(state, now_s)
     if len(ended) == len(launch.ranks):
-        state.end(0, "all ranks have finished, without calling keepstep.init()", now_s)
+        state.end(0, f"all ranks have finished, unprotected: {why_no_mode(state)}", now_s)
     return False
 
 
 def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
     """As under torchrun, ranks are restarted only if --max-restarts asks for it."""
     launch, config = state.members.launch, state.config
+    when = " before it reached keepstep.init()" if config.expects_init else ""
     reason = (
-        f"{_name(state, worker)} {describe_status(worker.status)} before it reached keepstep.init(): "
+        f"{_name(state, worker)} {describe_status(worker.status)}{when}: "
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:
@@ -106,6 +111,11 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
     state.log(f"{reason}; restarting all ranks ({launch.restart_count} of {config.max_restarts})", "warning")
     for other in state.members.active():
         state.kill(other.number, reason, config.stop_grace_s)
+
+
+def init_call(state: JobState) -> str:
+    """Name the call with which this job's script joins it."""
+    return "init_process_group" if state.transparent else "keepstep.init()"
 
 
 def in_rank_order(state: JobState, candidates: Sequence[Worker]) -> list[Worker]:

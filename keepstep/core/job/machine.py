@@ -30,6 +30,8 @@ from keepstep.core.events import (
     BackfillEnded,
     BackupMissed,
     BackupRegained,
+    CensusTaken,
+    DrillFinished,
     Event,
     FailureReported,
     FingerprintTaken,
@@ -40,6 +42,7 @@ from keepstep.core.events import (
     LinkMeasured,
     MigrationSourceReady,
     MigrationTargetReady,
+    ModeChosen,
     NodeProgressed,
     NodeRecoveryPlanned,
     NodeResumed,
@@ -50,6 +53,7 @@ from keepstep.core.events import (
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaEvent,
+    RestoreFailed,
     Resumed,
     ScriptEnded,
     ScriptFailed,
@@ -68,6 +72,7 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.batching import as_batch
+from keepstep.core.job.modes import mode_chosen, transparent_mode_unavailable
 from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
     advance_published,
@@ -84,8 +89,10 @@ from keepstep.core.job.snapshot import snapshot
 from keepstep.core.policy.actions import evaluate_deferred_signals, signal_seen
 from keepstep.core.process_status import describe_status
 from keepstep.core.recovery.backups import backup_missed, backup_regained
-from keepstep.core.recovery.protection import fingerprint_taken, self_check_failed, self_check_passed
+from keepstep.core.recovery.protection import STARTUP, fingerprint_taken, self_check_failed, self_check_passed
+from keepstep.core.recovery.restoring import awaits_replacement, restore_failed
 from keepstep.core.recovery.rules import advance, next_deadline_s
+from keepstep.core.recovery.verification import census_taken, drill_finished
 from keepstep.core.recovery.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.replicas.divergence import handle_replica_event
 from keepstep.core.replicas.rules import replicas, state_described
@@ -212,6 +219,16 @@ class JobMachine:
                     state_size_learned(state, now_s)
             case _ if isinstance(event, ReplicaEvent):
                 handle_replica_event(state, event, now_s)
+            case ModeChosen():
+                mode_chosen(state, event, now_s)
+            case CensusTaken():
+                census_taken(state, event)
+            case DrillFinished():
+                drill_finished(state, event, now_s)
+            case RestoreFailed():
+                restore_failed(state, event, now_s)
+            case SelfCheckFailed() if event.check == STARTUP:
+                transparent_mode_unavailable(state, event)
             case SelfCheckFailed():
                 self_check_failed(state, event)
             case SelfCheckPassed():
@@ -334,7 +351,7 @@ class JobMachine:
             return
         advance_published(state, event.worker, event.published)
         if state.is_member(event.worker) and (
-            _is_expected_stall(state, event) or waits_for_last_copy(state, event, now_s)
+            _is_expected_stall(state, event, now_s) or waits_for_last_copy(state, event, now_s)
         ):
             return
         if state.config.observe:
@@ -397,11 +414,13 @@ class JobMachine:
             state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")
 
 
-def _is_expected_stall(state: JobState, event: WorkerSuspected) -> bool:
-    """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start.
+def _is_expected_stall(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
+    """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start or warm up.
 
     Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is
     really hung, its agent reports it again in the next generation.
     """
-    waits = state.waiting is not None and bool(state.gone())
+    waits = (state.waiting is not None and bool(state.gone())) or awaits_replacement(
+        state, event.worker, now_s
+    )
     return waits and event.evidence.get("state") != STOPPED

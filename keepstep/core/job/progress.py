@@ -35,7 +35,7 @@ def advance_published(state: JobState, worker: int, published: int) -> None:
     if not state.is_member(worker) or published <= state.published:
         return
     state.published = published
-    if not state.setup_over and published >= state.config.setup_steps:
+    if not state.setup_over and published >= state.setup_steps:
         assert state.newest is not None
         state.setup_over = True
         # A restarted controller must know that ranks may be replaced from now on.
@@ -161,10 +161,11 @@ def _finish_recovery(state: JobState, step: int, now_s: float) -> None:
         retire_donors(state)
         return
     total_s = incident.total_s() or 0.0
+    doubt = f"; unverified: {incident.unverified}" if incident.unverified and incident.bit_exact else ""
     state.log(
         f"incident {incident.number} resolved ({incident.resolution}) after {total_s:.3f} s: training "
         f"resumed at step {step}; committed steps lost {incident.steps_lost}, steps recomputed "
-        f"{incident.steps_recomputed}"
+        f"{incident.steps_recomputed}{doubt}"
     )
     retire_donors(state)
     log_replicas(state)

@@ -78,6 +78,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
         state.restarting, state.published, state.setup_over = False, 0, False
         state.replicas = ReplicaTable(state.config.world_size)
         state.divergence = ""
+        state.verification = state.verification.after_restart()
 
 
 def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
@@ -90,6 +91,16 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             launch, first = state.members.launch, int(body["first_worker"])
             launch.ranks = {first + rank: rank for rank in range(state.config.world_size)}
             launch.master_addr, launch.restart_count = str(body["master_addr"]), int(body["restart_count"])
+        case "mode":
+            state.members.launch.mode, state.members.launch.init_called = str(body["mode"]), True
+        case "obstacle":
+            state.members.launch.obstacle = str(body["reason"])
+        case "verification":
+            state.verification.restore(body, state.config.world_size)
+        case "in_place":
+            state.in_place[int(body["worker"])] = (
+                None if body["successor"] is None else int(body["successor"])
+            )
         case "node":
             name = str(body["node"])
             labels = {str(key): str(value) for key, value in body["labels"].items()}
@@ -145,7 +156,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
         case "state":
             state.replicas = ReplicaTable.load(body)
         case "setup_over":
-            state.setup_over, state.published = True, state.config.setup_steps
+            state.setup_over, state.published = True, state.setup_steps
 
 
 def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:

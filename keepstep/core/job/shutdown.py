@@ -9,9 +9,13 @@ from keepstep.core.detection.step_mismatch import diagnose_truncation
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
+from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.process_status import describe_status, exit_code_of
+from keepstep.core.recovery.protection import count_lost_steps
+from keepstep.core.recovery.restart_budget import may_restart_all
 from keepstep.core.recovery.worker_loss import member_lost
 from keepstep.core.scheduling.spare_checks import warmup_failed
+from keepstep.core.state.incident import SCRIPT_ERROR
 from keepstep.core.state.job_state import JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_USAGE
@@ -32,9 +36,23 @@ def advance_shutdown(state: JobState, now_s: float) -> None:
     awaited = state.members.workers.get(ending.awaits) if ending.awaits is not None else None
     if awaited is not None and not awaited.alive:
         code = exit_code_of(awaited.status) or ending.exit_code
-        state.end(code, ending.reason, now_s, by=ending.by)
+        _end_or_restart(state, ending, code, now_s)
     elif now_s >= ending.until_s or (awaited is None and _other_ranks_settled(state)):
-        state.end(ending.exit_code, ending.reason, now_s, by=ending.by)
+        _end_or_restart(state, ending, ending.exit_code, now_s)
+
+
+def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: float) -> None:
+    """End the job for a script's error. In transparent mode --max-restarts covers that too, as in torchrun."""
+    training = not state.restarting and not state.finishing
+    if not (state.transparent and training and may_restart_all(state, now_s)):
+        state.end(code, ending.reason, now_s, by=ending.by)
+        return
+    state.ending, state.last_exit_code = None, code
+    if state.incident is None:
+        incident = state.open_incident("death", ending.reason, now_s, None, None)
+        incident.evidence[SCRIPT_ERROR] = ending.by == "script"
+    count_lost_steps(state)
+    restart_all_ranks(state, "rollback", ending.reason, now_s)
 
 
 def _release_survivors(state: JobState) -> None:
@@ -146,6 +164,10 @@ def _rank_exit(state: JobState, rank: int) -> _RankExit:
     if not code:
         return _RankExit()
     who = f"rank {rank} (worker {worker.number}) {describe_status(worker.status)}"
+    if state.transparent and (worker.status is None or worker.status < 0):
+        return _RankExit(text=f"{who} after its script had ended")  # it had reached the barrier at exit
+    if state.transparent:
+        return _RankExit(exit_code=code, text=who)
     if worker.finished:
         return _RankExit(exit_code=code, text=f"{who} after its training loop ended")
     if worker.phase == DONE_PHASE:

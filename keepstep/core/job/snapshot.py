@@ -8,6 +8,7 @@ from typing import Any
 
 from keepstep.core.recovery.backups import ranks_without_backup
 from keepstep.core.recovery.protection import protection
+from keepstep.core.recovery.verification import verification_status
 from keepstep.core.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
@@ -84,6 +85,8 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "ledger_lost": state.ledger_lost,
         "unkept_ranks": ranks_without_backup(state),
         "observe": state.config.observe,
+        "mode": members.launch.mode or None,
+        "verification": verification_status(state),
         "protection": {
             "on": protection_status.on,
             "reason": protection_status.reason,

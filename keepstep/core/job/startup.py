@@ -9,17 +9,18 @@ from keepstep.core.job.first_start import (
     assign_ranks,
     before_init,
     in_rank_order,
+    init_call,
     runs_unprotected,
     supervise,
 )
 from keepstep.core.policy.fallback import reuse_quarantined_slots
-from keepstep.core.recovery.restart_budget import renew_budget
+from keepstep.core.recovery.restart_budget import may_restart_all
 from keepstep.core.recovery.waiting import wait_for
 from keepstep.core.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.scheduling.placement import store_node
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.launch import BEFORE_INIT, MODEL_AWARE
 from keepstep.core.state.membership import Worker, WorkerStage
 
 MAX_LISTED_SLOTS = 3
@@ -29,16 +30,16 @@ def restart_all_ranks(state: JobState, resolution: str, reason: str, now_s: floa
     """Kill every worker that has reached init(). The next generation starts from the top of the script."""
     assert state.incident is not None
     state.incident.resolution = resolution
-    renew_budget(state, now_s)
-    if state.restarts.counted >= state.config.max_restarts and not state.config.observe:
-        state.end(
-            state.last_exit_code or 1,
-            f"{reason}; the job has already been restarted {state.restarts.counted} times (max "
-            f"restarts {state.config.max_restarts})",
-            now_s,
-        )
+    if not may_restart_all(state, now_s):
+        counted, limit = state.restarts.counted, state.config.max_restarts
+        why = f"the job has already been restarted {counted} times (max restarts {limit})"
+        if state.transparent and state.config.default_restart_budget:
+            why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
+        state.end(state.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
     state.restarts.note(0, now_s)
+    if state.transparent:
+        state.start_failures = 0  # those of spares may be due to the sandbox
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
@@ -47,8 +48,9 @@ def restart_all_ranks(state: JobState, resolution: str, reason: str, now_s: floa
     state.failure_report = state.waiting = state.gather_until_s = None
     reclaim_all(state, "all ranks are restarting", now_s)
     for worker in state.members.active():
-        # A worker that has not reached init() holds no state from before the restart.
-        if worker.stage is not WorkerStage.STARTING:
+        # A worker that has not reached init() holds no state from before the restart. In transparent mode it
+        # is in the sandbox, where the effects of the script's setup would be lost.
+        if worker.stage is not WorkerStage.STARTING or state.transparent:
             state.kill(worker.number, reason)
 
 
@@ -61,9 +63,12 @@ def advance_startup(state: JobState, now_s: float) -> None:
         what = f"{missing_nodes} of {state.config.nodes} nodes to join"
         wait_for(state, what, now_s, times_out=True)
         return
+    if state.transparent and not state.members.active_count() and state.members.alive_count():
+        wait_for(state, "the previous workers to exit", now_s, times_out=True, skip_first_log=True)
+        return  # so that ranks get their own slots again
     reuse_quarantined_slots(state, size - state.members.active_count(), f"for world size {size}")
     assign_ranks(state, now_s)
-    wanted = size + (0 if runs_unprotected(state) else state.config.spares) - state.members.active_count()
+    wanted = size + _spares_at_start(state) - state.members.active_count()
     if wanted > 0:
         state.start_workers(state.free_slots()[:wanted], "job start")
     if runs_unprotected(state):
@@ -83,11 +88,13 @@ def advance_startup(state: JobState, now_s: float) -> None:
             for worker in state.members.active():
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")
+            if state.transparent:
+                state.refill_at_s = now_s
         return
     state.idle_until_s = None
     alive = state.members.alive_count()
     active = state.members.waiting_count()
-    what = f"{size - state.members.idle_count()} of {size} workers to reach keepstep.init()"
+    what = f"{size - state.members.idle_count()} of {size} workers to reach {init_call(state)}"
     if active < size:
         missing = size - active
         what = f"{missing} free slot{'s' if missing > 1 else ''} for world size {size}{_describe_quarantined(state)}"
@@ -104,6 +111,12 @@ def advance_startup(state: JobState, now_s: float) -> None:
         return
     ending = bool(alive) and active < size and alive >= size
     wait_for(state, what, now_s, times_out=active < size and not ending, skip_first_log=True)
+
+
+def _spares_at_start(state: JobState) -> int:
+    """In transparent mode, spares start once there is a generation, so that none can become an original rank."""
+    undecided = state.config.transparent and state.members.launch.mode != MODEL_AWARE
+    return 0 if undecided or runs_unprotected(state) else state.config.spares
 
 
 def _describe_quarantined(state: JobState) -> str:

@@ -16,6 +16,7 @@ from keepstep.core.replicas.rules import fingerprint_seen
 from keepstep.core.state.job_state import JobState
 
 TORCH = "torch"  # fails if the worker's PyTorch lacks a required feature
+STARTUP = "start-up"  # fails if the hooks of transparent mode cannot be installed
 # These two checks turn protection off for every rank, whichever rank fails them.
 LOOP = "training loop"  # updates are made without a commit barrier
 SCRIPT = "script"  # the script did something that a recovery could not repeat
@@ -36,8 +37,9 @@ def protection(state: JobState) -> Protection:
     """Return the protection status of the newest generation."""
     if state.config.observe:
         return Protection(on=False, reason="observe mode: failures are recorded but not recovered")
-    if state.members.launch.ranks and not state.members.launch.init_called and not state.generations:
-        return Protection(on=False, reason="the script has not called keepstep.init()")
+    launch = state.members.launch
+    if launch.obstacle or (launch.ranks and not launch.init_called and not state.generations):
+        return Protection(on=False, reason=why_no_mode(state))
     if state.divergence:
         return Protection(on=False, reason=state.divergence)
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
@@ -54,6 +56,17 @@ def protection(state: JobState) -> Protection:
     first = min(failing)
     more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
     return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+
+
+def why_no_mode(state: JobState) -> str:
+    """Return why a job whose workers have not chosen a mode is unprotected."""
+    config = state.config
+    if obstacle := state.members.launch.obstacle:
+        return obstacle
+    if config.transparent:
+        return "the script has called neither init_process_group nor keepstep.init()"
+    because = f", and {config.not_transparent_because}" if config.not_transparent_because else ""
+    return f"the script has not called keepstep.init(){because}"
 
 
 def failed_check(state: JobState, check: str) -> str | None:

@@ -24,10 +24,10 @@ def _is_protected(state: JobState) -> bool:
         return False
     if any(failing and worker in state.member_ranks for worker, failing in state.self_checks.items()):
         return False
-    return _every_shard_has_replica(state) and _can_get_replacement(state)
+    return every_shard_has_replica(state) and can_get_replacement(state)
 
 
-def _every_shard_has_replica(state: JobState) -> bool:
+def every_shard_has_replica(state: JobState) -> bool:
     """Return True until all ranks have described their state. Cached, because this runs after every event."""
     broadcast = state.broadcast
     if len(state.shards) < state.config.world_size:
@@ -38,6 +38,7 @@ def _every_shard_has_replica(state: JobState) -> bool:
     return broadcast.replicated
 
 
-def _can_get_replacement(state: JobState) -> bool:
+def can_get_replacement(state: JobState) -> bool:
+    """Return whether a failed rank would get a spare or a new worker."""
     config = state.config
     return config.spares > 0 or may_start_worker(state) or state.members.active_count() > config.world_size

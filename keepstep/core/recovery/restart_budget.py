@@ -26,6 +26,18 @@ def renew_budget(state: JobState, now_s: float) -> None:
         restarts.counted = state.start_failures = 0
 
 
+def may_restart_all(state: JobState, now_s: float) -> bool:
+    """Return whether all ranks may start again from the top of the script.
+
+    An unmodified script may not expect that, so in transparent mode it takes an explicit limit, as in torchrun.
+    """
+    renew_budget(state, now_s)
+    config = state.config
+    if state.transparent and config.default_restart_budget:
+        return False
+    return state.restarts.counted < config.max_restarts or config.observe
+
+
 def may_start_worker(state: JobState) -> bool:
     """Return whether the budget allows starting a worker for a vacant rank."""
     return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)

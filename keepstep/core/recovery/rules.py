@@ -6,7 +6,7 @@ reports and spares.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from keepstep.core.detection.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.broadcast import broadcast_changes, start_generation
@@ -24,7 +24,15 @@ from keepstep.core.recovery.protection import (
     unprotected,
 )
 from keepstep.core.recovery.protection_status import publish_protection
-from keepstep.core.recovery.restart_budget import count_worker_start, may_start_worker, renew_budget
+from keepstep.core.recovery.required_protection import enforce_protection
+from keepstep.core.recovery.restart_budget import (
+    count_worker_start,
+    may_restart_all,
+    may_start_worker,
+    renew_budget,
+)
+from keepstep.core.recovery.restoring import successors_in_place
+from keepstep.core.recovery.verification import advance_drills, drill_deadlines
 from keepstep.core.recovery.waiting import wait_for, waiting_deadlines
 from keepstep.core.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
 from keepstep.core.scheduling.migration import advance_migrations, migration_deadlines
@@ -33,6 +41,7 @@ from keepstep.core.scheduling.preemption import preemption_deadlines, request_ma
 from keepstep.core.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
 
 MAX_LISTED_NODES = 3
@@ -43,6 +52,7 @@ def advance(state: JobState, now_s: float) -> None:
     if state.over is not None:
         return
     _advance(state, now_s)
+    enforce_protection(state, now_s)
     broadcast_changes(state, now_s)
     publish_protection(state)
 
@@ -50,6 +60,8 @@ def advance(state: JobState, now_s: float) -> None:
 def _advance(state: JobState, now_s: float) -> None:
     if state.stopping is not None or state.ending is not None:
         advance_shutdown(state, now_s)
+        if state.over is None and state.stopping is None and state.ending is None:  # it restarts instead
+            advance_startup(state, now_s)
     elif state.finishing or all_exited_cleanly(state):
         advance_finish(state, now_s)
     elif state.config.observe and not state.restarting:
@@ -70,6 +82,7 @@ def _advance(state: JobState, now_s: float) -> None:
         advance_checks(state, now_s)
         advance_migrations(state, now_s)
         _refill(state, now_s)
+        advance_drills(state, now_s)
         advance_backfill(state, now_s)
 
 
@@ -100,9 +113,9 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     elif state.failure_report is not None:
         deadlines = [None if may_explain_report(state, now_s) else state.failure_report.until_s]
     else:
-        deadlines = [*_spare_deadlines(state), *migration_deadlines(state)]
+        deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += watch_deadlines(state, now_s) if state.suspected else []
-    deadlines += preemption_deadlines(state, now_s)
+    deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
     due = [mark for mark in (*deadlines, state.absent_until_s, state.broadcast.due_s) if mark is not None]
     return max(now_s, min(due)) if due else None
 
@@ -130,8 +143,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         reason = state.incident.reason if state.incident else "a worker was lost"
         _restart_setup(state, reason, now_s)
         return
-    if why := unprotected(state, gone):
-        end_unprotected(state, why, now_s)
+    if why := unprotected(state, gone) or state.unrestorable:
+        _give_up(state, why, now_s)
         return
     if len(gone) == len(state.member_ranks) and not state.moves.targets():
         # No worker is left to give a replacement the state or the results of the setup collectives.
@@ -139,14 +152,13 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         state.incident.steps_lost = max(state.incident.steps_lost, state.published)
         _restart(state, "rollback", f"{state.incident.reason}: no live copy is left", now_s)
         return
-    colocated = colocated_members(state, gone) if state.config.replace_unit == "node" else []
+    failed = [number for number in gone if number not in state.in_place]
+    colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
     gone = [*gone, *colocated]
     vacant = vacant_ranks(newest, gone, state.moves.retired)
-    spares = state.spares()
-    if len(spares) < len(vacant):
-        _acquire_workers(state, vacant, len(vacant) - len(spares), now_s)
+    chosen = _choose_workers(state, vacant, now_s)
+    if chosen is None:
         return
-    chosen = choose_replacements(state, vacant, spares)
     leaving = frozenset(gone)
     store = store_node(
         state,
@@ -159,6 +171,39 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     start_generation(state, generation, _explain(state, newest, generation), now_s)
     for number in colocated:
         state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
+    if state.transparent and vacant:
+        state.log(
+            f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait"
+        )
+
+
+def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:
+    """Return an idle worker for each vacant rank, or else None after arranging for more."""
+    in_place = successors_in_place(state, vacant) if state.in_place else {}
+    reserved = {worker.number for worker in in_place.values()}
+    others = [rank for rank in vacant if rank not in in_place]
+    spares = [one for one in state.spares() if one.number not in reserved] if reserved else state.spares()
+    if len(spares) < len(others):
+        _acquire_workers(state, others, len(others) - len(spares), now_s, reserved)
+        return None
+    if starting := [rank for rank, worker in in_place.items() if worker.stage is not WorkerStage.IDLE]:
+        wait_for(state, f"{_name_ranks(starting)} to restart in place", now_s, times_out=True)
+        return None
+    chosen = iter(choose_replacements(state, others, spares))
+    return [in_place[rank].number if rank in in_place else next(chosen) for rank in vacant]
+
+
+def _name_ranks(ranks: Sequence[int]) -> str:
+    return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
+
+
+def _give_up(state: JobState, why: str, now_s: float) -> None:
+    """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
+    if state.transparent and state.incident is not None and may_restart_all(state, now_s):
+        count_lost_steps(state)
+        _restart(state, "rollback", f"{state.incident.reason}; protection is off ({why})", now_s)
+    else:
+        end_unprotected(state, why, now_s)
 
 
 def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
@@ -167,7 +212,7 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
     if failed_check(state, LOOP):
         _restart(state, "rollback", f"{reason}, while training unprotected", now_s)
     else:
-        reason = f"{reason}, before step {state.config.setup_steps} was published"
+        reason = f"{reason}, before step {state.setup_steps} was published"
         _restart(state, "restarted_in_setup", reason, now_s)
 
 
@@ -184,7 +229,8 @@ def _explain(state: JobState, before: Generation, after: Generation) -> str:
     for rank in changed_ranks(before.ranks, after.ranks):
         old, new = before.ranks[rank], after.ranks[rank]
         living = state.members.workers[old].active
-        default = f"rank {rank}: worker {old} {'moves with its node' if living else 'is gone'}"
+        fate = "moves with its node" if living else "restarts" if old in state.in_place else "is gone"
+        default = f"rank {rank}: worker {old} {fate}"
         parts.append(f"{why.get(rank, default)}; worker {new} takes over")
     return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
 
@@ -193,7 +239,9 @@ def _handle_early_exits(state: JobState, left: Sequence[int], gone: Sequence[int
     """Handle workers that exited with status 0. The script chose to stop, so they are not replaced."""
     names = ", ".join(state.name(number) for number in left)
     others_failed = state.failure_report is not None and now_s >= state.failure_report.until_s
-    if others_failed or len(gone) > len(left):
+    if state.transparent and len(gone) > len(left) and state.incident is not None:
+        state.end(state.last_exit_code, f"{state.incident.reason}, after {names} had ended", now_s)
+    elif others_failed or len(gone) > len(left):
         first = min(left, key=lambda number: state.members.workers[number].step)
         reason = (
             f"rank {state.rank_of(first)} left the loop at step {state.members.workers[first].step}, "
@@ -202,15 +250,17 @@ def _handle_early_exits(state: JobState, left: Sequence[int], gone: Sequence[int
         state.end(1, reason, now_s)
 
 
-def _acquire_workers(state: JobState, vacant: Sequence[int], missing: int, now_s: float) -> None:
+def _acquire_workers(
+    state: JobState, vacant: Sequence[int], missing: int, now_s: float, reserved: Collection[int]
+) -> None:
     """Obtain workers when there are too few idle spares: evict backfill jobs, use free slots, or wait."""
-    ranks = ("rank " if len(vacant) == 1 else "ranks ") + ", ".join(map(str, vacant))
+    ranks = _name_ranks(vacant)
     leaving = reclaim(state, missing, f"its spare is needed for {ranks}", now_s)
     missing -= len(leaving)
     if not missing:
         wait_for(state, f"{describe_evictions(leaving)}, for {ranks}", now_s, times_out=True)
         return
-    wanted = missing - len(state.members.starting())
+    wanted = missing - sum(worker.number not in reserved for worker in state.members.starting())
     reuse_quarantined_slots(state, wanted, f"for {ranks}")
     restarts, limit = state.restarts, state.config.max_restarts
     renew_budget(state, now_s)
@@ -223,9 +273,15 @@ def _acquire_workers(state: JobState, vacant: Sequence[int], missing: int, now_s
         count_worker_start(state, now_s)
         reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
         state.start_worker(node, slot, f"no spare for {ranks} (restart {restarts.counted} of {limit})")
-    starting = [worker.number for worker in state.members.starting()]
+    starting = [worker.number for worker in state.members.starting() if worker.number not in reserved]
     if len(starting) >= missing:
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
+    elif state.transparent and state.start_failures >= state.config.start_failure_limit:
+        _give_up(state, f"the last {state.start_failures} workers died while starting", now_s)
+        return
+    elif state.transparent and not state.config.spares and not may_start_worker(state):
+        _give_up(state, f"there is no spare, and the restart limit is reached (max restarts {limit})", now_s)
+        return
     elif not may_start_worker(state):
         what = f"a spare for {ranks}: the restart limit is reached (max restarts {limit})"
     elif state.start_failures >= state.config.start_failure_limit:
@@ -253,7 +309,7 @@ def _handle_failure_report(state: JobState, now_s: float) -> None:
     if not state.setup_over:
         _restart_setup(state, reason, now_s)
     elif why := failed_check(state, SCRIPT):
-        end_unprotected(state, why, now_s)
+        _give_up(state, why, now_s)
     elif state.same_map_streak > state.config.same_map_limit:
         state.end(
             1,

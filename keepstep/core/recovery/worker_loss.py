@@ -11,6 +11,7 @@ from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
+from keepstep.core.recovery.restoring import exited_to_restart
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
     exited_after_failed_test,
@@ -20,7 +21,7 @@ from keepstep.core.scheduling.spare_checks import (
 )
 from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_USAGE
+from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_RESTART_IN_PLACE, EXIT_USAGE
 
 
 def process_lost(
@@ -49,9 +50,11 @@ def process_lost(
             _script_exited(state, worker, status, refusal, now_s)
         elif status == EXIT_PEER_LOST and state.config.observe:
             _exited_after_peer_loss(state, worker, now_s)
+        elif state.transparent and (status == EXIT_RESTART_IN_PLACE or worker.number in state.in_place):
+            exited_to_restart(state, worker, now_s)
         elif status != 0:
             member_lost(state, worker, cause, text, now_s, first_evidence_s)
-        elif not worker.finished:
+        elif not worker.finished and not state.transparent:
             state.log(f"{state.name(worker.number)} exited early with status 0", "warning")
     else:
         _spare_lost(state, worker, before, status, text, now_s)
@@ -67,7 +70,8 @@ def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, n
     elif refusal:
         state.end(EXIT_USAGE, refusal, now_s, by="usage")
     else:
-        state.log(f"{name} exited early with status 0", "warning")
+        if not state.transparent:  # there, ranks that never train may end at different times
+            state.log(f"{name} exited early with status 0", "warning")
         if state.failure_report is not None:
             state.failure_report.until_s = now_s + state.config.report_grace_s
 
@@ -103,7 +107,7 @@ def _spare_lost(
         return
     if status == 0 and before_init(state):
         state.members.launch.exited_without_init = True
-    if runs_unprotected(state):
+    if runs_unprotected(state) or (state.transparent and worker.number in state.members.launch.ranks):
         return  # see `first_start.supervise`
     if before is WorkerStage.STARTING:
         state.start_failures += 1
@@ -124,11 +128,12 @@ def _spare_lost(
         elif state.restarting and state.start_failures >= state.config.start_failure_limit:
             reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
             state.end(code or 1, reason, now_s)
-    elif exited_during_warmup(worker):
+    elif exited_during_warmup(worker) and not state.transparent:
         warmup_failed(state)
     if state.over is None:
         what = "while starting" if before is WorkerStage.STARTING else "while idle"
-        state.log(f"spare worker {worker.number} {text} {what}; no rank is affected", "warning")
+        hint = f": see {log}" if state.transparent and before is WorkerStage.STARTING else ""
+        state.log(f"spare worker {worker.number} {text} {what}; no rank is affected{hint}", "warning")
         refill_later(state, now_s)
 
 
@@ -169,14 +174,12 @@ def _count_repeated_failure(
         return
     key = (rank, worker.step, kind)
     state.same_failures[key] += 1
-    if state.same_failures[key] >= state.config.same_failure_limit:
-        count = state.same_failures[key]
-        state.end(
-            state.last_exit_code,
-            f"{reason}: the same failure occurred {count} times at this step, so the script is the "
-            "likely cause",
-            now_s,
-        )
+    if (count := state.same_failures[key]) >= state.config.same_failure_limit:
+        why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
+        if state.transparent:
+            state.unrestorable = why
+        else:
+            state.end(state.last_exit_code, f"{reason}: {why}", now_s)
 
 
 def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:

@@ -51,7 +51,7 @@ def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
         return f"protection is off: {why}"
     if state.restarting or state.newest is None or not state.setup_over:
-        return f"the job is still in setup: ranks can be migrated from step {state.config.setup_steps} on"
+        return f"the job is still in setup: ranks can be migrated from step {state.setup_steps} on"
     if state.config.observe:
         return "ranks cannot be migrated with --mode observe"
     return None if not to else _target_node_rejection(state, rank, to)

@@ -82,6 +82,7 @@ class MemberTimes:
 
 CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration")
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
+SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",
@@ -122,6 +123,8 @@ class Incident:
     """One failure or migration. Times are in seconds on the caller's clock.
 
     The cause "complaint" is a failure report with no known death, and `verdict` explains the recovery plan.
+    `unverified` says why a recovery in transparent mode is not known to be exact. The ledger then has
+    `bit_exact: false`, and has the key `unverified` unless the recovery is known not to be exact.
     """
 
     number: int
@@ -149,6 +152,8 @@ class Incident:
     steps_recomputed: int = 0
     bit_exact: bool = True
     inexact_reason: str = ""
+    unverified: str = ""
+    restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
     would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
     published_then: int | None = None  # `published` when progress was first checked
     members: MemberTimes = field(default_factory=MemberTimes)
@@ -273,7 +278,9 @@ class Incident:
             "transfer_bytes": self.transfer_bytes,
             "steps_lost": self.steps_lost,
             "steps_recomputed": self.steps_recomputed,
-            "bit_exact": self.bit_exact,
+            "bit_exact": self.bit_exact and not self.unverified,
+            **({"unverified": self.unverified} if self.unverified and self.bit_exact else {}),
+            **({"restarted_in_place": list(self.restarted_in_place)} if self.restarted_in_place else {}),
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
             "resolution": self.resolution,
             **({"would": dict(self.would)} if self.would else {}),
@@ -302,7 +309,9 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         announced_s=opened_s + float(body["phases_s"]["decide"]) if generations else None,
         steps_lost=int(body["steps_lost"]),
         steps_recomputed=int(body["steps_recomputed"]),
-        bit_exact=bool(body["bit_exact"]),
+        bit_exact=bool(body["bit_exact"]) or "unverified" in body,
+        unverified=str(body.get("unverified", "")),
+        restarted_in_place=[int(rank) for rank in body.get("restarted_in_place", ())],
         inexact_reason=str(body.get("inexact_reason", "")),
     )
 

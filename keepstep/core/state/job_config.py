@@ -18,6 +18,11 @@ class JobConfig:
         default_restart_budget: The user set no limit, so only crash loops are bounded.
         expects_init: The script is known to call `keepstep.init()`. Otherwise spares start after a rank calls
             it.
+        transparent: Workers are started with the hooks of transparent mode, until they choose a mode.
+        not_transparent_because: Why they are not, for a script that is not known to call `keepstep.init()`.
+        require_protection: End the job if it is not protected.
+        drill_interval_s: Interval between drills in transparent mode; 0 turns them off.
+        setup_timeout_s: How long a script may take to reach its first steps, in a rank, a replacement or a drill.
         spare_timeout_s: How long a vacant rank waits for a worker before the job exits with code 75.
         report_grace_s: How long to wait for a worker death that would explain a failure report.
         gather_s: How long to collect deaths into one generation.
@@ -51,6 +56,11 @@ class JobConfig:
     max_restarts: int = 3
     default_restart_budget: bool = False
     expects_init: bool = True
+    transparent: bool = False
+    not_transparent_because: str = ""
+    require_protection: bool = False
+    drill_interval_s: float = 3600.0
+    setup_timeout_s: float = 3600.0
     spare_timeout_s: float = 600.0
     report_grace_s: float = 0.15
     gather_s: float = 0.01
@@ -101,6 +111,8 @@ class JobConfig:
             if getattr(self, name) < minimum:
                 raise ValueError(f"{name} must be at least {minimum}, not {getattr(self, name)}")
         for name in (
+            "drill_interval_s",
+            "setup_timeout_s",
             "spare_timeout_s",
             "report_grace_s",
             "gather_s",

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
-from typing import Any
+from typing import Any, Literal
 
 from keepstep.core.actions import (
     Action,
@@ -29,6 +29,7 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
+from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.nodes import Link, NodeState, PeerDirectory
@@ -36,7 +37,9 @@ from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.rank_index import RankIndex
 from keepstep.core.state.restarts import Restarts
 from keepstep.core.state.spares import BandwidthResults, SpareTest
+from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
+from keepstep.exit_codes import EXIT_UNPROTECTED
 
 
 @dataclass(slots=True, kw_only=True)
@@ -161,6 +164,9 @@ class JobState:
     spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
     observed: dict[int, int] = field(default_factory=dict)  # observe mode: suspect -> step when reported
     announced_exits: dict[int, str] = field(default_factory=dict)  # exiting worker -> `ScriptEnded.refusal`
+    verification: Verification = field(default_factory=Verification)
+    in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
+    unrestorable: str = ""  # why no worker can restore a vacant rank
     policy: PolicyEngine = field(init=False)
     policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
@@ -173,6 +179,21 @@ class JobState:
     @property
     def newest(self) -> Generation | None:
         return self.generations[-1] if self.generations else None
+
+    @property
+    def transparent(self) -> bool:
+        return self.members.launch.mode == TRANSPARENT
+
+    @property
+    def setup_steps(self) -> int:
+        """The published steps from which a lost rank is replaced."""
+        return TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps
+
+    def doubt(self) -> str:
+        """Return why a recovery that began now would be unverified, or an empty string."""
+        if not self.transparent:
+            return ""
+        return self.verification.doubt(self.config.world_size, drills_on=self.config.drill_interval_s > 0)
 
     def is_member(self, worker: int) -> bool:
         """Return whether the worker belongs to the generation in effect."""
@@ -328,9 +349,18 @@ class JobState:
                     rank=launch.ranks.get(new.number),
                     master_addr=launch.master_addr,
                     restart_count=launch.restart_count,
+                    bootstrap=self._bootstrap(new.number),
                 )
             )
         return [new.number for new in started]
+
+    def _bootstrap(self, worker: int) -> Literal["", "rank", "restart", "spare"]:
+        launch = self.members.launch
+        if not self.config.transparent or launch.mode == MODEL_AWARE:
+            return ""
+        if not self.transparent or worker in launch.ranks:
+            return "rank"
+        return "restart" if self.restarting else "spare"
 
     def kill(self, number: int, reason: str, grace_s: float = 0.0, signal: str = "SIGTERM") -> None:
         worker = self.members.workers[number]
@@ -365,6 +395,7 @@ class JobState:
                 reason=reason,
                 opened_s=now_s,
                 first_evidence_s=evidence_s,
+                unverified=self.doubt(),
             )
             kind = "incident"
         else:
@@ -400,6 +431,9 @@ class JobState:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
+        if exit_code == 0 and self.config.require_protection and steps < max(self.setup_steps, 1):
+            exit_code, by = EXIT_UNPROTECTED, "usage"
+            reason = f"--require-protection is set, and the job was never protected: {reason}"
         self.persist("end", {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by})
         self.log(reason, "info" if exit_code == 0 else "error")
         self.over = EndJob(exit_code=exit_code, reason=reason)

@@ -1,11 +1,19 @@
-"""State of a job before its first generation. The rules that use it are in `keepstep.core.job.first_start`."""
+"""How a job was started, and its mode. The rules that use it are in `keepstep.core.job.first_start`."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Final
 
 # Readiness of a spare that waits for a rank before `keepstep.init()`, where its script reads a rank variable.
 BEFORE_INIT = "before_init"
+
+MODEL_AWARE: Final = "model-aware"  # the script calls `keepstep.init()`
+TRANSPARENT: Final = "transparent"  # the script calls `init_process_group` itself
+TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
+BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
+# A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
+WARM_UP_ENDED = b"keepstep: the warm-up has ended"
 
 
 @dataclass(slots=True, kw_only=True)
@@ -16,8 +24,11 @@ class LaunchState:
         ranks: Worker -> rank.
         master_addr: Address of the node on which rank 0 was started; empty if unknown.
         restart_count: How often all ranks have been restarted.
-        init_called: Whether any worker has reached `keepstep.init()`.
+        init_called: Whether any worker has reached `keepstep.init()` or, in transparent mode, `init_process_group`.
+        mode: `MODEL_AWARE` or `TRANSPARENT`, once a worker has reported it.
+        obstacle: Why transparent mode is unavailable, if a worker has reported that.
         exited_without_init: Whether a worker ran the script to its end without it.
+        protect_by_s: When `--require-protection` ends a job that is still in setup.
         notice_at_s: When to report that the job is unprotected; None once reported.
         relaunching: The previous workers are being killed, and all ranks start again afterwards.
     """
@@ -26,6 +37,9 @@ class LaunchState:
     master_addr: str = ""
     restart_count: int = 0
     init_called: bool = False
+    mode: str = ""
+    obstacle: str = ""
     exited_without_init: bool = False
+    protect_by_s: float | None = None
     notice_at_s: float | None = None
     relaunching: bool = False

@@ -32,7 +32,13 @@ _MAPPING_MODULES = ("os", "collections.abc", "_collections_abc", __name__)
 class _PendingRank:
     """The rank variables of this process, from its start until they are final."""
 
-    def __init__(self, wait_for_rank: Callable[[], int], *, keep_local_rank: bool) -> None:
+    def __init__(
+        self,
+        wait_for_rank: Callable[[], int],
+        *,
+        keep_local_rank: bool,
+        on_other_device: Callable[[int, int, int], bool] | None = None,
+    ) -> None:
         self.session: Session | None = None
         self.provisional: int | None = None
         self.final: int | None = None
@@ -41,13 +47,15 @@ class _PendingRank:
         self.own_device: dict[str, str] = {}  # LOCAL_RANK -> device, once the devices have been reordered
         self.read_by_child = mmap.mmap(-1, 1)  # shared with forked processes, such as DataLoader workers
         self._wait_for_rank = wait_for_rank
+        self._on_other_device = on_other_device
         self._slot = int(os.environ.get("LOCAL_RANK", "0"))
         self._pid = os.getpid()
         self._lock = threading.RLock()
 
     def before_read(self, name: str) -> None:
         """Block until the script may read the variable."""
-        if name == "LOCAL_RANK" and self._local_rank_is_fixed():
+        may_differ = self._on_other_device is None or local_rank_is_virtual()
+        if name == "LOCAL_RANK" and may_differ and self._local_rank_is_fixed():
             return
         if os.getpid() != self._pid:
             self.read_by_child[0] = 1
@@ -68,8 +76,9 @@ class _PendingRank:
             return
         _export(rank)
         wanted = rank % _ranks_per_node()
-        if wanted != self._slot and not os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
-            if self._move_device_to(wanted):
+        if wanted != self._slot and not local_rank_is_virtual():
+            accepts = self._on_other_device
+            if self._move_device_to(wanted) or (accepts is not None and accepts(rank, self._slot, wanted)):
                 os.environ["LOCAL_RANK"] = str(wanted)
             else:
                 self.warning = (
@@ -78,6 +87,8 @@ class _PendingRank:
                     "select the process that writes checkpoints or logs by run.rank."
                 )
         self.final = rank
+        if not self.own_device and type(os.environ) is _GuardedEnviron:
+            os.environ.__class__ = os._Environ  # nothing is left to intercept
 
     def _local_rank_is_fixed(self) -> bool:
         self.keep_local_rank = self.keep_local_rank or local_rank.device_order_is_fixed()
@@ -172,17 +183,35 @@ def _export(rank: int) -> None:
     os.environ.update(RANK=str(rank), ROLE_RANK=str(rank), GROUP_RANK=str(rank // _ranks_per_node()))
 
 
-def guard_rank_variables(wait_for_rank: Callable[[], int], *, keep_local_rank: bool = False) -> None:
+def local_rank_is_virtual() -> bool:
+    """Whether each worker sees only its own GPU, as LOCAL_RANK=0."""
+    return bool(os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"))
+
+
+def guard_rank_variables(
+    wait_for_rank: Callable[[], int],
+    *,
+    keep_local_rank: bool = False,
+    on_other_device: Callable[[int, int, int], bool] | None = None,
+) -> None:
     """Intercept reads of the rank variables.
 
     Args:
         wait_for_rank: Blocks until this worker has a rank. Only called before `keepstep.init()`.
         keep_local_rank: Never change LOCAL_RANK.
+        on_other_device: Called with the rank, the slot and the rank's LOCAL_RANK if that index cannot be made to
+            select the slot's device. Returns whether to use it all the same.
     """
     global _pending
-    virtual = bool(os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"))
-    _pending = _PendingRank(wait_for_rank, keep_local_rank=keep_local_rank or virtual)
+    keep_local_rank = keep_local_rank or local_rank_is_virtual()
+    _pending = _PendingRank(wait_for_rank, keep_local_rank=keep_local_rank, on_other_device=on_other_device)
     os.environ.__class__ = _GuardedEnviron
+
+
+def await_final() -> None:
+    """Block until the rank variables are final, if they are guarded."""
+    if _pending is not None:
+        _pending.before_read("RANK")
 
 
 @contextlib.contextmanager

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import builtins
 import ctypes
 import os
 import random
 import runpy
 import sys
 import types
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from importlib.machinery import BuiltinImporter, SourceFileLoader
 from types import TracebackType
 from typing import Any
 
@@ -58,33 +60,47 @@ def set_proc_cmdline(command: Sequence[str], environment: Mapping[str, str]) -> 
     _cmdline_buffer = buffer
 
 
-def run(command: Sequence[str]) -> None:
-    """Run `[python, -u, ...]` with a script, `-m MODULE` or `-c CODE`, as Python itself would."""
+def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succeeded: None) -> None:
+    """Run `[python, -u, ...]` with a script, `-m MODULE` or `-c CODE`, as Python itself would.
+
+    `on_end` is told whether the script succeeded, before the interpreter starts to shut down.
+    """
     sys.orig_argv = list(command)
     _reseed()
     words = list(command[2:])
+    main = sys.modules["__main__"] = types.ModuleType("__main__")
+    vars(main).update(__annotations__={}, __builtins__=builtins, __loader__=BuiltinImporter)
     if words[0] == "-m":
-        sys.argv = words[1:]
-        sys.path[0] = os.getcwd()
-        _guarded(lambda: runpy._run_module_as_main(words[1]))  # type: ignore[attr-defined]
+        sys.argv = ["-m", *words[2:]]
+        _set_first_path(os.getcwd())
+        _guarded(lambda: runpy._run_module_as_main(words[1]), on_end)  # type: ignore[attr-defined]
         return
     if words[0] == "-c":
-        sys.modules["__main__"], sys.argv = types.ModuleType("__main__"), ["-c", *words[2:]]
-        _guarded(lambda: exec(words[1], vars(sys.modules["__main__"])))
+        sys.argv = ["-c", *words[2:]]
+        _guarded(lambda: _execute(words[1], "<string>", main), on_end)
         return
-    script = words[0]
+    script = os.path.join(os.getcwd(), words[0])
     try:
         with open(script, "rb") as file:
             source = file.read()
     except OSError as error:
-        print(f"{command[0]}: can't open file {script!r}: {error}", file=sys.stderr)
+        print(f"{command[0]}: can't open file {words[0]!r}: {error}", file=sys.stderr)
         sys.exit(CANNOT_OPEN)
-    script = os.path.abspath(script)
-    main = types.ModuleType("__main__")
-    main.__dict__.update(__file__=script, __builtins__=__builtins__, __cached__=None, __package__=None)
-    sys.modules["__main__"], sys.argv = main, words
-    sys.path[0] = os.path.dirname(os.path.realpath(script))
-    _guarded(lambda: exec(compile(source, script, "exec"), main.__dict__))
+    vars(main).update(__file__=script, __cached__=None, __loader__=SourceFileLoader("__main__", script))
+    sys.argv = words
+    _set_first_path(os.path.dirname(os.path.realpath(script)))
+    _guarded(lambda: _execute(source, script, main), on_end)
+
+
+def _set_first_path(directory: str) -> None:
+    if not sys.flags.safe_path:
+        sys.path[0] = directory
+
+
+def _execute(source: str | bytes, name: str, main: types.ModuleType) -> None:
+    exec(
+        compile(source, name, "exec", dont_inherit=True), vars(main)
+    )  # without this file's `__future__` import
 
 
 def _reseed() -> None:
@@ -94,15 +110,23 @@ def _reseed() -> None:
         numpy.random.seed()
 
 
-def _guarded(work: Any) -> None:
+def _guarded(work: Callable[[], object], on_end: Callable[[bool], None]) -> None:
     """Run `work`. Report an exception as uncaught, without this file's frames, and exit."""
     try:
         work()
-    except Exception as error:
+    except SystemExit as end:
+        on_end(end.code in (None, 0))
+        raise
+    except BaseException as error:
         error.__traceback__ = _script_frames(error.__traceback__)
         sys.excepthook(type(error), error, error.__traceback__)
         sys.stderr.flush()
+        on_end(False)
+        if isinstance(error, KeyboardInterrupt):  # Python ends itself with SIGINT, after its normal shutdown
+            sys.excepthook = lambda *_: None
+            raise
         sys.exit(1)
+    on_end(True)
 
 
 def _script_frames(trace: TracebackType | None) -> TracebackType | None:

@@ -1,0 +1,44 @@
+"""Learn a job's mode from the first worker whose script calls `keepstep.init()` or `init_process_group`."""
+
+from __future__ import annotations
+
+from keepstep.core.events import ModeChosen, SelfCheckFailed
+from keepstep.core.recovery.waiting import refill_later
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import TRANSPARENT
+from keepstep.exit_codes import EXIT_USAGE
+
+
+def mode_chosen(state: JobState, event: ModeChosen, now_s: float) -> None:
+    """Record the mode. All workers must choose the same one."""
+    launch = state.members.launch
+    if event.worker not in state.members.workers or event.mode == launch.mode:
+        return
+    if launch.mode:
+        reason = (
+            "some workers call keepstep.init() and others call init_process_group: "
+            "every rank must make the same call"
+        )
+        state.end(EXIT_USAGE, reason, now_s, by="usage")
+        return
+    launch.mode, launch.init_called = event.mode, True
+    state.persist("note", {"about": "mode", "mode": event.mode})
+    if event.mode == TRANSPARENT:
+        state.log(
+            "transparent mode: the script calls init_process_group, and is protected at each optimizer.step()"
+        )
+    elif not state.config.expects_init:
+        state.log("model-aware mode: the script calls keepstep.init()")
+    if state.config.transparent and not state.restarting:  # spares were waiting for the mode
+        refill_later(state, now_s)
+
+
+def transparent_mode_unavailable(state: JobState, event: SelfCheckFailed) -> None:
+    """Record that a script has called `init_process_group` in a worker that could not install the hooks."""
+    launch = state.members.launch
+    if not launch.obstacle:
+        launch.obstacle, launch.notice_at_s = event.reason, None
+        state.persist("note", {"about": "obstacle", "reason": event.reason})
+        state.log(
+            f"{event.reason}. The job runs unprotected, as under torchrun, and spares are not used", "warning"
+        )

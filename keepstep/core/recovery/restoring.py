@@ -1,0 +1,96 @@
+"""Recovery rules of transparent mode: survivors that restart in place, and ranks that cannot be restored.
+
+A survivor that no longer holds what it would have to replay exits with `EXIT_RESTART_IN_PLACE`. It has not
+failed, so it is no victim of the incident, and its successor starts on its slot at no cost to the spares or the
+restart budget. If that is impossible, its rank is replaced like any other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from keepstep.core.events import RestoreFailed
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
+
+RESTORE_FAILURES = "restore_failures"  # key of an incident's evidence
+MAX_REASON_CHARS = 2000
+
+
+def exited_to_restart(state: JobState, worker: Worker, now_s: float) -> None:
+    """Handle a member that exited to be restarted from its snapshot."""
+    if worker.number in state.in_place:
+        return  # an earlier controller has recorded it
+    rank = state.member_ranks[worker.number]
+    reason = f"{state.name(worker.number)} cannot replay its collectives"
+    state.in_place[worker.number] = None
+    state.persist("note", {"about": "in_place", "worker": worker.number, "successor": None})
+    state.log(f"{reason}: it restarts from its snapshot on slot {worker.slot} of {worker.node}")
+    # The death that caused this may be reported later, and then becomes the incident's cause.
+    incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
+    incident.restarted_in_place.append(rank)
+    state.persist("incident_phase", incident.body())
+    if state.gather_until_s is None:
+        state.gather_until_s = now_s + state.config.gather_s
+    if (count := incident.restarted_in_place.count(rank)) > state.config.same_map_limit:
+        state.unrestorable = f"rank {rank} was restarted {count - 1} times without resuming training"
+
+
+def successors_in_place(state: JobState, vacant: Sequence[int]) -> dict[int, Worker]:
+    """Return the worker that is reserved for each vacant rank that restarts in place, starting it if needed."""
+    assert state.newest is not None
+    workers, avoided = state.members.workers, state.suspected | state.moves.draining.keys()
+    found = {}
+    for rank in vacant:
+        old = workers[state.newest.ranks[rank]]
+        if old.number not in state.in_place or old.node in avoided:
+            continue
+        number = state.in_place[old.number]
+        if number is None and (old.node, old.slot) in state.free_slots():
+            number = state.in_place[old.number] = state.members.next_number
+            state.persist("note", {"about": "in_place", "worker": old.number, "successor": number})
+            state.start_worker(old.node, old.slot, f"rank {rank} restarts in place")
+        if number in workers and workers[number].active:
+            found[rank] = workers[number]
+    return found
+
+
+def restore_failed(state: JobState, event: RestoreFailed, now_s: float) -> None:
+    """Give the rank to another worker, or note that no worker can restore it."""
+    worker = state.members.workers.get(event.worker)
+    if worker is None or not worker.active or state.ending or state.stopping or state.finishing:
+        return
+    reason = f"worker {event.worker} cannot restore rank {event.rank}: {event.reason[:MAX_REASON_CHARS]}"
+    member = state.is_member(event.worker)
+    state.log(reason, "error" if member else "warning")
+    state.kill(event.worker, reason)
+    if not member:
+        return  # a migration target: its source is still training
+    incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
+    failures = [*incident.evidence.get(RESTORE_FAILURES, ()), {"rank": event.rank, "reason": reason}]
+    incident.evidence[RESTORE_FAILURES] = failures
+    state.persist("incident_phase", incident.body())
+    tries = sum(one["rank"] == event.rank for one in failures)
+    if (not event.retry or tries >= state.config.start_failure_limit) and not _has_donor(state, event.rank):
+        state.unrestorable = reason
+
+
+def _has_donor(state: JobState, rank: int) -> bool:
+    assert state.newest is not None
+    return any(
+        held == rank and state.is_member(donor) and state.members.workers[donor].active
+        for donor, held in state.newest.donors.items()
+    )
+
+
+def awaits_replacement(state: JobState, worker: int, now_s: float) -> bool:
+    """Return whether a survivor is expected to be blocked, because a replacement has not caught up yet.
+
+    A replacement repeats the script's setup and then the lost segment, which may hold a long evaluation.
+    """
+    incident = state.incident
+    if not state.transparent or incident is None or incident.announced_s is None:
+        return False
+    new = set(incident.replacements.values())
+    in_time = now_s < incident.announced_s + state.config.setup_timeout_s
+    return in_time and worker not in new and not new <= state.resumed

@@ -1,0 +1,157 @@
+"""Run a script that may not use Keepstep's API, with the hooks of transparent mode. Must not import torch.
+
+The script must not notice. It imports torch itself, when it chooses to, because it may set variables first that
+torch reads on import. The hooks are installed as soon as that import has finished.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib.util
+import os
+import shutil
+import sys
+from collections.abc import Callable, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+from keepstep.core.events import SelfCheckFailed
+from keepstep.core.recovery.protection import STARTUP
+from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
+from keepstep.exit_codes import EXIT_WARMUP_FAILED
+from keepstep.trainer.runtime import rank_environment, script_runner, spare_start
+from keepstep.transparent import launch, spare
+
+_MAX_SHEBANG_BYTES = 256
+
+_script_ended: Callable[[bool], None] | None = None
+
+
+class _AfterImport:
+    """A finder that finds nothing itself, and calls `then` once the module `name` has been executed."""
+
+    def __init__(self, name: str, then: Callable[[], None]) -> None:
+        self._name = name
+        self._then = then
+        self._searching = False
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name != self._name or self._searching:
+            return None
+        self._searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._searching = False
+        if spec is None or spec.loader is None:
+            return spec
+        # Libraries also look for torch without importing it, so this finder stays until the module is executed.
+        loader, execute = spec.loader, spec.loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            del vars(loader)["exec_module"]
+            execute(module)
+            if self in sys.meta_path:
+                sys.meta_path.remove(self)
+                self._then()
+
+        vars(loader)["exec_module"] = exec_module
+        return spec
+
+
+def install() -> None:
+    """Install the hooks once the script has imported torch, or now if it is already imported."""
+    if "torch" in sys.modules:
+        _install_hooks()
+    else:
+        sys.meta_path.insert(0, _AfterImport("torch", _install_hooks))
+
+
+def _install_hooks() -> None:
+    global _script_ended
+    if not launch.applies():
+        return
+    try:
+        from keepstep.transparent import hooks
+
+        hooks.install()
+        if launch.is_spare():
+            spare.wait_before_cuda_init()
+    except Exception as error:  # protection may fail; training must not
+        _run_unprotected(str(error) or type(error).__name__)
+    else:
+        _script_ended = hooks.script_ended
+
+
+def _run_unprotected(why: str) -> None:
+    """Report `why` if the script turns out to need transparent mode. A spare is of no use then, and exits."""
+    reason = f"transparent mode is unavailable: {why}"
+    if launch.is_spare():
+        print(f"keepstep: {reason}", file=sys.stderr, flush=True)
+        os._exit(EXIT_WARMUP_FAILED)
+    dist: Any = sys.modules.get("torch.distributed")
+    original = getattr(dist, "init_process_group", None)
+    if original is None:
+        return
+
+    @functools.wraps(original)
+    def init_process_group(*args: Any, **kwargs: Any) -> Any:
+        if launch.applies():
+            spare_start.report_once(
+                lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason)
+            )
+        return original(*args, **kwargs)
+
+    dist.init_process_group = init_process_group
+
+
+def _on_script_end(succeeded: bool) -> None:
+    if _script_ended is not None and launch.applies():
+        _script_ended(succeeded)
+
+
+def run(command: Sequence[str]) -> None:
+    """Run `[python, -u, ...]` in this process, in the role that the agent has given it."""
+    role = os.environ.pop(BOOTSTRAP_VARIABLE)
+    launch.begin(command, spare=role == "spare")
+    if role == "spare":
+        spare.start()
+    elif role == "restart":
+        spare.await_restart()
+    elif "RANK" not in os.environ:
+        rank_environment.guard_rank_variables(spare_start.wait_for_rank)
+    install()
+    script_runner.run(command, on_end=_on_script_end)
+
+
+def _python_arguments(command: list[str]) -> list[str] | None:
+    """Like `spare_start.python_arguments`, also for a script whose first line names this interpreter."""
+    if (arguments := spare_start.python_arguments(command)) is not None:
+        return arguments
+    program = shutil.which(command[0]) or command[0]
+    try:
+        with open(program, "rb") as file:
+            line = file.readline(_MAX_SHEBANG_BYTES)
+    except OSError:
+        return None
+    words = os.fsdecode(line[2:]).split() if line.startswith(b"#!") else []
+    if words and os.path.basename(words[0]) == "env":
+        del words[0]
+    return spare_start.python_arguments([*words, program, *command[1:]]) if words else None
+
+
+def main() -> None:
+    """Run the command in `sys.argv[1:]`."""
+    command = sys.argv[1:]
+    if (arguments := _python_arguments(command)) is not None:
+        with contextlib.suppress(OSError):  # only affects what `ps` shows
+            script_runner.set_proc_cmdline(command, os.environ)
+        run([sys.executable, "-u", *arguments])
+        return
+    why = f"{command[0]} is not run by {sys.executable} without interpreter options"
+    print(f"keepstep: transparent mode is unavailable: {why}", file=sys.stderr, flush=True)
+    if os.environ.pop(BOOTSTRAP_VARIABLE) == "spare":  # the other nodes must differ from this one
+        os._exit(EXIT_WARMUP_FAILED)
+    spare_start.execute(command)

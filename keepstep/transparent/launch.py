@@ -1,0 +1,75 @@
+"""How this process was started, for the code that runs inside the script. Must not import torch."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_ENDED
+from keepstep.trainer.runtime import mode, rank_environment
+
+
+@dataclass(frozen=True, slots=True)
+class Invocation:
+    """The command, environment and working directory of this process before its script ran."""
+
+    command: tuple[str, ...]
+    environment: Mapping[str, str]
+    directory: str
+
+
+@dataclass(slots=True)
+class _Launch:
+    pid: int
+    invocation: Invocation
+    spare: bool
+    logs: tuple[int, ...]  # until its warm-up ends, a spare's own descriptors of its log files
+
+
+_launch: _Launch | None = None
+
+
+def begin(command: Sequence[str], *, spare: bool = False) -> None:
+    """Note that this process is about to run `command` as a worker."""
+    global _launch
+    invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
+    _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())
+
+
+def applies() -> bool:
+    """Whether transparent mode applies. It does not in a child process, or after `keepstep.init()`."""
+    return _launch is not None and _launch.pid == os.getpid() and mode.chosen() != MODEL_AWARE
+
+
+def is_spare() -> bool:
+    """Whether this process was started in the sandbox, to replace a rank of a running job."""
+    return _launch is not None and _launch.spare
+
+
+def original() -> Invocation:
+    """Return how this process was started."""
+    assert _launch is not None
+    return _launch.invocation
+
+
+def await_rank() -> None:
+    """Choose transparent mode, and block until the rank variables are final."""
+    mode.choose_transparent()
+    rank_environment.await_final()
+
+
+def end_warm_up() -> None:
+    """Mark the place in a replacement's logs from which the console shows them."""
+    if _launch is None:
+        return
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    logs, _launch.logs = _launch.logs, ()
+    for descriptor in logs:
+        with contextlib.suppress(OSError):  # the disk may be full
+            os.write(descriptor, b"\n" + WARM_UP_ENDED + b"\n")
+        os.close(descriptor)

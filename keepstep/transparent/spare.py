@@ -1,0 +1,104 @@
+"""Start a worker of a transparent job that has no rank yet. Must not import torch.
+
+A spare runs the script in the sandbox until the script needs its rank: to read a rank variable, to initialize CUDA
+or to call `init_process_group`. A snapshot holds device indices, so a replacement must have the lost rank's
+LOCAL_RANK. Its devices are reordered to match, which is only possible before CUDA is initialized.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+from keepstep.core.events import RestoreFailed
+from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
+from keepstep.trainer.runtime import local_rank, rank_environment, spare_start
+from keepstep.transparent import sandbox
+
+# A file in the node's segment directory: this job's script fixes the device order before it needs its rank.
+_WAIT_AT_START = "spares-wait-at-start"
+_NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"  # keeps torch.cuda.is_available() from initializing the driver
+
+
+class _Spare:
+    """Waits for a rank on behalf of the script."""
+
+    def __init__(self) -> None:
+        self._waiter = spare_start.RankWaiter()
+        self._marker = Path(os.environ["KEEPSTEP_PAGE"]).with_name(_WAIT_AT_START)
+        self._ran_ahead = False
+        self._set_nvml_check = False
+
+    def start(self) -> None:
+        """Enter the sandbox, and return when the script may start."""
+        waits = self._marker.exists()
+        sandbox.enter()
+        rank_environment.guard_rank_variables(self._wait, on_other_device=self._keep_local_rank_or_exit)
+        if waits or local_rank.device_order_is_fixed():
+            rank_environment.await_final()
+            return
+        self._ran_ahead = True
+        if local_rank.cuda_devices() and _NVML_CHECK not in os.environ:
+            os.environ[_NVML_CHECK], self._set_nvml_check = "1", True
+
+    def _wait(self) -> int:
+        if self._ran_ahead and not rank_environment.local_rank_is_virtual():
+            self._exit_if_device_order_is_fixed()
+        rank = self._waiter.wait()
+        if self._set_nvml_check:
+            os.environ.pop(_NVML_CHECK, None)
+        sandbox.wake(rank)
+        return rank
+
+    def _exit_if_device_order_is_fixed(self) -> None:
+        if not local_rank.device_order_is_fixed():
+            return
+        self._marker.touch()
+        print(
+            "keepstep: the script initialized a GPU driver before it needed its rank: this spare exits, and "
+            "later ones wait before the script's first line",
+            file=sys.stderr,
+            flush=True,
+        )
+        os._exit(EXIT_RANK_READ)
+
+    def _keep_local_rank_or_exit(self, rank: int, slot: int, wanted: int) -> bool:
+        """Accept the device at index `wanted` if no other rank can be using it. Otherwise exit."""
+        devices = local_rank.cuda_devices()
+        single_node = os.environ.get("GROUP_WORLD_SIZE") == "1"
+        if (single_node and not self._waiter.migrating) or 0 < len(devices) <= wanted:
+            return True
+        reason = (
+            f"slot {slot} cannot take LOCAL_RANK={wanted}, because it has no GPU or its devices cannot be "
+            "reordered. Give each spare its own GPU, or use --virtual-local-rank"
+        )
+        spare_start.report_once(
+            lambda worker: RestoreFailed(worker=worker, rank=rank, reason=reason, retry=True)
+        )
+        os._exit(EXIT_WARMUP_FAILED)
+
+
+def start() -> None:
+    """Make this process a spare. Call it before the script starts, while there is only one thread."""
+    _Spare().start()
+
+
+def await_restart() -> None:
+    """Wait for a rank before the script starts, so that it runs as in a first start."""
+    rank_environment.guard_rank_variables(spare_start.RankWaiter().wait)
+    rank_environment.await_final()
+
+
+def wait_before_cuda_init() -> None:
+    """Make the initialization of CUDA wait for the rank. Call it once torch is imported."""
+    cuda: Any = sys.modules["torch.cuda"]
+    initialize = cuda._lazy_init
+
+    def wait_and_initialize() -> None:
+        rank_environment.await_final()
+        cuda._lazy_init = initialize
+        initialize()
+
+    cuda._lazy_init = wait_and_initialize
