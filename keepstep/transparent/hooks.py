@@ -218,7 +218,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
 
     Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
     tensors.install()
-    loaders.install()
+    loaders.install(launch.applies)
     trackers.install()
 
 

@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -197,11 +197,7 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         self._worker_pids_set = False
         if hasattr(self, "_pin_memory_thread"):
             self._pin_memory_thread_done_event.set()
-        self._request_stop(time.monotonic() + _STOP_GRACE_S)
-        for worker in self._workers:
-            worker.kill()
-        for worker in self._workers:
-            worker.join(timeout=_JOIN_S)
+        stop_workers(self._workers_done_event, self._index_queues, self._workers)
         queues = list(self._index_queues)
         if not hasattr(self, "_pin_memory_thread"):  # that thread may read the queue for up to 5 s more
             queues.append(self._worker_result_queue)
@@ -209,18 +205,23 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
             queue.cancel_join_thread()
             queue.close()
 
-    def _request_stop(self, deadline_s: float) -> None:
-        """Let the workers finish their current batch and exit.
 
-        A killed worker would leave the dataset's cross-process locks held, and its successor would block on them.
-        Hugging Face datasets takes such a lock, tqdm's, for every batch.
-        """
-        setter = threading.Thread(target=self._workers_done_event.set, daemon=True)
-        setter.start()
-        setter.join(max(0.0, deadline_s - time.monotonic()))
-        if setter.is_alive():  # a dead worker holds the event's lock
-            return
-        for queue in self._index_queues:
+def stop_workers(done: Any, index_queues: Sequence[Any], workers: Sequence[Any]) -> None:
+    """Let the workers finish their current batch and exit, and kill those that take too long.
+
+    A killed worker would leave the dataset's cross-process locks held, and its successor would block on them.
+    Hugging Face datasets takes such a lock, tqdm's, for every batch.
+    """
+    deadline_s = time.monotonic() + _STOP_GRACE_S
+    setter = threading.Thread(target=done.set, daemon=True)
+    setter.start()
+    setter.join(_STOP_GRACE_S)
+    if not setter.is_alive():  # otherwise a dead worker holds the event's lock
+        for queue in index_queues:
             queue.put(None)
-        for worker in self._workers:
+        for worker in workers:
             worker.join(max(0.0, deadline_s - time.monotonic()))
+    for worker in workers:
+        worker.kill()
+    for worker in workers:
+        worker.join(timeout=_JOIN_S)

@@ -1,0 +1,6 @@
+"""Makes DataLoader iterators with worker processes restorable. See docs/design/transparent/loaders.md."""
+
+from keepstep.transparent.loaders.patches import install
+from keepstep.transparent.loaders.rules import after_restore, before_restore
+
+__all__ = ["after_restore", "before_restore", "install"]

@@ -1,0 +1,161 @@
+"""Saves and loads the state of a loader worker, inside that worker.
+
+A checkpoint holds what has changed since the worker's first batch. So it is loaded into a worker that has just
+repeated that batch, and with it has opened the same files and handles.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import random
+import sys
+from collections.abc import Hashable, Mapping
+from typing import Any
+
+import torch
+
+from keepstep.errors import KeepstepError
+from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders.inventory import Inventory
+from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.snapshot import Heap, decode
+
+MAX_BYTES = 32 << 20
+COPY_ITEMS = 100_000  # copying a container touches its items, whose pages the worker shares with its parent
+LONG_REPETITION_S = 5.0  # above this, a checkpoint without the dataset's caches is better than none
+_FETCHER_FIELDS = ("dataset_iter", "ended")
+_DELTA_BASE = "incremental_worker_state"  # torchdata's record of the state that it has already reported
+
+
+class CheckpointError(KeepstepError):
+    """The worker's state cannot be saved. The message says why."""
+
+
+class Checkpoints:
+    """The checkpoints of this worker.
+
+    Args:
+        roots: The dataset and the other arguments of the worker, by name.
+        loop: The local variables of PyTorch's worker loop.
+    """
+
+    def __init__(self, roots: Mapping[str, object], loop: Mapping[str, Any]) -> None:
+        generators = {
+            "random": random._inst,
+            "torch": torch.default_generator,
+            "shared": loop.get("shared_rng"),
+        }
+        if (numpy := sys.modules.get("numpy.random")) is not None:
+            generators["numpy"] = numpy.mtrand._rand
+        inventory = Inventory({**generators, **roots}, copy_items=COPY_ITEMS)
+        self._objects = inventory.objects
+        self._cells = {cell.path: cell for cell in inventory.cells}
+        self._omitted = ""  # the first cache that checkpoints leave out
+
+    def save(self, loop: Mapping[str, Any], *, epoch_ends: bool, repetition_s: float) -> bytes:
+        """Return a checkpoint. Raises CheckpointError.
+
+        Args:
+            epoch_ends: The next message starts a new epoch, so the dataset's iterator is not needed.
+            repetition_s: How long it would take to repeat the batches since the previous checkpoint.
+        """
+        generators, changed = {}, []
+        for cell in self._cells.values():
+            is_generator = not cell.name and cells.is_generator(cell.target)
+            if is_generator and not cell.sampled:
+                generators[cell.path] = cells.read(cell.target, "")
+            elif cell.holds_iterator or cell.has_changed(exactly=True):
+                if cell.sampled:
+                    raise CheckpointError(
+                        f"it changes {cell.path}, in a container that is too large to track"
+                    )
+                changed.append(cell)
+        fetcher = vars(loop["fetcher"])
+        is_stream = "dataset_iter" in fetcher
+        position = {name: fetcher[name] for name in _FETCHER_FIELDS} if is_stream and not epoch_ends else {}
+        pages: tuple[bytes, ...] = ()
+        if changed or position:
+            try:
+                pages = self._capture(changed, position, loop)
+            except CheckpointError:
+                affordable = repetition_s < LONG_REPETITION_S and not self._omitted
+                if is_stream or affordable or not all(cell.has_only_grown() for cell in changed):
+                    raise
+                self._omitted = self._omitted or changed[0].path
+        return pack((generators, pages, self._omitted))
+
+    def load(self, checkpoint: bytes, loop: Mapping[str, Any]) -> str:
+        """Take on a checkpoint, and return why the result may differ from the saved worker, or ""."""
+        generators, pages, self._omitted = unpack(checkpoint)
+        if pages:
+            heap = Heap(_Storages(self._objects), isolated=True)
+            heap.capture((), None)
+            state: Any = heap.restore(decode(pages), ())
+            changes, position, delta_base = state
+            vars(loop["fetcher"]).update(position)  # first, because closing the old iterator runs its code
+            if delta_base is not None:
+                vars(loop[_DELTA_BASE]).update(vars(delta_base))
+            for path, contents in changes:
+                cells.write(self._cells[path].target, self._cells[path].name, contents)
+        for path, contents in generators.items():
+            cells.write(self._cells[path].target, "", contents)
+        return (
+            self._omitted and f"what it had added to {self._omitted} was taken for a cache and not restored"
+        )
+
+    def _capture(
+        self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]
+    ) -> tuple[bytes, ...]:
+        if self._omitted:
+            raise CheckpointError(f"{self._omitted} cannot be saved")
+        if large := next((cell for cell in changed if cell.contents is None), None):
+            raise CheckpointError(f"it changes {large.path}, which is too large to save")
+        changes = [(cell.path, cells.read(cell.target, cell.name)) for cell in changed]
+        storages = _Storages(self._objects)
+        snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
+        if storages.copied_bytes + sum(map(len, snapshot.pages)) > MAX_BYTES:
+            raise CheckpointError(f"its state is larger than {MAX_BYTES >> 20} MiB")
+        if snapshot.problems:
+            raise CheckpointError(f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}")
+        if snapshot.native:
+            raise CheckpointError("it holds a native object that cannot be copied")
+        return snapshot.pages
+
+
+class _Storages:
+    """A `StorageStore` that names the inventory's objects, and puts the bytes of other tensors in the snapshot."""
+
+    def __init__(self, objects: Mapping[str, Any]) -> None:
+        self._objects = objects
+        self._tensors = {
+            value.untyped_storage()._cdata: path
+            for path, value in objects.items()
+            if type(value) is torch.Tensor and value.layout == torch.strided
+        }
+        self.copied_bytes = 0
+
+    def named(self) -> Mapping[int, Hashable]:
+        return {id(value): path for path, value in self._objects.items()}
+
+    def resolve(self, name: Any) -> object:
+        return self._objects[name]
+
+    def owns_gradient(self, tensor: torch.Tensor) -> bool:
+        return False
+
+    def describe(self, storage: torch.UntypedStorage, tensor: torch.Tensor) -> Hashable:
+        if (path := self._tensors.get(storage._cdata)) is not None:
+            return path
+        if storage.device.type != "cpu":
+            raise CheckpointError(f"it holds a tensor on {storage.device}")
+        self.copied_bytes += storage.nbytes()
+        wanted = storage.nbytes() and self.copied_bytes <= MAX_BYTES
+        return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if wanted else b""
+
+    def materialize(self, description: Any, existing: torch.UntypedStorage | None) -> torch.UntypedStorage:
+        if isinstance(description, str):
+            storage: torch.UntypedStorage = self._objects[description].untyped_storage()
+            return storage
+        storage = torch.UntypedStorage(len(description))
+        ctypes.memmove(storage.data_ptr(), description, len(description))
+        return storage

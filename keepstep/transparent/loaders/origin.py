@@ -1,0 +1,59 @@
+"""Remembers the dataset as the workers inherited it, so that restarted workers inherit the same.
+
+A worker does not see what the script changes after starting it, such as `dataset.epoch` with persistent workers.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders.inventory import Inventory
+
+COPY_ITEMS = 4_000_000
+
+# The cells that have changed with their earlier contents, the shared tensors, and why the first is incomplete.
+Rewind = tuple[tuple[tuple[Any, str, cells.Contents], ...], tuple[Any, ...], str]
+
+
+class Origin:
+    """The objects that were handed to the workers, as they were then."""
+
+    def __init__(self, roots: Mapping[str, object], doubt: str = "") -> None:
+        self._cells: list[cells.Cell] = []
+        self._shared: tuple[Any, ...] = ()
+        self._doubt = doubt
+        try:
+            inventory = Inventory(roots, copy_items=COPY_ITEMS)
+            self._cells, self._shared = inventory.cells, tuple(inventory.shared)
+        except Exception as error:  # an unusual object must not stop the training
+            self._doubt = f"its dataset could not be inspected ({error!r})"
+
+    def rewind(self) -> Rewind:
+        """Return what `rewound` needs to go back from the present."""
+        changes, doubt = [], self._doubt
+        for cell in self._cells:
+            if not cell.has_changed(exactly=False):
+                continue
+            if cell.contents is None or cell.sampled:
+                doubt = (
+                    doubt or f"the script changed {cell.path}, which is large, while the workers were running"
+                )
+            else:
+                changes.append((cell.target, cell.name, cell.contents))
+        return tuple(changes), self._shared, doubt
+
+
+@contextlib.contextmanager
+def rewound(rewind: Rewind) -> Iterator[None]:
+    """Put the earlier contents back for the duration of the block."""
+    changes, shared, _ = rewind
+    for tensor in shared:
+        tensor.share_memory_()
+    with contextlib.ExitStack() as undo:
+        for target, name, contents in changes:
+            undo.callback(cells.write, target, name, cells.read(target, name))
+            cells.write(target, name, contents)
+        yield

@@ -1,0 +1,98 @@
+"""Makes new multi-process iterators start their workers through a `WorkerPool`."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch.utils.data import _utils
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from keepstep.transparent.loaders.handles import Handle, HandleContext
+from keepstep.transparent.loaders.pool import WorkerPool
+from keepstep.transparent.loaders.rules import HandleRule, PoolRule
+from keepstep.transparent.loaders.worker import QUEUES
+from keepstep.transparent.snapshot import register_rule
+
+ITERATORS = frozenset(
+    {
+        "torch.utils.data.dataloader._MultiProcessingDataLoaderIter",
+        "torchdata.stateful_dataloader.stateful_dataloader._StatefulMultiProcessingDataLoaderIter",
+    }
+)
+_QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
+
+
+def install(applies: Callable[[], bool] = lambda: True) -> None:
+    """Patch the iterators of PyTorch and, whenever it is imported, torchdata. `applies` is asked per iterator."""
+    register_rule(WorkerPool, PoolRule())
+    register_rule(Handle, HandleRule())
+
+    def on_subclass(cls: type, /, **options: Any) -> None:
+        super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[arg-type]
+        _patch(cls, applies)
+
+    _BaseDataLoaderIter.__init_subclass__ = classmethod(on_subclass)  # type: ignore[assignment,method-assign]
+    for cls in _subclasses(_BaseDataLoaderIter):
+        _patch(cls, applies)
+
+
+def _subclasses(cls: type) -> Iterator[type]:
+    for subclass in cls.__subclasses__():
+        yield subclass
+        yield from _subclasses(subclass)
+
+
+def _patch(cls: Any, applies: Callable[[], bool]) -> None:
+    if f"{cls.__module__}.{cls.__qualname__}" not in ITERATORS:
+        return
+    # An iterator of an unknown version stays as it is, and snapshots report its processes as a problem.
+    loop = getattr(sys.modules[cls.__module__], "_worker_loop", _utils.worker._worker_loop)
+    if list(inspect.signature(loop).parameters)[QUEUES] != _QUEUE_PARAMETERS:
+        return
+    original = cls.__init__
+
+    @functools.wraps(original)
+    def init(self: Any, loader: Any, *args: Any, **kwargs: Any) -> None:
+        context = loader.multiprocessing_context or torch.multiprocessing
+        is_standard = (
+            context is torch.multiprocessing or type(context).__module__ == "multiprocessing.context"
+        )
+        if not is_standard or not applies():
+            original(self, loader, *args, **kwargs)
+            return
+        device = _pin_device(loader)
+        pool = WorkerPool(context.get_start_method(), device, in_order=loader.in_order)
+        original(
+            self, _LoaderView(loader, HandleContext(pool), pool_pins=device is not None), *args, **kwargs
+        )
+        # PyTorch registers the workers under the iterator's address, which a restore does not preserve.
+        _utils.signal_handling._remove_worker_pids(id(self))
+        self._worker_pids_set = False
+        assert pool.processes is not None
+        pool.processes.watch()
+
+    cls.__init__ = init
+
+
+def _pin_device(loader: Any) -> str | None:
+    if not loader.pin_memory or not torch.accelerator.is_available():
+        return None
+    device = torch.accelerator.current_accelerator()
+    return None if device is None or device.type == "mps" else device.type
+
+
+class _LoaderView:
+    """The loader as its iterator's constructor sees it."""
+
+    def __init__(self, loader: Any, context: HandleContext, *, pool_pins: bool) -> None:
+        self._loader = loader
+        self.multiprocessing_context = context
+        self.pin_memory = loader.pin_memory and not pool_pins
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)

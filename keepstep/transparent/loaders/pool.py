@@ -1,0 +1,249 @@
+"""The workers of one iterator, as a state that a snapshot can hold and from which they can be restarted."""
+
+from __future__ import annotations
+
+import queue
+import sys
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
+from keepstep.transparent.loaders.packing import pack, unpack
+from keepstep.transparent.loaders.processes import Processes
+from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt
+from keepstep.transparent.loaders.worker import roots_of
+from keepstep.transparent.snapshot import UncopyableError
+
+MAX_LOG_BYTES = 32 << 20  # per worker
+WARN_REPETITION_S = 60.0
+CATCH_UP_S, CATCH_UP_FACTOR = 120.0, 10  # the deadline, and its growth with the work to repeat
+POLL_S = 1.0
+_FIX = (
+    "Keep the dataset's changing state small and in Python objects, or use workers that are not persistent."
+)
+
+running: weakref.WeakSet[WorkerPool] = weakref.WeakSet()
+
+
+@dataclass(slots=True)
+class _Worker:
+    """One worker. `progress` is None once it has been told to exit."""
+
+    arguments: tuple[Any, ...]
+    progress: Progress | None = field(default_factory=Progress)
+    ended: bool = False
+    obstacle: str = ""
+    replies: deque[tuple[Receipt, Any]] = field(default_factory=deque)  # received, but not yet consumed
+
+
+class WorkerPool:
+    """Passes messages between an iterator and its workers, and records them.
+
+    Replies are handed over in the order of the requests, which is one of the orders that PyTorch allows for. So
+    the iterator never holds a prefetched batch, and its state does not depend on timing.
+
+    Attributes:
+        processes: None while the pool is dormant: after a restore, until it is needed.
+        finished: The iterator has shut its workers down.
+    """
+
+    def __init__(
+        self, start_method: str = "", pin_device: str | None = None, *, in_order: bool = True
+    ) -> None:
+        self.processes: Processes | None = None
+        self.finished = False
+        self._start_method, self._pin_device, self._in_order = start_method, pin_device, in_order
+        self._loop: Callable[..., None] | None = None
+        self._workers: list[_Worker] = []
+        self._pending: deque[tuple[int, bytes, bool]] = (
+            deque()
+        )  # worker, message, whether it asks for a batch
+        self._origin: Origin | None = None
+        self._rewind: Rewind = ((), (), "")
+        self._catching_up: set[int] = set()
+        self._doubt = self._unpackable = ""
+        self._has_warned = False
+
+    # ---- the iterator's side ----
+
+    def start_worker(self, loop: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+        if self.processes is None:
+            self._create_processes()
+        assert self.processes is not None
+        self.processes.start(len(self._workers), loop, arguments, None)
+        self._loop = loop
+        self._workers.append(_Worker(arguments))
+        self._origin = self._origin or Origin(roots_of(arguments))
+
+    def send(self, number: int, message: object) -> None:
+        if message is None:
+            if not self.finished:
+                self._workers[number].progress = None
+            if self.processes is not None and number in self.processes.requests:
+                self.processes.requests[number].put(None)
+            return
+        processes = self._wake()
+        try:
+            packed = pack(message)
+        except Exception as error:
+            packed, self._unpackable = b"", repr(error)
+        self._pending.append((number, packed, isinstance(message, tuple)))
+        if number in processes.requests:
+            processes.requests[number].put(message)
+
+    def receive(self, timeout_s: float | None) -> tuple[Any, Any]:
+        """Return the next reply as PyTorch's worker sent it. Raises queue.Empty."""
+        self._wake()
+        while (position := self._next_ready()) is None:
+            self._collect(timeout_s)
+        number, message, is_request = self._pending[position]
+        del self._pending[position]
+        worker = self._workers[number]
+        receipt, data = worker.replies.popleft()
+        worker.ended, worker.obstacle = receipt.ended, receipt.obstacle
+        progress = worker.progress
+        if progress is not None and (receipt.checkpoint or progress.size_bytes <= MAX_LOG_BYTES):
+            progress.add(message, receipt, is_request=is_request)
+            if progress.work_s > WARN_REPETITION_S and worker.obstacle and not self._has_warned:
+                self._has_warned = True
+                print(
+                    f"keepstep: warning: a recovery would read the data of {self._name()} again, because a worker "
+                    f"cannot be saved: {worker.obstacle}. {_FIX}",
+                    file=sys.stderr,
+                )
+        return receipt.key, data
+
+    def finish(self) -> None:
+        self.finished, self._origin, self._workers = True, None, []
+        self._rewind = ((), (), "")
+        self._pending.clear()
+        running.discard(self)
+        if self.processes is not None:
+            self.processes.finish()
+
+    def _next_ready(self) -> int | None:
+        """Return the position of the message whose reply is next, dropping requests that get no reply."""
+        position, blocked = 0, set()
+        while position < len(self._pending):
+            number, _, is_request = self._pending[position]
+            worker = self._workers[number]
+            if number not in blocked:
+                if is_request and (worker.ended or worker.progress is None):
+                    del self._pending[position]
+                    continue
+                if worker.replies:
+                    return position
+                if self._in_order:
+                    break
+                blocked.add(number)
+            position += 1
+        return None
+
+    def _collect(self, timeout_s: float | None) -> None:
+        assert self.processes is not None
+        header, data = self.processes.receive(timeout_s)
+        if not isinstance(header, CaughtUp):
+            self._workers[header.worker].replies.append((header, data))
+            return
+        self._catching_up.discard(header.worker)
+        if header.doubt and not self._doubt:
+            self._doubt = f"worker {header.worker}: {header.doubt}"
+
+    # ---- snapshots ----
+
+    def capture(self) -> dict[str, Any] | None:
+        """Return the state for `restore`. Raises UncopyableError."""
+        if self.finished:
+            return None
+        if self._unpackable:
+            reason = f"the indices from its sampler cannot be recorded ({self._unpackable})"
+            raise UncopyableError(reason, "Let the sampler yield plain values.")
+        for worker in self._workers:
+            if worker.progress is not None and worker.progress.size_bytes > MAX_LOG_BYTES:
+                reason = (
+                    f"a loader worker has too many batches to repeat, and cannot be saved: {worker.obstacle}"
+                )
+                raise UncopyableError(reason, _FIX)
+        return {
+            "options": (self._start_method, self._pin_device, self._in_order, self._loop),
+            "workers": tuple((worker.arguments, worker.ended) for worker in self._workers),
+            "pending": tuple(self._pending),
+            "rewind": self._origin.rewind() if self._origin else self._rewind,
+            "progress": tuple(worker.progress and worker.progress.state() for worker in self._workers),
+        }
+
+    def restore(self, state: dict[str, Any] | None) -> None:
+        """Take on a captured state, in a new pool. It stays dormant, because tensors may not have arrived yet."""
+        if state is None:
+            self.finished = True
+            return
+        self._start_method, self._pin_device, self._in_order, self._loop = state["options"]
+        self._workers = [
+            _Worker(arguments, progress and Progress.from_state(progress), ended)
+            for (arguments, ended), progress in zip(state["workers"], state["progress"], strict=True)
+        ]
+        self._pending, self._rewind = deque(state["pending"]), state["rewind"]
+
+    def suspend(self) -> None:
+        """Stop the workers. They are restarted if the iterator is used again."""
+        if self.processes is not None:
+            self._rewind = self._origin.rewind() if self._origin else self._rewind
+            processes, self.processes, self._origin = self.processes, None, None
+            running.discard(self)
+            processes.stop()
+            for worker in self._workers:
+                worker.replies.clear()
+
+    def resume(self) -> None:
+        """Restart the workers of a dormant pool, without waiting for them."""
+        if not self.finished:
+            self._wake()
+
+    def catch_up(self) -> str:
+        """Wait until the restarted workers have caught up, and return why they may differ, or ""."""
+        work_s = max((one.progress.work_s for one in self._workers if one.progress), default=0.0)
+        deadline_s = time.monotonic() + CATCH_UP_S + CATCH_UP_FACTOR * work_s
+        while self._catching_up and self.processes is not None:
+            try:
+                self._collect(POLL_S)
+            except queue.Empty:
+                alive = all(self.processes.workers[number].is_alive() for number in self._catching_up)
+                if not alive or time.monotonic() > deadline_s:
+                    self._doubt = self._doubt or "its workers did not repeat their last batches"
+                    break
+        unordered = (
+            "" if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
+        )
+        doubt = self._doubt or self._rewind[2] or unordered
+        return doubt and f"{self._name()} may not continue exactly: {doubt}"
+
+    def _wake(self) -> Processes:
+        if self.processes is not None:
+            return self.processes
+        processes = self._create_processes()
+        assert self._loop is not None
+        with rewound(self._rewind):
+            for number, worker in enumerate(self._workers):
+                if worker.progress is not None:
+                    processes.start(number, self._loop, worker.arguments, worker.progress.state())
+            self._origin = Origin(roots_of(self._workers[0].arguments), self._rewind[2])
+        processes.watch()
+        self._catching_up = set(processes.workers)
+        for number, message, _ in self._pending:
+            if number in processes.requests:
+                processes.requests[number].put(unpack(message))
+        return processes
+
+    def _create_processes(self) -> Processes:
+        self.processes = Processes(torch.multiprocessing.get_context(self._start_method), self._pin_device)
+        running.add(self)
+        return self.processes
+
+    def _name(self) -> str:
+        return f"the DataLoader of {type(roots_of(self._workers[0].arguments)['dataset']).__name__}"

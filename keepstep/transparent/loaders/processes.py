@@ -1,0 +1,103 @@
+"""The real worker processes of one iterator, with their queues and the thread that pins their batches."""
+
+from __future__ import annotations
+
+import atexit
+import queue
+import threading
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch.utils.data import _utils
+
+from keepstep.trainer.data.loader_workers import stop_workers
+from keepstep.transparent.loaders.worker import run_worker
+
+_JOIN_S = 10.0
+_pinning: weakref.WeakSet[Processes] = weakref.WeakSet()
+
+
+class Processes:
+    """Starts workers as PyTorch does. `pin_device` is the accelerator's type, or None not to pin."""
+
+    def __init__(self, context: Any, pin_device: str | None) -> None:
+        self.workers: dict[int, Any] = {}
+        self.requests: dict[int, Any] = {}
+        self._context, self._pin_device = context, pin_device
+        self._results = self._output = context.Queue()
+        self._done = context.Event()
+        self._pin_thread: threading.Thread | None = None
+        self._pin_done = threading.Event()
+        self._is_watched = False
+
+    def start(
+        self, number: int, loop: Callable[..., None], arguments: tuple[Any, ...], progress: Any
+    ) -> None:
+        requests = self._context.Queue()
+        requests.cancel_join_thread()
+        queues = (requests, self._results, self._done)
+        worker = self._context.Process(target=run_worker, args=(loop, arguments, number, queues, progress))
+        worker.daemon = True
+        worker.start()
+        self.workers[number], self.requests[number] = worker, requests
+
+    def watch(self) -> None:
+        """Have PyTorch's SIGCHLD handler report the death of a worker."""
+        _utils.signal_handling._set_worker_pids(id(self), tuple(one.pid for one in self.workers.values()))
+        _utils.signal_handling._set_SIGCHLD_handler()
+        self._is_watched = True
+
+    def receive(self, timeout_s: float | None) -> Any:
+        """Return the next message from any worker. Raises queue.Empty."""
+        if self._pin_device is not None and self._pin_thread is None:
+            self._start_pinning()
+        try:
+            return self._output.get(timeout=timeout_s)
+        except queue.Empty:
+            if self._pin_thread is not None and not self._pin_thread.is_alive():
+                raise RuntimeError("Pin memory thread exited unexpectedly") from None
+            raise
+
+    def finish(self) -> None:
+        """Tell the workers that no more batches are needed."""
+        self._release()
+        self._done.set()
+
+    def stop(self) -> None:
+        """End the workers within a deadline."""
+        self._release()
+        stop_workers(self._done, list(self.requests.values()), list(self.workers.values()))
+        for one in (*self.requests.values(), self._results):
+            one.cancel_join_thread()
+            one.close()
+
+    def _release(self) -> None:
+        if self._is_watched:
+            _utils.signal_handling._remove_worker_pids(id(self))
+            self._is_watched = False
+        if self._pin_thread is not None and not self._pin_done.is_set():
+            self._pin_done.set()
+            self._results.put((None, None))  # wakes the thread
+            self._pin_thread.join(_JOIN_S)
+            self._results.cancel_join_thread()
+
+    def _start_pinning(self) -> None:
+        self._output = queue.Queue()
+        device = torch.accelerator.current_device_index()
+        self._pin_thread = threading.Thread(
+            target=_utils.pin_memory._pin_memory_loop,
+            args=(self._results, self._output, device, self._pin_done, self._pin_device),
+            daemon=True,
+        )
+        self._pin_thread.start()
+        _pinning.add(self)
+        atexit.unregister(_finish_pinning)
+        atexit.register(_finish_pinning)
+
+
+def _finish_pinning() -> None:
+    """End the threads before `multiprocessing` terminates the workers that they read from."""
+    for processes in list(_pinning):
+        processes.finish()

@@ -1,0 +1,167 @@
+"""Runs in a loader worker, between PyTorch's unchanged worker loop and its queues."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from torch._utils import ExceptionWrapper
+from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
+
+from keepstep.transparent.loaders.checkpoints import CheckpointError, Checkpoints
+from keepstep.transparent.loaders.checksums import batch_checksum
+from keepstep.transparent.loaders.packing import unpack
+from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt
+
+CHECKPOINT_S, CHECKPOINT_MESSAGES = 0.25, 32  # a checkpoint is due after either
+WORK_PER_COST = 30  # but checkpoints take at most about 3% of the worker's time
+BYTES_PER_S = 50e6  # what a checkpoint is assumed to cost the rank, which stores and backs it up
+FREE_COST_S = 0.002  # checkpoints that are cheaper than this are not rationed
+QUEUES = slice(2, 5)  # the index queue, the result queue and the done event among the loop's arguments
+_ROOT_NAMES = {1: "dataset", 3: "collate_fn", 6: "worker_init_fn"}
+
+
+def roots_of(arguments: Sequence[Any]) -> dict[str, object]:
+    """Name the arguments of a worker loop, without its queues."""
+    return {_ROOT_NAMES.get(number, f"argument{number}"): value for number, value in enumerate(arguments)}
+
+
+def run_worker(
+    loop: Callable[..., None], arguments: tuple[Any, ...], number: int, queues: Any, progress: Any
+) -> None:
+    """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
+    requests, results, done = queues
+    channel = _Channel(
+        number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)
+    )
+    loop(*arguments[: QUEUES.start], channel, channel, done, *arguments[QUEUES.start :])
+
+
+class _Channel:
+    """Stands in for both queues of the worker loop."""
+
+    def __init__(
+        self, number: int, requests: Any, results: Any, roots: Mapping[str, object], progress: Progress | None
+    ) -> None:
+        self._number, self._requests, self._results, self._roots = number, requests, results, roots
+        self._repeated = self._repeat(progress) if progress else None
+        self._loop: Mapping[str, Any] = {}
+        self._checkpoints: Checkpoints | None = None
+        self._checkpoint: bytes | None = None
+        self._obstacle = self._doubt = ""
+        self._has_request = self._is_open = self._ended = self._opening_ended = False
+        self._checksum = 0
+        self._started_s = time.monotonic()
+        self._unsaved_s = self._rationed_s = 0.0
+        self._unsaved_messages = 0
+
+    def get(self, timeout: float | None = None) -> Any:
+        frame = sys._getframe(1)
+        if self._has_request and not self._is_open:
+            self._open(frame.f_locals)
+        message = None
+        if self._repeated is not None:
+            self._loop = frame.f_locals
+            if (message := next(self._repeated, None)) is None:
+                self._repeated, self._loop = None, {}
+                self._results.put((CaughtUp(self._number, self._doubt), None))
+        if message is None:
+            message = self._requests.get(timeout=timeout)
+            if self._is_checkpoint_due(message):
+                self._save(frame.f_locals, isinstance(message, _ResumeIteration))
+        self._has_request = self._has_request or isinstance(message, tuple)
+        self._started_s = time.monotonic()
+        return message
+
+    def put(self, reply: tuple[Any, Any]) -> None:
+        key, data = reply
+        # torchdata sends (batch, worker, changes of the dataset's state).
+        batch = (
+            data[0] if "torchdata" in sys._getframe(1).f_globals["__name__"] and type(data) is tuple else data
+        )
+        self._ended = isinstance(batch, _IterableDatasetStopIteration)
+        self._checksum = _checksum(batch) if isinstance(key, int) else 0
+        work_s = time.monotonic() - self._started_s
+        self._unsaved_s += work_s
+        self._unsaved_messages += 1
+        if self._repeated is None:
+            checkpoint, self._checkpoint = self._checkpoint, None
+            receipt = Receipt(
+                self._number, key, self._checksum, work_s, self._ended, checkpoint, self._obstacle
+            )
+            self._results.put((receipt, data))
+
+    def cancel_join_thread(self) -> None:
+        self._results.cancel_join_thread()
+
+    def close(self) -> None:
+        self._results.close()
+
+    def _open(self, loop: Mapping[str, Any]) -> None:
+        self._is_open, self._opening_ended = True, self._ended
+        try:
+            self._checkpoints = Checkpoints(self._roots, loop)
+        except Exception as error:  # an unusual object must not stop the training
+            self._obstacle = f"its dataset could not be inspected ({error!r})"
+
+    def _repeat(self, progress: Progress) -> Iterator[Any]:
+        """Yield the earlier messages. Each is handled, and its reply dropped, before this continues."""
+        for message, checksum in progress.opening:
+            yield unpack(message)
+            if progress.checkpoint is None:
+                self._compare(checksum)
+        if progress.checkpoint is not None:
+            try:
+                if self._checkpoints is None:
+                    raise CheckpointError(self._obstacle)
+                self._doubt = self._checkpoints.load(progress.checkpoint, self._loop)
+            except Exception as error:
+                self._doubt = f"its checkpoint could not be loaded ({error!r})"
+        for message, checksum in progress.entries():
+            yield unpack(message)
+            self._compare(checksum)
+
+    def _compare(self, checksum: int) -> None:
+        if checksum != self._checksum and not self._doubt:
+            self._doubt = (
+                "a batch that it repeated came out differently. The dataset depends on an unseeded generator, the "
+                "clock, changed files or the state of a library"
+            )
+
+    def _is_checkpoint_due(self, message: object) -> bool:
+        if self._checkpoints is None:
+            return False
+        if isinstance(
+            message, _ResumeIteration
+        ):  # an earlier epoch may depend on shared memory that has changed
+            return True
+        if self._unsaved_s < self._rationed_s:
+            return False
+        # The loop ignores requests after the end of a stream, and only a new epoch can clear that state.
+        if not isinstance(message, tuple) or self._ended or self._opening_ended:
+            return False
+        return self._unsaved_s >= CHECKPOINT_S or self._unsaved_messages >= CHECKPOINT_MESSAGES
+
+    def _save(self, loop: Mapping[str, Any], epoch_ends: bool) -> None:
+        assert self._checkpoints is not None
+        start_s = time.monotonic()
+        try:
+            self._checkpoint = self._checkpoints.save(
+                loop, epoch_ends=epoch_ends, repetition_s=self._unsaved_s
+            )
+        except Exception as error:
+            self._obstacle = str(error) if isinstance(error, CheckpointError) else repr(error)
+            self._rationed_s = self._unsaved_s + WORK_PER_COST * (time.monotonic() - start_s)
+            return
+        cost_s = time.monotonic() - start_s + len(self._checkpoint) / BYTES_PER_S
+        self._rationed_s = WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
+        self._unsaved_s, self._unsaved_messages, self._obstacle = 0.0, 0, ""
+
+
+def _checksum(batch: object) -> int:
+    try:
+        return 0 if isinstance(batch, ExceptionWrapper) else batch_checksum(batch)
+    except Exception:  # an unusual object must not stop the training
+        return 0
