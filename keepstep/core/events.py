@@ -619,6 +619,14 @@ class MigrationSourceReady:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationSourceStopped:
+    """In transparent mode, a migration source has entered the planned `generation`, and waits for its target."""
+
+    worker: int
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class MigrationTargetReady:
     """A migration target has built its rank and copied the source's state once (reply to `Prepare`).
 
@@ -639,6 +647,7 @@ MigrationEvent = (
     | UndrainRequested
     | LeaveAnnounced
     | MigrationSourceReady
+    | MigrationSourceStopped
     | MigrationTargetReady
 )
 

@@ -7,23 +7,18 @@ The target restores the snapshot of that commit point, so every segment runs exa
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable
 from typing import Any
 
 from keepstep.core.actions import Announce, Prepare, Release, ServeMigration
-from keepstep.core.events import MigrationSourceReady, MigrationTargetReady
+from keepstep.core.events import MigrationSourceReady, MigrationSourceStopped, MigrationTargetReady
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
-from keepstep.trainer.distributed.store import AgentStore, StoreAborted
 from keepstep.trainer.migration.source import all_sources_ready
 from keepstep.trainer.runtime import priority
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.shared_memory import Phase
-
-_SWITCHED_KEY = "switched"  # in the planned generation's store
-_POLL_S = 0.25  # how often a target that waits for the switch looks for an announcement
 
 
 class MigrationSource:
@@ -94,10 +89,11 @@ class MigrationSource:
 
     # ---- the recovery thread --------------------------------------------------------------------
 
-    def before_rendezvous(self, generation: Generation, store: AgentStore) -> None:
-        """Call the targets into a planned generation."""
-        if generation.planned and self._session.worker in generation.donors:
-            store.set(_SWITCHED_KEY, b"1")
+    def before_connect(self, generation: Generation) -> None:
+        """Have a planned generation announced. A target that connected ahead could time out in a long segment."""
+        session = self._session
+        if generation.planned and session.worker in generation.donors:
+            session.link.send(MigrationSourceStopped(worker=session.worker, generation=generation.number))
 
     def before_vote(self, generation: Generation) -> None:
         """Note whether the ranks may go on without results that this worker holds."""
@@ -138,38 +134,16 @@ class MigrationTarget:
     def await_switch(self) -> None:
         """Report that the warm-up is done, and return when there is a generation to join.
 
-        The controller and the orphan timeout bound this wait.
+        The controller ends this wait if the migration is canceled, and so does the orphan timeout.
         """
         session, answered = self._session, None
         session.segment.enter(Phase.WAITING)
         with session.lock:
-            while self._is_waiting() and session.plan is None:
+            while session.announced is None:
+                if session.released:
+                    session.terminate("the job has finished", status=0)
                 if session.prepare is not answered:  # each recovery restarts the migration
                     answered = session.prepare
                     session.link.send(MigrationTargetReady(worker=session.worker, rank=self._rank))
                 session.lock.wait()
-        priority.restore_priority()
-        switched = session.plan is not None and self._await_source(session.plan)
-        with session.lock:
-            if switched and session.announced is None:
-                session.announced = session.plan
-            while self._is_waiting():
-                session.lock.wait()
             self._check_assignment(session.announced)
-
-    def _await_source(self, plan: Generation) -> bool:
-        """Return whether a source has entered `plan`. Joining earlier would time out during a long segment."""
-        with contextlib.closing(AgentStore(f"g{plan.number}/")) as store, contextlib.suppress(StoreAborted):
-            if self._is_waiting():
-                store.connect(self._session.directory.dial_store(plan))
-            while self._is_waiting():
-                with contextlib.suppress(TimeoutError):
-                    store.get_within(_SWITCHED_KEY, _POLL_S)
-                    return True
-        return False  # a source that cannot reach the store reports that, which leads to an announcement
-
-    def _is_waiting(self) -> bool:
-        session = self._session
-        if session.released:
-            session.terminate("the job has finished", status=0)
-        return session.announced is None

@@ -112,12 +112,12 @@ class RecoveryThread:
         session = self._session
         started_s = time.monotonic()
         session.segment.enter(Phase.WAITING)
+        self.migration.before_connect(generation)
         self._tensors.withdraw()
         self._collectives.disconnect()
         open_fabric(session, generation)
         assert session.store is not None
         self._tensors.before_rendezvous(session.store)
-        self.migration.before_rendezvous(generation, session.store)
         rendezvous(session, generation)
         self._tensors.after_rendezvous(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state

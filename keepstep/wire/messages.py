@@ -23,6 +23,7 @@ RESENT_EVENTS = (
     events.FailureReported,
     events.FingerprintTaken,
     events.MigrationSourceReady,
+    events.MigrationSourceStopped,
     events.MigrationTargetReady,
     events.ModeChosen,
     events.RecoveryInexact,

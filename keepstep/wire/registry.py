@@ -32,6 +32,7 @@ MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
         "UndrainRequested": events.UndrainRequested,
         "LeaveAnnounced": events.LeaveAnnounced,
         "LendReady": events.MigrationSourceReady,
+        "MigrationSourceStopped": events.MigrationSourceStopped,
         "MoveReady": events.MigrationTargetReady,
         "ReplicaChecked": events.ReplicaChecked,
         "SourcesDiverged": events.SourcesDiverged,

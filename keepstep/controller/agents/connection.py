@@ -23,6 +23,7 @@ from keepstep.core.events import (
     HealthSeen,
     LeaveAnnounced,
     MigrationSourceReady,
+    MigrationSourceStopped,
     MigrationTargetReady,
     ScriptEnded,
 )
@@ -70,6 +71,7 @@ AGENT_EVENTS = (
     evt.BackupRegained,
     LeaveAnnounced,
     MigrationSourceReady,
+    MigrationSourceStopped,
     MigrationTargetReady,
     HealthSeen,
     BackfillEnded,

@@ -41,6 +41,7 @@ from keepstep.core.events import (
     LeaveAnnounced,
     LinkMeasured,
     MigrationSourceReady,
+    MigrationSourceStopped,
     MigrationTargetReady,
     ModeChosen,
     NodeProgressed,
@@ -97,7 +98,7 @@ from keepstep.core.recovery.worker_loss import member_lost, process_lost, waits_
 from keepstep.core.replicas.divergence import handle_replica_event
 from keepstep.core.replicas.rules import replicas, state_described
 from keepstep.core.scheduling.backfill import backfill_ended
-from keepstep.core.scheduling.migration import leave_announced, source_ready, target_ready
+from keepstep.core.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.scheduling.preemption import (
     advance_preemptions,
     handle_preemption_event,
@@ -245,6 +246,8 @@ class JobMachine:
                 handle_request(state, event, now_s)
             case LeaveAnnounced():
                 leave_announced(state, event, now_s)
+            case MigrationSourceStopped():
+                source_stopped(state, event, now_s)
             case MigrationSourceReady():
                 source_ready(state, event)
             case MigrationTargetReady():

@@ -17,6 +17,7 @@ from keepstep.core.events import (
     LeaveAnnounced,
     MigrationRequested,
     MigrationSourceReady,
+    MigrationSourceStopped,
     MigrationTargetReady,
     UndrainRequested,
 )
@@ -158,7 +159,7 @@ def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) ->
     refill_later(state, now_s)
     for rank, move in list(state.moves.by_rank.items()):
         if move.unit == event.node and move.stage is not MigrationStage.SWITCHING:
-            _cancel(state, rank, f"node {event.node} is available again")
+            _cancel(state, rank, f"node {event.node} is available again", now_s)
 
 
 def ranks_on(state: JobState, node: str) -> list[int]:
@@ -182,10 +183,14 @@ def _begin_migration(
     state.log(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
 
 
-def _cancel(state: JobState, rank: int, why: str) -> None:
+def _cancel(state: JobState, rank: int, why: str, now_s: float) -> None:
     move = state.moves.by_rank.pop(rank)
     state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
     state.log(f"rank {rank} will not be migrated: {why}", "warning")
+    has_warmed_up = state.transparent and move.prepared == move.target
+    if has_warmed_up and move.target is not None and not state.is_member(move.target):
+        state.kill(move.target, f"it has run the script as rank {rank}, so it is no longer a spare")
+        refill_later(state, now_s)
 
 
 # ---- reports from sources and targets ------------------------------------------------------------
@@ -198,10 +203,19 @@ def source_ready(state: JobState, event: MigrationSourceReady) -> None:
             event.worker,
             event.target,
         ) and move.stage is MigrationStage.LENDING:
-            move.stage, move.address = MigrationStage.PREPARING, event.address
+            move.stage, move.address, move.prepared = MigrationStage.PREPARING, event.address, event.target
             state.actions.append(
                 Prepare(worker=event.target, rank=move.rank, source=move.source, address=event.address)
             )
+
+
+def source_stopped(state: JobState, event: MigrationSourceStopped, now_s: float) -> None:
+    """Announce the planned generation, which its targets wait for in transparent mode."""
+    newest = state.newest
+    if state.moves.pending and newest and newest.number == event.generation and event.worker in newest.donors:
+        force_switch(state, f"{state.name(event.worker)} has entered generation {event.generation}")
+        if state.incident is not None:  # until now it was waiting for a commit point
+            state.incident.announced_s = now_s
 
 
 def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
@@ -223,9 +237,10 @@ def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> 
         return
     move.stage, move.ready_s = MigrationStage.READY, now_s
     how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
+    copied = "" if state.transparent else f" ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s)"
     state.log(
         f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
-        f"request ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s){how}"
+        f"request{copied}{how}"
     )
 
 
@@ -239,15 +254,13 @@ def advance_migrations(state: JobState, now_s: float) -> None:
     migrations = state.moves
     if migrations.pending:
         if migrations.switch_until_s is not None and now_s >= migrations.switch_until_s:
-            force_switch(
-                state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s"
-            )
+            _switch_timed_out(state, now_s)
         return
     if not state.setup_over or state.incident is not None:
         return
     if why := failed_check(state, SCRIPT):
         for rank in list(migrations.by_rank):
-            _cancel(state, rank, f"protection is off: {why}")
+            _cancel(state, rank, f"protection is off: {why}", now_s)
         return
     for node, reason in migrations.draining.items():
         for rank in ranks_on(state, node):
@@ -260,6 +273,25 @@ def advance_migrations(state: JobState, now_s: float) -> None:
     ready = [move for move in ready if move.unit in units]
     if ready:
         _switch(state, ready, now_s)
+
+
+def _switch_timed_out(state: JobState, now_s: float) -> None:
+    """Force the switch, except in transparent mode, where source and target would both run the segment."""
+    migrations, newest = state.moves, state.newest
+    assert newest is not None
+    if not state.transparent:
+        force_switch(state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s")
+        return
+    before, migrations.published_at_timeout = migrations.published_at_timeout, state.published
+    if before is None or state.published <= before + 1:  # the barrier of the switch publishes one step
+        migrations.switch_until_s = now_s + migrations.switch_timeout_s
+        state.log("the planned switch is waiting for the next optimizer.step()")
+        return
+    migrations.switch_until_s = None
+    reason = "the planned switch is abandoned: training continues, but a source cannot store its snapshot"
+    state.log(reason, "warning")
+    for rank in newest.donors.values():
+        state.kill(newest.ranks[rank], reason)  # the next generation returns the rank to its source
 
 
 def migration_deadlines(state: JobState) -> list[float | None]:
@@ -310,7 +342,7 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         state.persist("note", {"about": "move", **move.body(), "stage": "done"})
         return
     if state.newest.ranks[rank] != move.source:
-        _cancel(state, rank, f"worker {move.source} no longer runs it")
+        _cancel(state, rank, f"worker {move.source} no longer runs it", now_s)
         return
     if move.serving_generation != state.newest.number:
         move.stage = MigrationStage.ASKED  # a source stops serving when it enters another generation
@@ -319,7 +351,7 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         move.target, move.stage, target = None, MigrationStage.ASKED, None
         move.tries += 1
         if move.tries >= MAX_LOST_TARGETS:
-            _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing")
+            _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing", now_s)
             return
     if target is None:
         _find_target(state, move, now_s)
@@ -428,7 +460,7 @@ def _switch(state: JobState, ready: Sequence[Migration], now_s: float) -> None:
     incident.evidence["moves"] = [move.body() for move in ready]
     for move in ready:
         move.stage = MigrationStage.SWITCHING
-    state.moves.pending = True
+    state.moves.pending, state.moves.published_at_timeout = True, None
     state.moves.switch_timeout_s = _switch_timeout_s(state)
     state.moves.switch_until_s = now_s + state.moves.switch_timeout_s
     start_generation(state, generation, reason, now_s)

@@ -36,6 +36,7 @@ class Migration:
     stage: MigrationStage = MigrationStage.ASKED
     serving_generation: int = -1  # generation in which the source was told to serve; it stops in the next one
     address: str = ""
+    prepared: int | None = None  # the last target that was told to prepare
     tries: int = 0
     waits: str = ""  # what it is waiting for, as last logged
     target_s: float = 0.0
@@ -77,6 +78,7 @@ class Migrations:
     pending: bool = False  # the newest generation is planned, and no worker is known to have entered it
     switch_until_s: float | None = None
     switch_timeout_s: float = 0.0  # of the pending switch
+    published_at_timeout: int | None = None  # when that timeout last expired, in transparent mode
     step_timer: StepTimer = field(default_factory=StepTimer)
 
     def targets(self) -> dict[int, int]:

@@ -29,10 +29,13 @@ from keepstep.core.events import (
     LeaveAnnounced,
     MigrationRequested,
     MigrationSourceReady,
+    MigrationSourceStopped,
     MigrationTargetReady,
+    ModeChosen,
     Progressed,
     RecoveryPlanned,
     Resumed,
+    SelfCheckFailed,
     UndrainRequested,
     WorkerExited,
     WorkerIdle,
@@ -200,6 +203,44 @@ def test_pending_switch_is_forced_at_its_timeout() -> None:
     ready(job, prepare(job, 1))
     [now] = of(Announce, job.advance_time(6.0))
     assert not now.ahead and now.generation.number == 1
+
+
+def transparent_job() -> Job:
+    job = training(switch_timeout_s=10.0, scale_switch_timeout=False)
+    job.send(ModeChosen(worker=0, mode="transparent"))
+    return job
+
+
+def test_transparent_switch_waits_for_a_long_segment_and_is_announced_when_the_source_stops() -> None:
+    job = transparent_job()
+    ready(job, prepare(job, 1))
+    job.send(Progressed(worker=0, generation=0, step=9, published=9))  # from before the segment
+    assert not of(Announce, job.advance_time(100.0))
+    assert not of(Announce, job.send(MigrationSourceStopped(worker=0, generation=1))), "not a source"
+    assert not of(Announce, job.send(MigrationSourceStopped(worker=1, generation=0))), "an old report"
+    [announced] = of(Announce, job.send(MigrationSourceStopped(worker=1, generation=1)))
+    assert (announced.ahead, announced.generation.ranks) == (False, (0, 3, 2))
+    assert not of(Announce, job.send(MigrationSourceStopped(worker=1, generation=1))), "a resent report"
+    assert not of(KillWorker, job.past)
+
+
+def test_transparent_switch_is_abandoned_if_steps_pass_without_it() -> None:
+    job = transparent_job()
+    ready(job, prepare(job, 1))
+    job.advance_time(15.0)
+    job.send(Progressed(worker=0, generation=0, step=20, published=20))
+    assert [kill.worker for kill in of(KillWorker, job.advance_time(10.0))] == [3]
+    job.die(3)
+    job.advance_time(1.0)
+    assert (job.generation.ranks, job.generation.donors) == ((0, 1, 2), {})
+    assert all(one.ahead for one in of(Announce, job.past) if one.generation.number == 1)
+
+
+def test_transparent_target_of_a_canceled_migration_is_not_kept_as_a_spare() -> None:
+    job = transparent_job()
+    target = prepare(job, 1).worker
+    actions = job.send(SelfCheckFailed(worker=0, check="script", reason="uneven steps", step=6))
+    assert [kill.worker for kill in of(KillWorker, actions)] == [target]
 
 
 def test_migration_without_a_spare_starts_a_worker() -> None:
