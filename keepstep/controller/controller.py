@@ -177,6 +177,7 @@ class Controller:
             log_line=log_line,
             abort=lambda reason: self.request_stop(refusal=reason),
             hang_timeout_s=spec.hang_timeout_s,
+            snapshot=partial(machine.snapshot, 0),
         )
         entries = ledger.entries()
         for entry in entries:

@@ -284,9 +284,14 @@ def _incident_metrics(incidents: list[Mapping[str, Any]], snapshot: Mapping[str,
         ("keepstep_transfer_bytes", "transfer_bytes", "Bytes of state copied to replacements."),
     ):
         yield CounterMetricFamily(name, text, sum(int(item.get(key) or 0) for item in closed))
-    inexact = sum(item.get("bit_exact") is False for item in closed)
+    inexact = sum(item.get("bit_exact") is False and "unverified" not in item for item in closed)
     yield CounterMetricFamily(
         "keepstep_incidents_inexact", "Incidents after which training did not resume bit-exactly.", inexact
+    )
+    yield CounterMetricFamily(
+        "keepstep_incidents_unverified",
+        "Incidents in transparent mode that began before a census and a drill had passed, or after one had failed.",
+        sum("unverified" in item for item in closed),
     )
 
 

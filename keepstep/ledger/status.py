@@ -11,6 +11,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.state.verification import Verification
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Entry
 
@@ -49,6 +51,8 @@ def live_status(
         "ledger_lost": snapshot["ledger_lost"],
         "unkept_ranks": snapshot.get("unkept_ranks", []),
         "protection": snapshot.get("protection"),
+        "protection_mode": snapshot.get("protection_mode"),
+        "verification": snapshot.get("verification"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
         "incident": index.newest(),
@@ -117,12 +121,19 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
     generation: dict[str, Any] = {}
     places: dict[int, dict[str, Any]] = {}
     end: dict[str, Any] = {}
+    mode: dict[str, Any] = {}
+    verification = Verification()
     for entry in entries:
         body = entry.value()
         if entry.kind == "job":
             job = {**body, "started_s": entry.time_s}
         elif entry.kind == "generation":
             generation = body
+            verification = verification.after_restart() if body.get("fresh") else verification
+        elif entry.kind == "note" and body.get("about") == "mode":
+            mode = body
+        elif entry.kind == "note" and body.get("about") == "verification":
+            verification.restore(body, job["world_size"])
         elif entry.kind == "note" and body.get("about") == "worker":
             places[body["worker"]] = body
         elif entry.kind == "end":
@@ -165,6 +176,10 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         "ledger_lost": None,
         "unkept_ranks": [],
         "protection": None,
+        "protection_mode": mode.get("mode"),
+        "verification": verification.body(job["world_size"], drills_on=mode["drill_interval_s"] > 0)
+        if mode.get("mode") == TRANSPARENT
+        else None,
         "exit_code": exit_code,
         "reason": end.get("reason"),
         "incident": index.newest(),

@@ -17,8 +17,6 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
-from keepstep.core.events import SelfCheckFailed
-from keepstep.core.recovery.protection import STARTUP
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.runtime import rank_environment, script_runner, spare_start
@@ -87,9 +85,8 @@ def _install_hooks() -> None:
 
 def _run_unprotected(why: str) -> None:
     """Report `why` if the script turns out to need transparent mode. A spare is of no use then, and exits."""
-    reason = f"transparent mode is unavailable: {why}"
     if launch.is_spare():
-        print(f"keepstep: {reason}", file=sys.stderr, flush=True)
+        print(f"keepstep: transparent mode is unavailable: {why}", file=sys.stderr, flush=True)
         os._exit(EXIT_WARMUP_FAILED)
     dist: Any = sys.modules.get("torch.distributed")
     original = getattr(dist, "init_process_group", None)
@@ -99,9 +96,7 @@ def _run_unprotected(why: str) -> None:
     @functools.wraps(original)
     def init_process_group(*args: Any, **kwargs: Any) -> Any:
         if launch.applies():
-            spare_start.report_once(
-                lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason)
-            )
+            launch.report_unavailable(why)
         return original(*args, **kwargs)
 
     dist.init_process_group = init_process_group

@@ -96,7 +96,7 @@ class _Hooks:
     def _start(self, options: dict[str, Any]) -> None:
         if reason := _obstacle(options):
             self._declined = True
-            print(f"keepstep: this script runs unprotected: {reason}", file=sys.stderr, flush=True)
+            launch.report_unavailable(reason)
             return
         launch.await_rank()
         backend = options.get("backend")

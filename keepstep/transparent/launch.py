@@ -8,8 +8,10 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from keepstep.core.events import SelfCheckFailed
+from keepstep.core.recovery.protection import STARTUP
 from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_ENDED
-from keepstep.trainer.runtime import mode, rank_environment
+from keepstep.trainer.runtime import mode, rank_environment, spare_start
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +61,12 @@ def await_rank() -> None:
     """Choose transparent mode, and block until the rank variables are final."""
     mode.choose_transparent()
     rank_environment.await_final()
+
+
+def report_unavailable(why: str) -> None:
+    """Tell the controller that the script calls `init_process_group` but cannot run in transparent mode."""
+    reason = f"transparent mode is unavailable: {why.rstrip('.')}"
+    spare_start.report_once(lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason))
 
 
 def end_warm_up() -> None:

@@ -12,6 +12,7 @@ from typing import Any
 
 from keepstep.core.process_status import describe_status
 from keepstep.core.replicas.formatting import counted, size
+from keepstep.core.state.incident import RESTORE_FAILURES
 
 AXIS_WIDTH = 48
 MAX_RANK_STATES = 24
@@ -79,6 +80,9 @@ def format_incident(incident: Mapping[str, Any]) -> str:
         "plan": _recovery_plan(incident),
         "outcome": _outcome(incident),
         "inexact": incident.get("inexact_reason"),
+        "unverified": _unverified(incident),
+        "restarted": _restarted_in_place(incident),
+        "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
         "steps lost": incident.get("steps_lost", 0),
         "recomputed": incident.get("steps_recomputed", 0),
         "copied": _copied(incident),
@@ -89,7 +93,7 @@ def format_incident(incident: Mapping[str, Any]) -> str:
     lines += timeline(incident)
     lines += _rank_states(incident)
     lines += _files(incident)
-    lines += _observations({worker: facts for worker, facts in evidence.items() if worker != "moves"})
+    lines += _observations({worker: facts for worker, facts in evidence.items() if worker.isdigit()})
     return "\n".join(lines)
 
 
@@ -303,7 +307,20 @@ def _outcome(incident: Mapping[str, Any]) -> str:
         "unprotected": "not recovered: protection was off",
     }
     outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
+    if "unverified" in incident:
+        return f"{outcome}, unverified" if _unverified(incident) else outcome
     return outcome if incident.get("bit_exact", True) else f"{outcome}, not bit for bit"
+
+
+def _unverified(incident: Mapping[str, Any]) -> str:
+    """Return why a recovery is not known to be exact. That is of no interest if there was no recovery."""
+    recovered = incident["state"] == "open" or incident.get("resolution") in ("rebuilt", "moved", "same_map")
+    return str(incident.get("unverified", "")) if recovered else ""
+
+
+def _restarted_in_place(incident: Mapping[str, Any]) -> str:
+    ranks = sorted(set(incident.get("restarted_in_place", ())))
+    return ", ".join(f"rank {rank}" for rank in ranks) + (" in place, from the snapshot" if ranks else "")
 
 
 def _suggested_action(incident: Mapping[str, Any]) -> str:
@@ -311,7 +328,8 @@ def _suggested_action(incident: Mapping[str, Any]) -> str:
     if incident["state"] == "open":
         return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
     words = _ACTIONS.get(str(incident.get("resolution")), "")
-    return words if incident.get("bit_exact", True) else f'{words}; docs/operations.md, "Alert: inexact"'
+    not_inexact = incident.get("bit_exact", True) or "unverified" in incident
+    return words if not_inexact else f'{words}; docs/operations.md, "Alert: inexact"'
 
 
 def _copied(incident: Mapping[str, Any]) -> str:

@@ -96,6 +96,16 @@ def protection_line(status: Mapping[str, Any]) -> str:
     return f"protection off{scope}: {protection['reason']}"
 
 
+def mode_line(status: Mapping[str, Any]) -> str:
+    """Name the mode once the script has chosen it, and say whether a recovery is verified to be exact."""
+    mode, verification = status.get("protection_mode"), status.get("verification")
+    if not mode or not verification:
+        return f"{mode} mode" if mode else ""
+    if not verification["verified"]:
+        return f"{mode} mode, unverified: {verification['reason']}"
+    return f"{mode} mode, verified: the census and {counted(verification['drills_passed'], 'drill')} passed"
+
+
 def node_table(status: Mapping[str, Any]) -> RenderableType | None:
     """Return the node table, or None for one connected node. Large jobs list only unconnected nodes."""
     from rich.table import Table
@@ -147,6 +157,8 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append(off)
     elif status.get("protection"):
         lines.append("protection on")
+    if mode := mode_line(status):
+        lines.append(mode)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))
@@ -211,7 +223,7 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
         return f"{status['state']}: waiting for {status['waiting_for']}"
     spares = sum(row["rank"] is None for row in status["workers"])
     off = protection_line(status)
-    if off and status["generation"] is None:  # before keepstep.init(), steps and spares are unknown
+    if off and status["generation"] is None:  # until a mode is chosen, steps and spares are unknown
         return off
     line = f"{status['state']}: step {status['step']}, generation {status['generation']}, {counted(spares, 'spare')}"
     return f"{line}; {off}" if off else line

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
@@ -21,6 +21,7 @@ from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.step_mismatch import diagnose_deadlock
 from keepstep.core.events import Event, NodeProgressed, Progressed
+from keepstep.core.state.launch import TRANSPARENT
 
 log = logging.getLogger("keepstep.controller")
 
@@ -44,9 +45,11 @@ class StallDetector:
         log_line: Callable[[str, str], None],
         abort: Callable[[str], None] | None = None,
         hang_timeout_s: float | None = None,
+        snapshot: Callable[[], Mapping[str, Any]] = dict,
     ) -> None:
         self._ask_all = ask_all
         self._nodes = nodes
+        self._snapshot = snapshot
         self._log_line = log_line
         self._abort = abort or (lambda reason: log_line(reason, "error"))
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
@@ -119,9 +122,18 @@ class StallDetector:
                 text = await self._find_missing_ranks()
                 if text and stalled_s > LOG_AFTER_S and not logged:
                     logged = True
-                    self._log_line(f"no rank has made progress for {stalled_s:.0f} s: {text}", "warning")
+                    self._log_stall(stalled_s, text)
                 due_s = time.monotonic() + pause_s
                 pause_s = min(2 * pause_s, LONGEST_PAUSE_S, self._hang_timeout_s)
+
+    def _log_stall(self, stalled_s: float, text: str) -> None:
+        job = self._snapshot()
+        if job.get("protection_mode") != TRANSPARENT:
+            self._log_line(f"no rank has made progress for {stalled_s:.0f} s: {text}", "warning")
+        elif job["incident"] is None:  # otherwise the ranks wait for a replacement, as already logged
+            self._log_line(
+                f"no step for {stalled_s:.0f} s, as during an evaluation or a save: {text}", "info"
+            )
 
     async def _find_missing_ranks(self) -> str:
         """Notify the nodes whose ranks are being waited for. Return the finding's text, or "" if there is

@@ -5,7 +5,6 @@ from __future__ import annotations
 from keepstep.core.events import ModeChosen, SelfCheckFailed
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.launch import TRANSPARENT
 from keepstep.exit_codes import EXIT_USAGE
 
 
@@ -22,8 +21,9 @@ def mode_chosen(state: JobState, event: ModeChosen, now_s: float) -> None:
         state.end(EXIT_USAGE, reason, now_s, by="usage")
         return
     launch.mode, launch.init_called = event.mode, True
-    state.persist("note", {"about": "mode", "mode": event.mode})
-    if event.mode == TRANSPARENT:
+    drills = {"drill_interval_s": state.config.drill_interval_s} if state.transparent else {}
+    state.persist("note", {"about": "mode", "mode": event.mode, **drills})
+    if state.transparent:
         state.log(
             "transparent mode: the script calls init_process_group, and is protected at each optimizer.step()"
         )

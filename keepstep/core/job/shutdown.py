@@ -13,6 +13,7 @@ from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.process_status import describe_status, exit_code_of
 from keepstep.core.recovery.protection import count_lost_steps
 from keepstep.core.recovery.restart_budget import may_restart_all
+from keepstep.core.recovery.restoring import is_warming_up
 from keepstep.core.recovery.worker_loss import member_lost
 from keepstep.core.scheduling.spare_checks import warmup_failed
 from keepstep.core.state.incident import SCRIPT_ERROR
@@ -188,6 +189,8 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
         return
     if state.restarting and not worker.active:
         return  # it is being killed for the restart, and so are its peers
+    if is_warming_up(state, event.worker) and not event.hardware:
+        return  # its exit counts as a failed warm-up
     name = state.name(event.worker)
     state.log(f"{name}: {event.summary}\n{event.traceback}".rstrip(), "error")
     worker.step = max(worker.step, event.step)
@@ -215,7 +218,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
 def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
     """End the job for a usage error in a rank. In a spare, kill only that spare."""
     worker = state.members.workers.get(event.worker)
-    if worker is None or state.ending or state.stopping:
+    if worker is None or state.ending or state.stopping or is_warming_up(state, event.worker):
         return
     if state.is_member(event.worker) or not state.generations or state.restarting:
         state.end(EXIT_USAGE, event.message, now_s, by="usage")

@@ -8,7 +8,6 @@ from typing import Any
 
 from keepstep.core.recovery.backups import ranks_without_backup
 from keepstep.core.recovery.protection import protection
-from keepstep.core.recovery.verification import verification_status
 from keepstep.core.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
@@ -85,14 +84,20 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "ledger_lost": state.ledger_lost,
         "unkept_ranks": ranks_without_backup(state),
         "observe": state.config.observe,
-        "mode": members.launch.mode or None,
-        "verification": verification_status(state),
+        "protection_mode": members.launch.mode or None,
+        "verification": _verification(state),
         "protection": {
             "on": protection_status.on,
             "reason": protection_status.reason,
             "ranks": list(protection_status.ranks),
         },
     }
+
+
+def _verification(state: JobState) -> dict[str, Any] | None:
+    if not state.transparent:
+        return None
+    return state.verification.body(state.config.world_size, drills_on=state.config.drill_interval_s > 0)
 
 
 def _notable_ranks(state: JobState, rank_workers: Sequence[int], most: int) -> Iterable[int]:

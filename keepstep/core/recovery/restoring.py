@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.events import RestoreFailed
+from keepstep.core.state.incident import RESTORE_FAILURES
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
-RESTORE_FAILURES = "restore_failures"  # key of an incident's evidence
 MAX_REASON_CHARS = 2000
 
 
@@ -60,18 +60,39 @@ def restore_failed(state: JobState, event: RestoreFailed, now_s: float) -> None:
     worker = state.members.workers.get(event.worker)
     if worker is None or not worker.active or state.ending or state.stopping or state.finishing:
         return
-    reason = f"worker {event.worker} cannot restore rank {event.rank}: {event.reason[:MAX_REASON_CHARS]}"
-    member = state.is_member(event.worker)
+    state.kill(event.worker, f"it cannot restore rank {event.rank}")
+    _count_failure(state, worker, event.rank, event.reason[:MAX_REASON_CHARS], now_s, retry=event.retry)
+
+
+def is_warming_up(state: JobState, worker: int) -> bool:
+    """Return whether a member of a transparent job is a replacement that has not received its state."""
+    incident = state.incident
+    if not state.transparent or incident is None or worker not in incident.replacements.values():
+        return False
+    started = next(generation for generation in reversed(state.generations) if generation.fresh)
+    return worker not in started.ranks and all(worker != other for _, other in incident.received)
+
+
+def warm_up_failed(state: JobState, worker: Worker, text: str, now_s: float) -> None:
+    """Handle a replacement whose script failed or ended. That says nothing about the job's own script."""
+    why = f"it {text} during its warm-up (see logs/worker-{worker.number}.stderr in the run directory)"
+    _count_failure(state, worker, state.member_ranks[worker.number], why, now_s, retry=True)
+
+
+def _count_failure(
+    state: JobState, worker: Worker, rank: int, why: str, now_s: float, *, retry: bool
+) -> None:
+    reason = f"worker {worker.number} cannot restore rank {rank}: {why}"
+    member = state.is_member(worker.number)
     state.log(reason, "error" if member else "warning")
-    state.kill(event.worker, reason)
     if not member:
         return  # a migration target: its source is still training
     incident = state.incident or state.open_incident("complaint", reason, now_s, None, None)
-    failures = [*incident.evidence.get(RESTORE_FAILURES, ()), {"rank": event.rank, "reason": reason}]
+    failures = [*incident.evidence.get(RESTORE_FAILURES, ()), {"rank": rank, "reason": reason}]
     incident.evidence[RESTORE_FAILURES] = failures
     state.persist("incident_phase", incident.body())
-    tries = sum(one["rank"] == event.rank for one in failures)
-    if (not event.retry or tries >= state.config.start_failure_limit) and not _has_donor(state, event.rank):
+    tries = sum(one["rank"] == rank for one in failures)
+    if (not retry or tries >= state.config.start_failure_limit) and not _has_donor(state, rank):
         state.unrestorable = reason
 
 

@@ -31,7 +31,7 @@ from keepstep.core.recovery.restart_budget import (
     may_start_worker,
     renew_budget,
 )
-from keepstep.core.recovery.restoring import successors_in_place
+from keepstep.core.recovery.restoring import is_warming_up, successors_in_place
 from keepstep.core.recovery.verification import advance_drills, drill_deadlines
 from keepstep.core.recovery.waiting import wait_for, waiting_deadlines
 from keepstep.core.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
@@ -132,7 +132,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     newest = state.newest
     assert newest is not None
     state.gather_until_s = None
-    if left := [number for number in gone if state.members.workers[number].status == 0]:
+    exited = [number for number in gone if state.members.workers[number].status == 0]
+    if left := [number for number in exited if not is_warming_up(state, number)]:
         _handle_early_exits(state, left, gone, now_s)
         return
     state.failure_report = None  # the death explains it

@@ -106,20 +106,6 @@ def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
     return [found.next_drill_s] if found.next_drill_s is not None and found.next_drill_s > now_s else []
 
 
-def verification_status(state: JobState) -> dict[str, Any] | None:
-    """Return the verification of a transparent job as JSON data, and None for any other job."""
-    if not state.transparent:
-        return None
-    found, doubt = state.verification, state.doubt()
-    return {
-        "verified": not doubt,
-        "reason": doubt,
-        "census": found.census(state.config.world_size),
-        "drill": found.drill(),
-        "drills_passed": found.drills_passed,
-    }
-
-
 def _may_drill(state: JobState) -> bool:
     found, config = state.verification, state.config
     return (

@@ -11,7 +11,7 @@ from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
-from keepstep.core.recovery.restoring import exited_to_restart
+from keepstep.core.recovery.restoring import exited_to_restart, is_warming_up, warm_up_failed
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
     exited_after_failed_test,
@@ -46,7 +46,9 @@ def process_lost(
     elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
-        if refusal is not None and status is not None and status >= 0:
+        if status is not None and status >= 0 and is_warming_up(state, worker.number):
+            warm_up_failed(state, worker, text, now_s)
+        elif refusal is not None and status is not None and status >= 0:
             _script_exited(state, worker, status, refusal, now_s)
         elif status == EXIT_PEER_LOST and state.config.observe:
             _exited_after_peer_loss(state, worker, now_s)

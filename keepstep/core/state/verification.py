@@ -70,6 +70,17 @@ class Verification:
             return "drills are turned off (--drill-interval 0)"
         return f"no drill has passed yet ({self.drill_skipped or 'a drill runs on an idle spare'})"
 
+    def body(self, world_size: int, *, drills_on: bool) -> dict[str, Any]:
+        """Return the JSON form that `keepstep status` shows."""
+        doubt = self.doubt(world_size, drills_on=drills_on)
+        return {
+            "verified": not doubt,
+            "reason": doubt,
+            "census": self.census(world_size),
+            "drill": self.drill(),
+            "drills_passed": self.drills_passed,
+        }
+
     def after_restart(self) -> Verification:
         """Return what still holds once all ranks have started again."""
         return Verification(drills=self.drills, drill_failed=self.drill_failed)

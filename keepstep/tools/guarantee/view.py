@@ -107,7 +107,7 @@ def _met(years: Sequence[Mapping[str, Any]]) -> str:
 
 def _sections(report: Mapping[str, Any]) -> list[Section]:
     return [
-        _rates(report["total"]),
+        _rates(report["total"], report["unverified"]),
         _years(report),
         _costs(report),
         Section(
@@ -138,7 +138,7 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
     ]
 
 
-def _rates(total: Mapping[str, Any]) -> Section:
+def _rates(total: Mapping[str, Any], unverified: int) -> Section:
     names = (
         ("all failures", "failures", "resolved", "rate_of_all"),
         ("supported failures", "supported_failures", "resolved_supported", "rate_of_supported"),
@@ -150,6 +150,11 @@ def _rates(total: Mapping[str, Any]) -> Section:
     if total["moved_ahead"]:
         moved = f"{total['moved_ahead']} of them were migrations after a warning, before anything had failed"
         text.append(f"{moved}; without these the rate is {percent(total['rate_without_moved_ahead'])}.")
+    if unverified:
+        text.append(
+            f"Unverified: {unverified} of the resolved failures. They lost no progress, but transparent mode's "
+            "checks had not shown that such a recovery is bit-exact."
+        )
     return Section(
         title="Failures",
         text=text,
@@ -239,10 +244,12 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
         counts = "failure, not supported"
     else:
         counts = "resolved" if one["resolved"] else "not resolved"
+        counts += ", unverified" if one["resolved"] and one["unverified"] else ""
     most = "at most " if one["at_most"] else ""
     lost = "all its steps" if _lost_steps_unknown(one) else f"{most}{counted(one['steps_lost'], 'step')}"
     cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} retried"
     evidence = [f"entries {_runs(one['entries'])}", *filter(None, [one["blame"]]), *one["files"]]
+    evidence += [f"unverified: {one['unverified']}"] if one["unverified"] else []
     evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
     because = "" if one["because"] == one["reason"] else f": {one['because']}"
     return [

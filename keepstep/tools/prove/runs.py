@@ -155,7 +155,8 @@ def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()
         return first_difference(expected, found, lost)
     except ValueError as error:
         raise Inconclusive(
-            f"{error}: does the script call keepstep.init() and run.protect(), and iterate over run.steps()?"
+            f"{error}: does the script call init_process_group and optimizer.step(), or else "
+            "keepstep.init(), run.protect() and run.steps()?"
         ) from None
 
 
@@ -239,7 +240,11 @@ def describe_result(request: Request, proof: Proof) -> list[str]:
         f"{len(proof.incidents)} incident{'s' * (len(proof.incidents) != 1)}, "
         f"{proof.committed_steps_lost} committed steps lost, {proof.recomputed_steps} recomputed"
     )
-    reasons = [f"  {incident.get('reason', '')}" for incident in proof.incidents]
+    reasons = [
+        f"  {incident.get('reason', '')}"
+        + (f" (unverified at the time: {why})" if (why := incident.get("unverified")) else "")
+        for incident in proof.incidents
+    ]
     suspects = [
         f"suspect: `{one['name']}` is not registered and carries state across iterations of the loop at "
         f"{one['location']}. {one['fix']}"

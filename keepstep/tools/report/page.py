@@ -92,6 +92,8 @@ def state_of(stats: RunStats) -> str:
     words = [str(status.get("state", ""))]
     if status.get("world_size"):
         words.append(counted(status["world_size"], "rank"))
+    if mode := status.get("protection_mode"):
+        words.append(f"{mode} mode")
     if status.get("started_s"):
         words.append(f"started {time.strftime('%Y-%m-%d %H:%M', time.localtime(status['started_s']))}")
         if status.get("ended_s"):

@@ -12,11 +12,12 @@ from types import TracebackType
 from typing import NoReturn, TextIO
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
+from keepstep.core.state.launch import TRANSPARENT
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.runtime import error_classifier
+from keepstep.trainer.runtime import error_classifier, mode
 from keepstep.trainer.runtime.error_origin import is_internal, script_location
 from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.progress import Progress
@@ -159,7 +160,8 @@ class ExitHooks:
         session = self._session
         if has_invalid_results(session, self._progress):
             session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
-        if session.groups.place is Place.SETUP and session.rank == 0 and not session.checks.failing:
+        in_setup = session.groups.place is Place.SETUP and mode.chosen() != TRANSPARENT
+        if in_setup and session.rank == 0 and not session.checks.failing:
             session.log(NO_LOOP)
         session.link.deliver(
             ScriptEnded(
