@@ -61,10 +61,15 @@ class _AfterImport:
 
 def install() -> None:
     """Install the hooks once the script has imported torch, or now if it is already imported."""
+    after_torch_import(_install_hooks)
+
+
+def after_torch_import(then: Callable[[], None]) -> None:
+    """Call `then` once the script has imported torch, or now if it is already imported."""
     if "torch" in sys.modules:
-        _install_hooks()
+        then()
     else:
-        sys.meta_path.insert(0, _AfterImport("torch", _install_hooks))
+        sys.meta_path.insert(0, _AfterImport("torch", then))
 
 
 def _install_hooks() -> None:

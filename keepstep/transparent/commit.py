@@ -19,6 +19,7 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import Census
+from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
@@ -49,6 +50,7 @@ class Commits:
         *,
         store: RecordStore,
         census: Census,
+        drills: DrillSource,
         faults: Faults,
         progress: Progress,
     ) -> None:
@@ -58,6 +60,7 @@ class Commits:
         self._recovery = recovery
         self._store = store
         self._census = census
+        self._drills = drills
         self._faults = faults
         self._progress = progress
         self._reports = Reports(session.identity.run_dir, session.worker)
@@ -74,7 +77,7 @@ class Commits:
         """Continue after the commit point of `record`, which this replacement has restored."""
         lineage = self._session.machine.lineage
         self._routes.resume(record)
-        self._census.restored()
+        self._census.restored(record.state.step)
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
         self._begin_segment()
@@ -118,6 +121,7 @@ class Commits:
                 self._progress.resumption_due = False
                 report_resumed(session, self._reports)
             self._recovery.migration.after_update(lambda: self._recovery.settled)
+        self._drills.updated()
         self._begin_segment()
 
     def finish(self) -> None:
@@ -149,8 +153,9 @@ class Commits:
     def _commit(self, point: CommitPoint) -> bool:
         """Return False if there can be no more barriers."""
         session = self._session
-        if self._collectives.wait_idle() and self._pass_barrier(self._capture(point), final=False):
+        if self._collectives.wait_idle() and self._pass_barrier(record := self._capture(point), final=False):
             self._store.mark_committed()
+            self._drills.committed(record)
             self._collectives.commit()
             session.groups.set_state(place=Place.STEP)
             return True
@@ -208,7 +213,7 @@ class Commits:
         if not due:
             return
         report_inexact(session, self._script.tensors.verify_recovery())
-        if missed := [*self._script.heap.scan_all(), *self._census.scan()]:
+        if missed := [*self._script.heap.scan_all(), *self._census.scan(session.machine.step_count)]:
             report_inexact(session, f"the snapshots missed a change in {_listed(missed)}")
 
     # ---- the barrier ----------------------------------------------------------------------------

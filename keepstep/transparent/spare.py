@@ -12,10 +12,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
 from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
 from keepstep.trainer.runtime import local_rank, rank_environment, spare_start
 from keepstep.transparent import sandbox
+from keepstep.transparent.drill.launcher import DrillLauncher
 
 # A file in the node's segment directory: this job's script fixes the device order before it needs its rank.
 _WAIT_AT_START = "spares-wait-at-start"
@@ -26,7 +28,8 @@ class _Spare:
     """Waits for a rank on behalf of the script."""
 
     def __init__(self) -> None:
-        self._waiter = spare_start.RankWaiter()
+        self._waiter = spare_start.RankWaiter(self._on_message)
+        self._drills = DrillLauncher(self._waiter.send)
         self._marker = Path(os.environ["KEEPSTEP_PAGE"]).with_name(_WAIT_AT_START)
         self._ran_ahead = False
         self._set_nvml_check = False
@@ -46,11 +49,17 @@ class _Spare:
     def _wait(self) -> int:
         if self._ran_ahead and not rank_environment.local_rank_is_virtual():
             self._exit_if_device_order_is_fixed()
+        _prepare_census()
         rank = self._waiter.wait()
+        self._drills.stop()
         if self._set_nvml_check:
             os.environ.pop(_NVML_CHECK, None)
         sandbox.wake(rank)
         return rank
+
+    def _on_message(self, message: object) -> None:
+        if isinstance(message, StartDrill):
+            self._drills.start(message)
 
     def _exit_if_device_order_is_fixed(self) -> None:
         if not local_rank.device_order_is_fixed():
@@ -78,6 +87,13 @@ class _Spare:
             lambda worker: RestoreFailed(worker=worker, rank=rank, reason=reason, retry=True)
         )
         os._exit(EXIT_WARMUP_FAILED)
+
+
+def _prepare_census() -> None:
+    if "keepstep.transparent.hooks" in sys.modules:  # the script has imported torch
+        from keepstep.transparent import census
+
+        census.prepare()
 
 
 def start() -> None:

@@ -27,6 +27,7 @@ from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.commit import Commits
+from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.migration import MigrationSource
 from keepstep.transparent.records import RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
@@ -64,12 +65,14 @@ class Worker:
             self._start_fresh(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
         recovery = RecoveryThread(session, collectives, tensors, faults, progress, MigrationSource(session))
+        self._drills = DrillSource(session, script, self._rank)
         self._commits = Commits(
             session,
             script,
             recovery,
             store=RecordStore(session, codec),
             census=Census(script.heap, self._report_census),
+            drills=self._drills,
             faults=faults,
             progress=progress,
         )
@@ -130,7 +133,10 @@ class Worker:
     def _report_census(self, passed: bool, detail: str) -> None:
         session = self._session
         step = session.machine.step_count
-        session.link.send(CensusTaken(worker=session.worker, ok=passed, detail=detail, step=step))
+        address = self._drills.address()
+        session.link.send(
+            CensusTaken(worker=session.worker, ok=passed, detail=detail, step=step, drill_address=address)
+        )
 
     # ---- the script's calls ---------------------------------------------------------------------
 

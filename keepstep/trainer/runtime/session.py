@@ -119,7 +119,7 @@ class Session:
         self.segment = WorkerSegment.open(identity.segment_path)
         tls = TlsFiles.from_environment()
         self.directory = PeerDirectory(identity, None if tls is None else tls.client())
-        self.link = AgentClient(identity, self._on_message, self._orphaned)
+        self.link = self._connect_to_agent()
         self.backup = BackupClient(
             self,
             self.segment,
@@ -139,6 +139,9 @@ class Session:
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
         self.job_protected = True  # as the controller last reported
+
+    def _connect_to_agent(self) -> AgentClient:
+        return AgentClient(self.identity, self._on_message, self._orphaned)
 
     def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
         """Pass messages of type `kind` to `handler`, on the listener thread. Call before `start`."""

@@ -53,7 +53,10 @@ class Census:
         self.passed = False
         self._heap, self._report = heap, report
         self._inventory: Inventory | None = None
-        self._age = 0  # commit points since the baseline
+        self._step = 0  # of the last capture
+        self._baseline_step = 0
+        self._complete_step = 0  # of the last full pass
+        self._lacking: dict[Variable, range] = {}  # the snapshots that may lack a variable's change
         self._compared = False
         self._cursor = 0
         self._credit_s = 0.0
@@ -64,16 +67,16 @@ class Census:
 
     def at_commit_point(self, step: int) -> None:
         """Look for changes and adopt them. Call just before each capture."""
+        self._step = step
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
-            self._age += 1
             self._adopt(inventory.compare_globals())
             inventory.add_new_modules()
-            if self._age in FULL_PASSES:
-                self._adopt(self._compare_all(inventory))
+            if step - self._baseline_step in FULL_PASSES:
+                self._compare_all(inventory, step, first_holder=step)
             else:
-                self._adopt(self._compare_slice(inventory))
+                self._adopt_late(self._compare_slice(inventory), first_holder=step)
             self._left_s = time.perf_counter()
 
     def after_capture(self) -> None:
@@ -89,26 +92,21 @@ class Census:
             self._reported = verdict
             self._report(*verdict)
 
-    def restored(self) -> None:
-        """Take a replacement's baseline, after its last restore. Adoptions have arrived with the snapshot."""
+    def restored(self, step: int) -> None:
+        """Take a replacement's baseline, once it has restored commit point `step` with the rank's adoptions."""
+        self._step = step
         self._take_baseline()
 
-    def scan(self) -> list[str]:
-        """Return the variables whose changes earlier snapshots may lack, and adopt them.
+    def scan(self, step: int) -> list[str]:
+        """Return the variables whose changes the snapshot before commit point `step` may lack.
 
-        A survivor calls this at the first commit point after a recovery, before `at_commit_point`.
+        A survivor calls this at the first commit point after a recovery, before or after its capture.
         """
-        if (inventory := self._inventory) is None:
-            return []
-        late: list[Change] = []
-        with self._guarded():
-            # These changed in this segment, which the replacement has run as well.
-            self._adopt(inventory.compare_globals())
-            late = [
-                change for change in self._compare_all(inventory) if not self._is_adopted(change.variable)
-            ]
-            self._adopt(late)
-        return sorted({str(change.variable) for change in late}) if self._age else []
+        if (inventory := self._inventory) is not None:
+            with self._guarded():
+                self._adopt(inventory.compare_globals())  # in this segment, which the replacement has run too
+                self._compare_all(inventory, step, first_holder=self._step + 1)
+        return sorted(str(variable) for variable, steps in self._lacking.items() if step - 1 in steps)
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
@@ -133,13 +131,14 @@ class Census:
                 inventory.refresh(self._heap.covers)
             inventory.add_new_modules()
             inventory.compare_globals()
-            self._inventory, self._age, self._left_s = inventory, 0, time.perf_counter()
+            self._inventory, self._left_s = inventory, time.perf_counter()
+            self._baseline_step = self._complete_step = self._step
 
-    def _compare_all(self, inventory: Inventory) -> list[Change]:
+    def _compare_all(self, inventory: Inventory, step: int, *, first_holder: int) -> None:
         changes = [change for watch in inventory.watches for change in inventory.compare(watch)]
+        self._adopt_late(changes, first_holder=first_holder)
         inventory.watch_released()
-        self._compared = True
-        return changes
+        self._compared, self._complete_step = True, step
 
     def _compare_slice(self, inventory: Inventory) -> list[Change]:
         now_s = time.perf_counter()
@@ -158,6 +157,13 @@ class Census:
             now_s = time.perf_counter()
         self._credit_s = min(end_s - now_s, 0.0)  # an overrun is paid back
         return changes
+
+    def _adopt_late(self, changes: list[Change], *, first_holder: int) -> None:
+        """Adopt changes that may be as old as the last full pass, for snapshot `first_holder` and later ones."""
+        for change in changes:
+            if not self._is_adopted(change.variable):
+                self._lacking[change.variable] = range(self._complete_step + 1, first_holder)
+        self._adopt(changes)
 
     def _is_adopted(self, variable: Variable) -> bool:
         return variable in self._heap.adopted

@@ -1,0 +1,64 @@
+"""The drill process: `python -m keepstep.transparent.drill DESCRIPTOR RANK ADDRESS COMMAND...`.
+
+It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import sys
+import threading
+from pathlib import Path
+
+from keepstep.trainer.runtime import local_rank, priority, rank_environment, script_runner
+from keepstep.transparent import bootstrap, launch, sandbox
+from keepstep.transparent.drill.outcome import Outcome, Reporter
+
+
+def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:
+    from keepstep.transparent import hooks
+
+    def start(backend: str | None) -> hooks.ScriptObserver:
+        from keepstep.transparent.drill.runner import Drill
+
+        return Drill(backend, rank, address, reporter)
+
+    hooks.install(start)
+
+
+def _on_script_end(succeeded: bool) -> None:
+    if (hooks := sys.modules.get("keepstep.transparent.hooks")) is not None:
+        hooks.script_ended(succeeded)
+
+
+def _accept_device(reporter: Reporter, rank: int, slot: int, wanted: int) -> bool:
+    if wanted < len(local_rank.cuda_devices()):
+        reporter.finish(Outcome("skipped", f"LOCAL_RANK={wanted} would select the GPU of a running rank"))
+    return True
+
+
+def main() -> None:
+    """Run the drill that `sys.argv` describes."""
+    descriptor, rank, address, command = int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], sys.argv[4:]
+    os.set_inheritable(descriptor, False)
+    reporter = Reporter(descriptor)
+    with contextlib.suppress(OSError):  # if memory runs out, the kernel must choose the drill
+        Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
+    launch.begin(command)
+    sandbox.enter()
+    priority.deprioritize()
+    threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()
+    rank_environment.guard_rank_variables(
+        lambda: rank, on_other_device=functools.partial(_accept_device, reporter)
+    )
+    rank_environment.await_final()
+    sandbox.wake(rank)
+    bootstrap.after_torch_import(functools.partial(_install_hooks, rank, address, reporter))
+    script_runner.run(command, on_end=_on_script_end)
+    reporter.finish(Outcome("skipped", "the script ended before it called init_process_group()"))
+
+
+if __name__ == "__main__":
+    main()

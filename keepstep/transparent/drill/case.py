@@ -1,0 +1,107 @@
+"""A drill's case: everything that it takes from the rank, and how the rank's `StateServer` offers it.
+
+There are two offers. `START` holds the tensors right after an update, while the rank pauses. `SEGMENTS` follows
+when the rank has run `SEGMENT_COUNT` more segments, and holds the snapshots and collectives.
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import ssl
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from keepstep.errors import KeepstepError
+from keepstep.trainer.recovery.spare_check import free_host_bytes
+from keepstep.transfer import Manifest, TensorSpec, fetch_manifest, notify_source, receive
+from keepstep.transparent.drill.tape import Call
+from keepstep.transparent.records import Record, RecordCodec
+from keepstep.wire import codec
+from keepstep.wire.messages import Welcome
+
+START, SEGMENTS = "drill/start", "drill/segments"
+# A value that one segment computes may only be used in the next, and so is the update between them.
+SEGMENT_COUNT = 2
+OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
+COPY_TIMEOUT_S = 600.0
+
+
+class NoCaseError(KeepstepError):
+    """The rank could not provide a case this time."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Case:
+    """The rank's records at two commit points, its tensors after the first, and the collectives in between."""
+
+    welcome: Welcome
+    first: Record
+    last: Record
+    manifest: Manifest
+    tensors: list[memoryview]
+    calls: list[Call]
+
+
+def pack_segments(
+    step: int, welcome: Welcome, records: Sequence[bytes], calls: Sequence[Call]
+) -> tuple[Manifest, list[memoryview]]:
+    """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
+    index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
+    buffers = [memoryview(data) for data in (index, codec.encode(welcome), *records)]
+    buffers += [output for call in calls for output in call.outputs]
+    specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
+    return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers
+
+
+def pack_refusal(step: int, reason: str) -> tuple[Manifest, list[memoryview]]:
+    """Return the `SEGMENTS` offer of a rank that could not record them."""
+    return Manifest(tensors=(), values=reason.encode(), step=step, lineage=""), []
+
+
+def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None) -> Case:
+    """Fetch a fresh case from the rank. Raises NoCaseError, TransferError or RestoreError."""
+    manifest, tensors = _fetch(address, token, START, tls)
+    contents, buffers = _fetch(address, token, SEGMENTS, tls)
+    if not buffers:
+        raise NoCaseError(contents.values.decode(errors="replace"))
+    index, welcome, first, last = map(bytes, buffers[:4])
+    outputs = iter(buffers[4:])
+    calls = [
+        Call(channel, op, inputs, [next(outputs) for _ in range(count)])
+        for channel, op, inputs, count in json.loads(index)
+    ]
+    return Case(
+        welcome=codec.decode(welcome),
+        first=records.decode(first),
+        last=records.decode(last),
+        manifest=manifest,
+        tensors=tensors,
+        calls=calls,
+    )
+
+
+def _fetch(
+    address: str, token: str, key: str, tls: ssl.SSLContext | None
+) -> tuple[Manifest, list[memoryview]]:
+    manifest, held = fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls), None
+    try:
+        if manifest.state_bytes > free_host_bytes() // 2:
+            raise NoCaseError(f"the spare's node has no room for a copy of {manifest.state_bytes:,} bytes")
+        memory, buffers, at = (
+            memoryview(
+                mmap.mmap(-1, manifest.state_bytes + 64 * len(manifest.tensors) + 1, mmap.MAP_PRIVATE)
+            ),
+            [],
+            0,
+        )
+        for spec in manifest.tensors:
+            buffers.append(memory[at : at + spec.bytes])
+            at += -(-spec.bytes // 64) * 64  # aligned for any dtype
+        if buffers:
+            receive([address], token, key, manifest, buffers, COPY_TIMEOUT_S, threading.Event(), tls=tls)
+        held = manifest.step
+    finally:
+        notify_source(address, token, key, held, tls=tls)  # the rank need not wait any longer
+    return manifest, buffers

@@ -1,0 +1,157 @@
+"""The rank's side of a drill: it offers a case when a drill asks for one, and never depends on the drill."""
+
+from __future__ import annotations
+
+import threading
+import time
+import traceback
+from dataclasses import dataclass
+
+from keepstep.trainer.recovery.spare_check import free_host_bytes
+from keepstep.trainer.runtime.session import Session
+from keepstep.transfer import StateServer
+from keepstep.transparent.capture import ScriptState
+from keepstep.transparent.drill import case
+from keepstep.transparent.drill.tape import Recorder
+from keepstep.transparent.records import Record, RecordCodec
+from keepstep.wire.shared_memory import Phase
+from keepstep.wire.tls import TlsFiles
+
+MAX_PAUSE_S = 60.0
+STALL_S = 2.0  # the pause ends when the drill has copied nothing for this long
+KEEP_OFFER_S = 120.0
+MEMORY_SHARE = 0.25  # of the node's free memory, for the results of collectives
+_POLL_S = 0.05
+
+
+@dataclass(slots=True)
+class _Recording:
+    first: Record
+    recorder: Recorder
+    generation: int
+    adoptions: int
+
+
+class DrillSource:
+    """Serves drills. Use it on the training thread. No method raises."""
+
+    def __init__(self, session: Session, script: ScriptState, rank: int) -> None:
+        self._session, self._script, self._rank = session, script, rank
+        self._server: StateServer | None = None
+        self._record: Record | None = None
+        self._recording: _Recording | None = None
+        self._copied = threading.Event()
+        self._complete = False
+        self._progress_s = 0.0
+        self._withdraw_s: float | None = None
+
+    def address(self) -> str:
+        """Start listening, and return the address. It is empty if there are no drills."""
+        session = self._session
+        if self._server is None and session.link.welcome.drill_interval_s > 0:
+            tls = TlsFiles.from_environment()
+            try:
+                self._server = StateServer(
+                    session.link.welcome.advertise,
+                    session.identity.token,
+                    tls=None if tls is None else tls.server(),
+                    on_note=self._on_note,
+                    on_chunk=self._on_chunk,
+                )
+            except OSError as error:
+                session.log(f"cannot serve drills: {error}")
+        return "" if self._server is None else self._server.address
+
+    def committed(self, record: Record | None) -> None:
+        """Call when the commit barrier was passed. `record` is None if the commit point has none."""
+        self._record = record
+        if self._server is None or (self._recording is None and self._withdraw_s is None):
+            return
+        try:
+            if self._recording is not None:
+                self._continue_recording(self._server, self._recording)
+            elif self._withdraw_s is not None and time.monotonic() > self._withdraw_s:
+                self._withdraw(self._server)
+        except Exception:
+            self._give_up()
+
+    def updated(self) -> None:
+        """Call right after an update. If a drill is waiting, pause while it copies the tensors."""
+        record, self._record = self._record, None
+        server = self._server
+        if server is None or record is None or self._recording is not None or not server.awaited(case.START):
+            return
+        try:
+            self._withdraw(server)
+            if self._serve_tensors(server):
+                recorder = Recorder(int(MEMORY_SHARE * free_host_bytes()))
+                adoptions = len(self._script.heap.adopted)
+                self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
+                self._script.collectives.tap = recorder
+        except Exception:
+            self._give_up()
+
+    def _serve_tensors(self, server: StateServer) -> bool:
+        session, generation = self._session, self._session.generation_number
+        self._copied.clear()
+        phase = session.segment.phase
+        session.segment.enter(Phase.WAITING)
+        try:
+            server.offer(case.START, *self._script.tensors.export())
+            began_s = self._progress_s = time.monotonic()
+            while not self._copied.wait(_POLL_S):
+                now_s = time.monotonic()
+                failed = session.interrupted or session.generation_number != generation
+                if failed or now_s - self._progress_s > STALL_S or now_s - began_s > MAX_PAUSE_S:
+                    return False
+            return self._complete
+        finally:
+            server.withdraw(case.START)
+            session.segment.enter(phase)
+
+    def _continue_recording(self, server: StateServer, recording: _Recording) -> None:
+        record, step = self._record, recording.first.state.step
+        if record is None:
+            refusal = "a step could not be captured"
+        elif recording.generation != self._session.generation_number:
+            refusal = "the job was interrupted"
+        elif recording.adoptions != len(self._script.heap.adopted):
+            refusal = "the census adopted more state meanwhile"
+        elif not (refusal := recording.recorder.failure) and record.state.step < step + case.SEGMENT_COUNT:
+            return
+        self._recording = self._script.collectives.tap = None
+        if refusal or record is None:
+            offer = case.pack_refusal(step, refusal)
+        else:
+            records = [self._encode(recording.first), self._encode(record)]
+            offer = case.pack_segments(step, self._session.link.welcome, records, recording.recorder.calls)
+        self._withdraw_s = time.monotonic() + KEEP_OFFER_S
+        server.offer(case.SEGMENTS, *offer)
+
+    def _encode(self, record: Record) -> bytes:
+        identity = self._session.identity
+        chunks = RecordCodec(identity.token, identity.job, self._rank).encode(record)
+        return b"".join(chunk.data for chunk in chunks)
+
+    def _withdraw(self, server: StateServer) -> None:
+        self._withdraw_s = None
+        server.withdraw(case.SEGMENTS)
+
+    def _give_up(self) -> None:
+        self._session.log(f"cannot serve a drill:\n{traceback.format_exc()}")
+        self._recording = self._script.collectives.tap = None
+        server, self._server = self._server, None
+        if server is not None:  # closing waits for its connections
+            threading.Thread(target=server.close, name="keepstep-drill-close", daemon=True).start()
+
+    # ---- the server's threads -------------------------------------------------------------------
+
+    def _on_chunk(self, count: int) -> None:
+        self._progress_s = time.monotonic()
+
+    def _on_note(self, key: str, held: int | None) -> None:
+        if key == case.START:
+            self._complete = held is not None
+            self._copied.set()
+        else:
+            self._withdraw_s = 0.0

@@ -1,0 +1,102 @@
+"""Records a rank's collectives for a drill, and answers the drill's collectives from that recording."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NoReturn
+
+import torch
+from torch import Tensor
+
+from keepstep.trainer.replicas.checksums import as_bytes, checksums
+from keepstep.transfer.buffers import memory_of
+
+
+@dataclass(slots=True)
+class Call:
+    """A collective: the checksums of its inputs, and the bytes of its outputs."""
+
+    channel: str
+    op: str
+    inputs: list[int]
+    outputs: list[memoryview] = field(default_factory=list)
+
+
+def _checksums(tensors: Sequence[Tensor]) -> list[int]:
+    sums = checksums({str(index): tensor.detach() for index, tensor in enumerate(tensors)})
+    return [sums[str(index)] for index in range(len(tensors))]
+
+
+class Recorder:
+    """The tap of a live rank's collectives. It never raises.
+
+    Attributes:
+        failure: Why the recording was abandoned, or an empty string.
+    """
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.calls: list[Call] = []
+        self.failure = ""
+        self._left_bytes = limit_bytes
+
+    def issued(self, channel: str, op: str, inputs: Sequence[Tensor]) -> Callable[[Sequence[Tensor]], None]:
+        """Record a collective, and return the function that records its outputs."""
+        call = Call(channel, op, [])
+        if not self.failure:
+            try:
+                call.inputs = _checksums(inputs)
+                self.calls.append(call)
+            except Exception as error:
+                self._abandon(f"the inputs of {op} cannot be read: {error}")
+        return lambda outputs: self._completed(call, outputs)
+
+    def _completed(self, call: Call, outputs: Sequence[Tensor]) -> None:
+        if self.failure:
+            return
+        try:
+            self._left_bytes -= sum(output.nbytes for output in outputs)
+            if self._left_bytes < 0:
+                self._abandon("the results of the rank's collectives do not fit into its node's free memory")
+                return
+            call.outputs = [memory_of(as_bytes(output.detach()).to("cpu", copy=True)) for output in outputs]
+        except Exception as error:
+            self._abandon(f"the results of {call.op} cannot be copied: {error}")
+
+    def _abandon(self, reason: str) -> None:
+        self.failure, self.calls = reason, []
+
+
+class Player:
+    """The tap of a drill's collectives. `diverged` gets the first departure from the recording."""
+
+    def __init__(self, calls: Sequence[Call], diverged: Callable[[str], NoReturn]) -> None:
+        self._diverged = diverged
+        self._channels: defaultdict[str, deque[Call]] = defaultdict(deque)
+        for call in calls:
+            self._channels[call.channel].append(call)
+
+    def answer(self, channel: str, op: str, inputs: Sequence[Tensor], outputs: Sequence[Tensor]) -> bool:
+        """Check a collective against the rank's, and fill in its outputs."""
+        if not self._channels[channel]:
+            self._diverged(f"it called {op} once more than the rank")
+        call = self._channels[channel].popleft()
+        if call.op != op:
+            self._diverged(f"it called {op} where the rank called {call.op}")
+        if [output.nbytes for output in outputs] != [data.nbytes for data in call.outputs]:
+            self._diverged(f"its {op} has other sizes than the rank's")
+        if _checksums(inputs) != call.inputs:
+            self._diverged(f"it computed other inputs for {op} than the rank")
+        with torch.inference_mode():  # outputs may be inference tensors
+            for output, data in zip(outputs, call.outputs, strict=True):
+                if data.nbytes:
+                    values = torch.frombuffer(data, dtype=torch.uint8).view(output.dtype)
+                    output.data.copy_(values.view(output.shape))
+        return True
+
+    def check_exhausted(self) -> None:
+        """Check that every recorded collective was called."""
+        for calls in self._channels.values():
+            if calls:
+                self._diverged(f"it left out the rank's {calls[0].op}")
