@@ -54,6 +54,11 @@ class NcclGroup:
         self._batch: list[_Call] | None = None
         self._setup_calls: list[_Call] = []  # keeps their tensors allocated
 
+    @property
+    def unguarded(self) -> dist.ProcessGroup:
+        """PyTorch's own group, whose works do not report an abort."""
+        return self._group
+
     def __getattr__(self, name: str) -> Any:
         return functools.partial(self._collective, name)
 

@@ -100,7 +100,7 @@ class Monitor:
         """Whether the device has work, and has passed no event since the previous call."""
         fabric = self._fabric
         torch.cuda.set_device(fabric.device)
-        before, self._pending = self._pending, 0
+        before, self._pending = self._pending, fabric.polled
         for operation in self._session.groups.outstanding.copy():
             if isinstance(work := operation.work, DeviceWork) and work.event is not None:
                 if work.event.query():

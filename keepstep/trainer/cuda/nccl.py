@@ -52,6 +52,7 @@ class NcclFabric(GlooFabric):
         self.groups: list[NcclGroup] = []
         self.failure = ""  # the first error of any communicator
         self.may_hold_unsent_data = False  # an operation was launched since the last barrier
+        self.polled = 0  # running operations that the host polls, and that no stream waits for
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
         self.on_device_error: Callable[[Exception], None] = lambda error: None

@@ -53,6 +53,12 @@ def _many_gather(size: int, rank: int, outputs: Any, inputs: Any, *_: Any) -> No
         _spread(output, own, size)
 
 
+def _by_rank_gather(size: int, rank: int, outputs: Any, inputs: Any, *_: Any) -> None:
+    for targets in outputs:
+        for target, own in zip(targets, inputs, strict=False):
+            target.copy_(own)
+
+
 def _lists_scatter(size: int, rank: int, outputs: Any, inputs: Any, *options: Any) -> None:
     for output, parts in zip(outputs, inputs, strict=False):
         output.copy_(parts[rank])
@@ -116,7 +122,7 @@ FAKES: dict[str, Callable[..., None]] = {
     "barrier": _nothing,
     "send": _nothing,
     "allgather": _lists_gather,
-    "allgather_coalesced": _many_gather,
+    "allgather_coalesced": _by_rank_gather,
     "gather": _gather,
     "all_gather_single": _single_gather,
     "_allgather_base": _single_gather,

@@ -28,12 +28,20 @@ class ThreadedWork:
         self._started = self._done = False
         self._running = _thread.allocate_lock()
 
+    def start(self) -> None:
+        """Start `call` without waiting for it."""
+        self._started = True
+        self._running.acquire()
+        try:
+            helper = _idle.pop()
+        except IndexError:
+            helper = _Helper()
+        helper.begin(self)
+
     def wait(self, timeout: timedelta | None = None) -> None:
         """Wait for `call` to return. Raises its exception, or RuntimeError after `timeout`."""
         if not self._started:
-            self._started = True
-            self._running.acquire()
-            (_idle.pop() if _idle else _Helper()).begin(self)
+            self.start()
         if not self._done:
             if not self._running.acquire(timeout=-1 if timeout is None else timeout.total_seconds()):
                 raise RuntimeError(f"not completed within {timeout}")

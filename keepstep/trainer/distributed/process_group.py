@@ -15,7 +15,6 @@ import hashlib
 import threading
 import time
 import warnings
-from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
 
@@ -27,6 +26,7 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.distributed import c10d_compat, fake_collectives
 from keepstep.trainer.distributed.barriers import BARRIER_TAG, NetworkBarrier
+from keepstep.trainer.distributed.forwarding import BACKEND_NAME, ForwardingGroup
 from keepstep.trainer.distributed.interrupt import interrupt_if_aborted
 from keepstep.trainer.distributed.p2p import wrap_p2p
 from keepstep.trainer.distributed.registry import GroupRegistry, Place
@@ -50,7 +50,6 @@ from keepstep.trainer.distributed.work import (
 from keepstep.trainer.runtime import error_classifier
 from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, group_label
 
-BACKEND_NAME = "keepstep"
 _BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
 MAX_POISONED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
@@ -84,15 +83,13 @@ MISPLACED_MESSAGES = {
 }
 
 
-class ElasticGroup(dist.ProcessGroup):
+class ElasticGroup(ForwardingGroup):
     """The process group that the script holds. `ranks` are its global ranks; `key` is equal on all members."""
 
     def __init__(
         self, registry: GroupRegistry[ElasticGroup], name: str, ranks: list[int], group_rank: int, size: int
     ) -> None:
-        super().__init__(group_rank, size)  # type: ignore[call-arg]
-        self._own_rank = group_rank
-        self._own_name = name
+        super().__init__(name, group_rank, size)
         self.registry = registry
         self.ranks = list(ranks) if ranks else list(range(size))
         self.ordinal = registry.ordinal(self.ranks)
@@ -103,7 +100,6 @@ class ElasticGroup(dist.ProcessGroup):
         self.flight_recorder: GroupRecorder | None = None
         self.backend_options: Any = None  # the script's `pg_options`
         self.waiting = False  # the main thread is blocked on one of its operations
-        self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
 
     @property
     def key(self) -> str:
@@ -141,40 +137,11 @@ class ElasticGroup(dist.ProcessGroup):
 
     # ---- ProcessGroup interface -----------------------------------------------------------------
 
-    def getRank(self) -> int:  # noqa: N802 - torch's name
-        return getattr(self, "_own_rank", -1)
-
-    def getBackendName(self) -> str:  # noqa: N802 - torch's name
-        return BACKEND_NAME
-
-    def getGroupName(self) -> str:  # noqa: N802 - torch's name
-        return self._own_name
-
-    @property
-    def group_name(self) -> str:  # type: ignore[override]
-        return self._own_name
-
-    def _set_group_name(self, name: str) -> None:
-        """Do nothing: the name was already passed to the constructor."""
-
-    @property
-    def _device_types(self) -> list[torch.device]:
-        devices = [torch.device("cpu")]
-        if torch.cuda.is_available():
-            devices.append(torch.device("cuda"))
-        return devices
-
     def shutdown(self) -> None:
         self.inner = None
 
     def abort(self) -> None:
         self.inner = None
-
-    def barrier(self, *arguments: Any, **options: Any) -> Any:
-        return self.collective("barrier", arguments, options)
-
-    def _get_backend(self, device: torch.device) -> Any:
-        return c10d_compat.BackendView(device)
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
@@ -188,24 +155,11 @@ class ElasticGroup(dist.ProcessGroup):
                 time.sleep(0.005)
         work.wait()
 
-    def start_batch(self, count: int | None = None) -> None:
-        """Hold back this thread's next `count` operations, or all up to `_end_coalescing`, to launch them together."""
-        self._batches[threading.get_ident()] = ([], count)
-
-    def _start_coalescing(self, device: torch.device) -> None:
-        self.start_batch()
-
     def _end_coalescing(self, device: torch.device | None = None) -> BatchWork:
         calls, _ = self._batches.pop(threading.get_ident())
         with self.inner.batch() if isinstance(self.inner, NcclGroup) else contextlib.nullcontext():
             works = [self.collective(*call) for call in calls]
         return BatchWork(works)
-
-    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Any:
-        """PyTorch 2.14's gather into one tensor, as a gather into its slices."""
-        is_root = options.rootRank == self.getRank()
-        outputs = [list(output.view(self.size(), *tensor.shape))] if is_root else []
-        return self.collective("gather", (outputs, [tensor], options), {})
 
     # ---- collective dispatch --------------------------------------------------------------------
 
@@ -380,19 +334,6 @@ def _is_background_thread() -> bool:
     """Return whether the script started this thread. Autograd's threads are dummy threads to Python."""
     thread = threading.current_thread()
     return thread is not threading.main_thread() and not isinstance(thread, threading._DummyThread)
-
-
-def _make(name: str) -> Callable[..., Any]:
-    def collective(self: ElasticGroup, *arguments: Any, **options: Any) -> Any:
-        return self.collective(name, arguments, options)
-
-    collective.__name__ = name
-    return collective
-
-
-for _name in fake_collectives.FAKES:
-    if _name != "barrier":
-        setattr(ElasticGroup, _name, _make(_name))
 
 
 def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> None:

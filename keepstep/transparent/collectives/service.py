@@ -2,12 +2,44 @@
 
 from __future__ import annotations
 
+import atexit
+import json
+import os
+import threading
 from collections.abc import Callable
 from typing import Any
 
+import torch
+
 from keepstep.core.types import Generation
+from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.distributed.gloo import wait_until_idle
+from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.collectives import objects
+from keepstep.transparent.collectives.agreement import Agreement, agree
+from keepstep.transparent.collectives.alignment import AlignmentCheck
+from keepstep.transparent.collectives.ddp import Reducers
+from keepstep.transparent.collectives.dispatcher import Dispatcher
+from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, replace_backends
+from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
+from keepstep.transparent.collectives.link import LINK_ERRORS, Link
+from keepstep.transparent.collectives.log import Log
+from keepstep.transparent.collectives.results import Results
+from keepstep.transparent.collectives.store import ScriptStore
 from keepstep.transparent.problems import Problem
+from keepstep.wire.flight_recorder import GroupRecorder
+
+WATCH_INTERVAL_S = 0.25
+_NO_REPLAY = ReplayPlan({})
+
+USES_STORE = Problem(
+    "the default store",
+    "its keys are lost in a recovery",
+    "Use collectives instead after the first optimizer step.",
+)
+WAITS_ALONE = "the replacement took another path: it and the other ranks wait for each other"
 
 
 class Collectives:
@@ -20,7 +52,36 @@ class Collectives:
 
     def __init__(self, session: Session) -> None:
         self.misaligned = False
-        self.on_diverged: Callable[[str], None] = session.terminate
+        self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
+        self._session = session
+        self._log, self._table, self._results, self._reducers = Log(), GroupTable(), Results(), Reducers()
+        self._issuer = Issuer(
+            session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
+        )
+        self._alignment = AlignmentCheck(self._log, self._table)
+        self._link: Link | None = None
+        self._closed_links: list[Link] = []
+        self._recorders: dict[str, GroupRecorder | None] = {}
+        self._agreement = Agreement(_NO_REPLAY)
+        self._batched: set[str] = set()
+        self._state: tuple[Any, bytes] = (None, b"")
+        self._store = ScriptStore(self._store_connection, self._results)
+        self._store_connections = threading.local()
+        self._kept: list[LoggedGroup] = []  # C++ code may outlive the script's references
+        self._is_installed = self._is_replacement = False
+        self._ended = threading.Event()  # no more commit points follow
+        self._watcher = threading.Thread(target=self._watch, name="keepstep-alignment", daemon=True)
+
+    @property
+    def tap(self) -> Tap | None:
+        """Sees a live rank's collectives, or answers those of a drill."""
+        return self._issuer.tap
+
+    @tap.setter
+    def tap(self, tap: Tap | None) -> None:
+        self._issuer.tap = tap
+
+    # ---- groups ---------------------------------------------------------------------------------
 
     def init_process_group(
         self, original: Callable[..., None], backend: str | None, rank: int, **script_options: Any
@@ -30,60 +91,303 @@ class Collectives:
         In a fresh generation, call `open_fabric`, `rendezvous` and `connect` first. In a warm-up, set
         `session.groups.solo` first. `script_options` are the script's other arguments, by name.
         """
+        if not self._is_installed:
+            self._is_installed = True
+            replace_backends(self._create_group, self._supports)
+            self._reducers.install()
+            objects.install()
+            atexit.register(self._before_exit, os.getpid())
+        options = {name: value for name, value in script_options.items() if name != "init_method"}
+        if options.get("store") is None:
+            options["store"] = self._store
+        original(backend, **{**options, "rank": rank, "world_size": self._session.world_size})
+
+    def _supports(self, backends: set[str]) -> bool:
+        supported = {"gloo", "nccl"} if self._session.device_type == "cuda" else {"gloo"}
+        if backends - supported - {"fake"}:
+            self._issuer.lasting_problems["backend"] = Problem(
+                "dist.new_group()",
+                f"a group with the backend {min(backends - supported)} cannot be reconnected",
+                "Use gloo, or nccl if init_process_group() names it too.",
+            )
+        return backends <= supported
+
+    def _create_group(self, options: Any, pg_options: Any, uses_nccl: bool) -> LoggedGroup:
+        ranks = list(options.global_ranks_in_group) or range(options.group_size)
+        with self._log.lock:
+            spec = self._table.create(ranks, uses_nccl, pg_options)
+            dispatcher = self._issuer.dispatcher  # without one, `start_replay` connects the group
+        if dispatcher is not None and not self._session.groups.solo:
+            self._connect_new_group(dispatcher.link, spec)
+        if not (self._session.groups.solo or uses_nccl):  # as with gloo, wait for the other members
+            self._wait_until(lambda: self._link is not None and spec.key in self._link.inners)
+        group = LoggedGroup(
+            spec, options.group_id, options.group_rank, self._issuer.issue, self._table.destroy
+        )
+        self._kept.append(group)
+        return group
+
+    def _connect_new_group(self, link: Link, spec: GroupSpec) -> None:
+        if spec is not self._table.world:
+            link.connect_in_background(spec)
+            return
+        try:
+            link.connect_world(spec)
+        except LINK_ERRORS as error:
+            link.fail(f"setup: {error}")
+            self._session.await_restart()
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        groups = self._session.groups
+        with self._log.lock:
+            while not self._log.lock.wait_for(condition, POLL_S):
+                if groups.observing and groups.failed:
+                    raise RuntimeError(groups.failed)
+
+    def _store_connection(self) -> AgentStore | None:
+        """Return the calling thread's connection for the script's own store requests."""
+        if self._session.groups.solo:
+            return None
+        self._wait_until(lambda: self._issuer.dispatcher is not None)
+        link, own = self._link, self._store_connections
+        assert link is not None
+        self._log.problems.setdefault("store", USES_STORE)
+        if getattr(own, "link", None) is not link:
+            own.store, own.link = link.open_store(), link
+        store: AgentStore = own.store
+        return store
+
+    # ---- the warm-up ----------------------------------------------------------------------------
 
     def take_results(self) -> bytes:
         """Return the small results of the current segment, for a warm-up. Call before `commit`."""
-        raise NotImplementedError
+        return self._results.to_bytes()
 
     def load_results(self, data: bytes) -> None:
         """Answer the warm-up's next segment from `data`, which may be empty. Call once per segment."""
+        self._results.load(data)
 
     def state(self) -> bytes:
-        """Return DDP's bucket layouts and the numbering of groups. The same object while unchanged."""
-        raise NotImplementedError
+        """Return DDP's bucket layouts and the table of groups. The same object while unchanged."""
+        state = {"table": self._table.state(), "reducers": self._reducers.state()}
+        if state != self._state[0]:
+            self._state = (state, json.dumps(state, sort_keys=True).encode())
+        return self._state[1]
 
     def load_state(self, data: bytes) -> None:
         """Take on the result of `state`, after each restore and on the training thread."""
+        state = json.loads(data)
+        self._table.load_state(state["table"])
+        self._reducers.load_state(state["reducers"])
 
     def go_live(self) -> None:
-        """End the warm-up, and clear `session.groups.solo`. May come before or after `start_replay`."""
+        """End the warm-up, and clear `session.groups.solo`. Call after `load_state` and before `start_replay`."""
+        self._results.clear()
+        self._is_replacement = True
+        with self._session.lock:
+            self._session.groups.set_state(solo=False)
+
+    # ---- recovery -------------------------------------------------------------------------------
 
     def disconnect(self) -> None:
-        """Poison the groups, abort the fabric and drop the inner groups. Safe to call at any time."""
+        """Freeze the log and abort the fabric. Safe to call at any time."""
+        session = self._session
+        with session.lock:
+            session.groups.set_state(poisoned=True)
+            with self._log.lock:
+                link, self._link = self._link, None
+                dispatcher, self._issuer.dispatcher = self._issuer.dispatcher, None
+            if link is not None:
+                link.close()
+        if session.fabric is not None:
+            session.fabric.abort()
+            session.fabric.wait_aborted()
+        if dispatcher is not None:
+            dispatcher.stop()
+        if link is not None:
+            self._batched |= link.batched_groups()
+            self._closed_links.append(link)
 
     def connect(self, generation: Generation) -> None:
-        """Connect the world group, after `rendezvous`. Other groups connect at their first use.
+        """Connect the world group, after `rendezvous`. Raises on a failure or an abort.
 
-        The caller clears `session.groups.poisoned` afterwards, as in model-aware mode. In a fresh
-        generation, collectives then run without `agree` and `start_replay`.
+        The caller clears `session.groups.poisoned` afterwards. In a fresh generation, collectives then run
+        without `agree` and `start_replay`.
         """
+        link = self._link = Link(self._session, generation, self._log.lock, self._recorders)
+        link.fabric.on_hangup = lambda host: self._on_hangup(link, host)
+        if self._watcher.ident is None:
+            self._watcher.start()
+        if (world := self._table.world) is not None:
+            link.connect_world(world)
+        else:
+            with self._log.lock:
+                self._issuer.dispatcher = Dispatcher(link, self._log, _NO_REPLAY)
 
-    def agree(self, generation: Generation, target_step: int, *, keeps: bool) -> Any:
-        """Exchange the states of all logs, and return the `ReplayPlan`. Only ranks call this, not donors.
+    def _on_hangup(self, link: Link, host: str) -> bool:
+        """A peer's exit is only a failure if this rank still needs it. Returns False to be called again."""
+        if not self._log.pending and (self._ended.is_set() or self._log.shards is None):
+            return False
+        link.fail(f"lost the connection to a rank at {host}")
+        return self._session.groups.poisoned or self._session.groups.observing
 
-        A rank that rolls passes `keeps=False`. Its `commit` may come before or after `start_replay`.
+    def agree(self, generation: Generation, target_step: int, *, keeps: bool) -> ReplayPlan:
+        """Exchange the states of all logs. Only ranks call this, not donors. Store errors propagate.
+
+        A replacement passes `keeps=False`, as does a rank that has rolled and called `commit`. If some log
+        cannot be replayed at all, the plan restarts every rank.
         """
+        link = self._link
+        assert link is not None
+        assert link.generation.number == generation.number
+        is_replacement = self._is_replacement or self._session.groups.solo
+        self._agreement = agree(
+            link, self._log, keeps=keeps, is_replacement=is_replacement, batched=self._batched
+        )
+        self._batched |= self._agreement.batched
+        return self._agreement.plan
 
-    def start_replay(self, plan: Any) -> None:
+    def start_replay(self, plan: ReplayPlan) -> None:
         """Start replaying in the background, and let pending collectives continue. Does not block."""
+        link, log, table = self._link, self._log, self._table
+        assert link is not None
+        with log.lock:
+            log.set_shards(self._agreement.shards)
+            self._issuer.agreement = self._agreement
+            mismatch = next(filter(None, map(self._agreement.mismatch, log.entries())), "")
+            if not mismatch:
+                specs = [spec for spec in table.specs.values() if spec is not table.world]
+                eager = [key for key in self._batched & table.established if len(table.specs[key].ranks) > 2]
+                self._issuer.dispatcher = Dispatcher(link, log, plan, eager)
+                log.lock.notify_all()
+        if mismatch:
+            self.on_diverged(mismatch)
+            return
+        for spec in specs:
+            link.connect_in_background(spec)
+
+    # ---- commit points --------------------------------------------------------------------------
 
     def wait_idle(self) -> bool:
-        """Wait until all collectives are complete, across recoveries. Return False if `misaligned`."""
-        raise NotImplementedError
+        """Wait until all collectives are complete, across recoveries. False if `misaligned` or released."""
+        log, issuer = self._log, self._issuer
+        self._alignment.at_commit_point = True
+        try:
+            with log.lock:
+                while log.pending:
+                    if self._gives_up():
+                        return False
+                    log.lock.wait(POLL_S)
+                shortfall = "" if issuer.agreement is None else issuer.agreement.shortfall(log)
+        finally:
+            self._alignment.at_commit_point = False
+        if shortfall:
+            self.on_diverged(shortfall)
+        if isinstance(fabric := self._session.fabric, NcclFabric) and torch.cuda.is_initialized():
+            fabric.stream = torch.cuda.current_stream(fabric.device)
+            fabric.stream.synchronize()  # a device error must surface before the step commits
+        return not self.misaligned
+
+    def _gives_up(self) -> bool:
+        return self.misaligned or self._session.released
 
     def barrier(self, pending: int, *, final: bool = False) -> int | None:
         """Run the commit barrier, and return the largest `pending`.
 
-        Returns None after a failure, which has been reported, or if `misaligned`. Pass `final` at exit:
-        such a barrier never pairs with that of a step.
+        Returns None after a failure, which has been reported, if `misaligned`, or if the worker is released.
+        Pass `final` at exit: such a barrier never pairs with that of a step.
         """
+        dispatcher = self._issuer.dispatcher
+        if dispatcher is None:
+            return None
+        self._alignment.is_exiting, self._alignment.at_commit_point = final, True
+        try:
+            largest = self._pass_barrier(dispatcher, pending, final)
+        except LINK_ERRORS as error:
+            dispatcher.link.fail(f"commit barrier: {error}")
+            if self._session.groups.observing and not self._session.groups.poisoned:
+                raise  # an unprotected job does not recover
+            return None
+        finally:
+            self._alignment.at_commit_point = False
+        if final and largest is not None:
+            self._ended.set()
+        return largest
+
+    def _pass_barrier(self, dispatcher: Dispatcher, pending: int, final: bool) -> int | None:
+        link, log, world = dispatcher.link, self._log, self._table.world
+        assert world is not None
+
+        def interrupted() -> bool:
+            return link.is_broken or self._gives_up()
+
+        with log.lock:
+            while not dispatcher.is_idle and not interrupted():  # `commit` frees the replay's buffers
+                log.lock.wait(POLL_S)
+        if interrupted() or (final and not link.await_exits(interrupted)):
+            return None
+        learns_shards = log.shards is None and not final
+        if learns_shards:
+            link.store.set(f"shard/{link.rank}", self._session.machine.shard)
+        largest = link.reduce(world.key, pending, interrupted)
+        if largest is None or link.is_broken:
+            return None
+        if learns_shards:
+            log.set_shards([one.decode() for one in link.store.gather("shard/", len(link.generation.ranks))])
+        with log.lock:
+            link.barriers += 1
+            if dispatcher is self._issuer.dispatcher:
+                dispatcher.plan, self._issuer.agreement = _NO_REPLAY, None
+        return largest
 
     def commit(self) -> None:
         """Drop the log, after the barrier was passed or when the rank rolls."""
+        with self._log.lock:
+            self._log.clear()
+            self._results.clear()
+            destroyed = self._table.commit()
+            self._is_replacement, self._issuer.agreement = False, None
+            link, has_replayed = self._link, self._issuer.dispatcher is not None
+        for key in destroyed if link is not None else ():
+            link.drop_group(key)  # type: ignore[union-attr]
+        while has_replayed and self._closed_links:
+            self._closed_links.pop().release()
 
     def stop_logging(self) -> None:
-        """Stop for good: failures raise as in stock PyTorch."""
+        """Stop for good: failures raise as in stock PyTorch. Commit barriers may continue."""
+        self._log.retains = False
 
     def problems(self) -> tuple[Problem, ...]:
         """Return why the current segment could not be replayed."""
-        return ()
+        own = (
+            () if self._log.shards is None else self._log.problems.copy().values()
+        )  # setup is never replayed
+        return (*self._issuer.lasting_problems.values(), *own)
+
+    # ---- in the background ----------------------------------------------------------------------
+
+    def _watch(self) -> None:
+        session = self._session
+        while not self._ended.wait(WATCH_INTERVAL_S):
+            if session.released and session.groups.poisoned:
+                self._log.fail_pending(RuntimeError("the other ranks have exited"))
+            dispatcher = self._issuer.dispatcher
+            if dispatcher is None or dispatcher.link.is_broken:
+                continue
+            try:
+                if not self._alignment.is_misaligned(dispatcher.link):
+                    continue
+            except LINK_ERRORS:
+                continue  # if the store is lost, a new generation brings another
+            if self._is_replacement:
+                self.on_diverged(WAITS_ALONE)
+            elif self._issuer.agreement is None or not self._issuer.agreement.has_replacements:
+                self.misaligned, self._issuer.counts_unlogged = True, False
+                self._ended.set()
+
+    def _before_exit(self, pid: int) -> None:
+        if os.getpid() == pid:
+            self._ended.set()
+            if self._link is not None:
+                self._link.before_exit()
+            wait_until_idle()

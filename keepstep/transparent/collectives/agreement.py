@@ -1,0 +1,127 @@
+"""Exchange the states of all ranks' logs after a failure, and check a replacement against them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.link import Link
+from keepstep.transparent.collectives.log import Entry, Log
+
+MAX_SIGNATURES = 50_000  # of one channel
+
+
+@dataclass(frozen=True, slots=True)
+class Expected:
+    """What the other members have issued on a channel: `count` entries, with signatures from `first` on."""
+
+    count: int
+    first: int
+    signatures: Sequence[Sequence[Any]]
+
+
+@dataclass(frozen=True, slots=True)
+class Agreement:
+    """The outcome of the exchange.
+
+    Attributes:
+        shards: The shard of each rank.
+        batched: The NCCL groups on which some rank has launched batches.
+        expected: By channel. Only a replacement has it.
+    """
+
+    plan: ReplayPlan
+    shards: Sequence[str] = ()
+    batched: frozenset[str] = frozenset()
+    expected: Mapping[str, Expected] = field(default_factory=dict)
+    has_replacements: bool = False
+
+    def mismatch(self, entry: Entry) -> str:
+        """Return how a replacement's entry differs from that of the other members, or an empty string."""
+        expected = self.expected.get(entry.channel.name)
+        if expected is None or not 0 <= entry.index - expected.first < len(expected.signatures):
+            return ""
+        theirs = expected.signatures[entry.index - expected.first]
+        own = entry.call.signature()
+        if list(own) == list(theirs):
+            return ""
+        return (
+            f"the replacement took another path: its collective {entry.index} on "
+            f"{entry.channel.name[:100]} is {own[0]}, but the other ranks ran "
+            f"{'one with other settings' if own[0] == theirs[0] else theirs[0]}"
+        )
+
+    def shortfall(self, log: Log) -> str:
+        """At a commit point, return which collectives a replacement has left out, or an empty string."""
+        for name, expected in self.expected.items():
+            issued = log.channels[name].issued if name in log.channels else 0
+            if issued < expected.count:
+                return (
+                    f"the replacement took another path: it ran {issued} collectives on {name[:100]}, "
+                    f"but the other ranks ran {expected.count}"
+                )
+        return ""
+
+
+def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: Collection[str]) -> Agreement:
+    """Publish this rank's frozen log, and compute the plan from all of them. Store errors propagate."""
+    session, store, ranks = link.session, link.store, link.generation.ranks
+    with log.lock:
+        own = dict(log.channels) if keeps else {}
+        report = {
+            "channels": {name: [one.completed, one.retained_from, one.issued] for name, one in own.items()},
+            "problem": str(next(iter(log.problems.values()))) if keeps and log.problems else "",
+            "shard": session.machine.shard,
+            "replacement": is_replacement,
+            "batched": sorted(batched),
+        }
+    limit_s = timeout_s(session, "vote")
+    store.set(f"log/{link.rank}", json.dumps(report))
+    reports = [json.loads(data) for data in store.gather("log/", len(ranks), limit_s)]
+    plan = _plan(ranks, reports)
+    if problem := next((one["problem"] for one in reports if one["problem"]), ""):
+        session.log(f"the collectives since the last step cannot be replayed: {problem}")
+        plan = replace(plan, restart=frozenset(range(len(ranks))))
+    expected = {}
+    for name, (count, furthest) in ({} if plan.restart else _furthest(reports)).items():
+        members, key = channels.members(name), f"signatures/{channels.digest(name)}"
+        if link.rank == furthest and any(reports[rank]["replacement"] for rank in members):
+            with log.lock:
+                entries = list(own[name].entries)[:MAX_SIGNATURES]
+            store.set(key, json.dumps([own[name].retained_from, [one.call.signature() for one in entries]]))
+        elif is_replacement and link.rank in members:
+            expected[name] = (count, key)
+    return Agreement(
+        plan,
+        [one["shard"] for one in reports],
+        frozenset(key for one in reports for key in one["batched"]),
+        {
+            name: Expected(count, *json.loads(store.get_within(key, limit_s)))
+            for name, (count, key) in expected.items()
+        },
+        any(one["replacement"] for one in reports),
+    )
+
+
+def _plan(workers: Sequence[int], reports: Sequence[Any]) -> ReplayPlan:
+    logs = [
+        LogState(worker, rank, {name: ChannelState(*one[:2]) for name, one in report["channels"].items()})
+        for rank, (worker, report) in enumerate(zip(workers, reports, strict=True))
+    ]
+    names = {name for log in logs for name in log.channels}
+    return compute_replay_plan(logs, {name: channels.members(name) for name in names})
+
+
+def _furthest(reports: Sequence[Any]) -> dict[str, tuple[int, int]]:
+    """Return, by channel, the largest number of issued entries and the first rank that has issued them."""
+    furthest: dict[str, tuple[int, int]] = {}
+    for rank, report in enumerate(reports):
+        for name, (_, _, issued) in report["channels"].items():
+            if issued > furthest.get(name, (0, 0))[0]:
+                furthest[name] = (issued, rank)
+    return furthest

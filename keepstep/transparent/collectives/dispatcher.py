@@ -1,0 +1,330 @@
+"""Runs the log's entries on one generation's inner groups: first the replay, then new collectives.
+
+Entries are launched in the order of issue. The caller launches its own entry unless others are waiting, and
+then a thread does. Each launch has its own buffers, so one that a failure leaves behind can do no harm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import traceback
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.exit_codes import EXIT_PEER_LOST
+from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.runtime import error_classifier
+from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.calls import MESSAGES
+from keepstep.transparent.collectives.completion import DeviceWatcher, HostWatcher
+from keepstep.transparent.collectives.link import Link
+from keepstep.transparent.collectives.log import Entry, Finished, Log
+from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
+from keepstep.transparent.problems import Problem
+from keepstep.wire.flight_recorder import CODES
+
+# Beyond this, a replay only runs entries at the same time that originally did, and needs no more memory.
+REPLAY_WINDOW_BYTES, REPLAY_WINDOW_ENTRIES = 64 << 20, 64
+
+
+@dataclass(eq=False, slots=True)
+class _Launch:
+    """One attempt at an entry. `is_repeat` if the entry is complete, and only runs for the other members."""
+
+    entry: Entry
+    name: str
+    arguments: list[Any]
+    options: dict[str, Any]
+    result: Scratch
+    is_repeat: bool
+    is_adopted: bool = False
+    position: int = 0  # in the flight recorder
+    error: Exception | None = None
+
+
+class Dispatcher:
+    """Create it under the log's lock. `eager` names NCCL groups that need their communicator before any entry."""
+
+    def __init__(self, link: Link, log: Log, plan: ReplayPlan, eager: Iterable[str] = ()) -> None:
+        self.link = link
+        self.plan = plan
+        self._log = log
+        self._eager = sorted(eager)
+        self._queue: deque[list[Entry]] = deque()
+        self._is_launching = False
+        self._repeats: set[_Launch] = set()
+        self._ended: dict[Entry, _Launch] = {}  # before earlier entries of their channel
+        self._host = HostWatcher()
+        self._device: DeviceWatcher | None = None
+        self._stream: Any = None
+        for entry in log.entries():
+            if entry.index >= plan.channel(entry.channel.name).start:
+                entry.is_reusable = False  # a launch of an earlier generation may still read its buffers
+                if entry.batch is not None and self._queue and self._queue[-1][0].batch is entry.batch:
+                    self._queue[-1].append(entry)
+                else:
+                    self._queue.append([entry])
+        if self._queue or self._eager:
+            self._start_thread()
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether an entry has yet to be launched. Hold the log's lock."""
+        return self._is_launching or bool(self._queue)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether this rank has nothing left to replay or to launch. Hold the log's lock."""
+        return not (self.has_backlog or self._repeats)
+
+    def stop(self) -> None:
+        """End the threads, after the link was closed or at exit."""
+        if self._device is not None:
+            self._device.stop()
+
+    # ---- launching ------------------------------------------------------------------------------
+
+    def enqueue(self, entries: list[Entry]) -> bool:
+        """Accept new entries, under the log's lock. If this returns True, the caller must call `launch`."""
+        if not self.has_backlog and entries[0].group in self.link.inners:
+            self._is_launching = True
+            return True
+        self._queue.append(entries)
+        if not self._is_launching:
+            self._start_thread()
+        return False
+
+    def launch(self, entries: list[Entry]) -> None:
+        """Launch entries on the thread that issued them. Raises what the backend rejects."""
+        try:
+            self._launch(entries)
+        except BaseException as error:
+            with self._log.lock:
+                stuck = [entry for entry in reversed(entries) if not self._log.retract(entry)]
+            if isinstance(error, Exception):
+                self._reject(stuck, error)
+            raise
+        finally:
+            with self._log.lock:
+                self._is_launching = False
+                if self._queue:
+                    self._start_thread()
+                self._log.lock.notify_all()
+
+    def _start_thread(self) -> None:
+        self._is_launching = True
+        threading.Thread(target=self._run, name="keepstep-replay", daemon=True).start()
+
+    def _run(self) -> None:
+        try:
+            self._create_communicators()
+            while entries := self._next():
+                try:
+                    with self._on_own_stream(entries):
+                        self._launch(entries)
+                except Exception as error:
+                    if any(entry.completed_at is not None for entry in entries):
+                        raise
+                    self._reject(entries, error)
+        except Exception:  # the peers would wait forever
+            self.link.session.log(traceback.format_exc())
+            self.link.session.terminate("a collective could not be replayed", status=EXIT_PEER_LOST)
+
+    def _next(self) -> list[Entry]:
+        link, lock = self.link, self._log.lock
+        with lock:
+            lock.wait_for(lambda: link.is_closed or not self._queue or self._may_launch(self._queue[0][0]))
+            if self._queue and not link.is_closed:
+                return self._queue.popleft()
+            self._is_launching = False
+            lock.notify_all()
+            return []
+
+    def _may_launch(self, entry: Entry) -> bool:
+        if entry.group not in self.link.inners:
+            return False
+        repeats = self._repeats
+        if (
+            len(repeats) < REPLAY_WINDOW_ENTRIES
+            and sum(one.result.nbytes for one in repeats) < REPLAY_WINDOW_BYTES
+        ):
+            return True
+        return all((one.entry.completed_at or 0) > entry.issued_at for one in repeats)
+
+    def _create_communicators(self) -> None:
+        """All members take part in creating a communicator, but a batch of sends involves only some."""
+        link, (keys, self._eager) = self.link, (self._eager, [])
+        for key in keys:
+            with self._log.lock:
+                self._log.lock.wait_for(functools.partial(self._is_decided, key))
+            try:
+                if not link.is_closed and isinstance(link.fabric, NcclFabric):
+                    torch.cuda.set_device(link.fabric.device)
+                    link.inners[key].create_communicator()
+            except RuntimeError as error:
+                link.fail(f"creating a communicator: {error}")
+
+    def _is_decided(self, key: str) -> bool:
+        return self.link.is_closed or key in self.link.inners
+
+    @contextlib.contextmanager
+    def _on_own_stream(self, entries: Sequence[Entry]) -> Iterator[None]:
+        """Order this thread's GPU work after the kernels that produced the inputs."""
+        device = entries[0].call.device
+        if device.type != "cuda":
+            yield
+            return
+        torch.cuda.set_device(device)
+        self._stream = self._stream or torch.cuda.Stream(device)
+        with torch.cuda.stream(self._stream):
+            for entry in entries:
+                entry.ready.wait(self._stream)
+            yield
+
+    def _launch(self, entries: list[Entry]) -> None:
+        link = self.link
+        inner = link.inners.get(entries[0].group)
+        if link.is_broken or inner is None:
+            return
+        launches = [launch for entry in entries if (launch := self._prepare(entry)) is not None]
+        if not launches:
+            return
+        on_device = entries[0].call.device.type == "cuda"
+        recorder = link.recorders.get(entries[0].group)
+        try:
+            with inner.batch() if on_device and entries[0].batch is not None else contextlib.nullcontext():
+                works = [getattr(inner, one.name)(*one.arguments, **one.options) for one in launches]
+        except RuntimeError as error:
+            if not self._is_failure(launches[0], error, at_launch=True):
+                raise
+            link.fail(f"{launches[0].name}: {error}")
+            if link.session.groups.observing:
+                raise
+            return
+        with self._log.lock:
+            link.operations.update(launches)
+            self._repeats.update(one for one in launches if one.is_repeat)
+            for one in launches if recorder is not None else ():
+                call = one.entry.call
+                peer = call.template[1] if call.name in MESSAGES else 0
+                one.position = recorder.enter(CODES[call.name], call.output_bytes, peer)  # type: ignore[union-attr]
+        if isinstance(works[-1], DeviceWork):  # a batch is one operation
+            assert isinstance(link.fabric, NcclFabric)
+            self._device = self._device or DeviceWatcher(link.fabric)
+            self._device.watch(works[-1], functools.partial(self._on_end, launches))
+            return
+        for one, work in zip(launches, works, strict=True):
+            self._host.watch(work, one.name, one.entry.channel.name, functools.partial(self._on_end, [one]))
+
+    def _prepare(self, entry: Entry) -> _Launch | None:
+        """Return the next attempt at `entry`, with its buffers filled."""
+        call, plan = entry.call, self.plan.channel(entry.channel.name)
+        with self._log.lock:  # a newer generation may complete the entry at any time
+            if self.link.is_closed:
+                return None
+            is_repeat, inputs, outputs = entry.completed_at is not None, entry.inputs, call.outputs
+        if call.is_shared and entry.index < plan.held:
+            # Some member has acted on this result, so it stands, whatever the replacement would contribute.
+            assert plan.holder is not None
+            result = entry.result if plan.holder == self.link.rank else self._take(entry)
+            assert result is not None
+            options = dist.BroadcastOptions()
+            options.rootRank = channels.group_ranks(entry.group).index(plan.holder)
+            return _Launch(entry, "broadcast", [[result.buffer], options], {}, result, is_repeat, True)
+        sources = outputs if inputs is None else inputs.tensors
+        if call.is_sparse:
+            result = Scratch(None, [one.clone() for one in sources])
+        else:
+            result = self._take(entry)
+            # gloo leaves the rest of a buffer unchanged if the message is shorter.
+            is_host_receive = call.name == "recv" and not is_repeat and call.device.type == "cpu"
+            if is_host_receive or (call.in_place and (call.name != "broadcast" or call.is_source)):
+                copy_all(result.tensors, sources)
+        arguments = call.arguments(result.tensors, () if inputs is None else inputs.tensors)
+        return _Launch(entry, call.name, arguments, call.options, result, is_repeat)
+
+    def _take(self, entry: Entry) -> Scratch:
+        return self._log.allocate(entry.call.output_shapes, entry.call.device)
+
+    def _is_failure(self, launch: _Launch, error: Exception, *, at_launch: bool) -> bool:
+        """Return whether a lost peer may have caused `error`, as opposed to the script's arguments."""
+        if not isinstance(error, RuntimeError) or error_classifier.is_invalid_argument(error):
+            return False
+        only_enqueues = launch.entry.call.device.type == "cpu" and launch.name not in (*MESSAGES, "barrier")
+        return not (at_launch and only_enqueues)
+
+    # ---- completing -----------------------------------------------------------------------------
+
+    def _reject(self, entries: Sequence[Entry], error: Exception) -> None:
+        """Pass an error in the script's arguments to its works."""
+        launches = [_Launch(entry, "", [], {}, Scratch(None, []), False) for entry in entries]
+        self._settle(launches, error)
+
+    def _on_end(self, launches: list[_Launch], error: Exception | None) -> None:
+        link = self.link
+        with self._log.lock:
+            link.operations.difference_update(launches)
+        if not link.is_closed and (recorder := link.recorders.get(launches[0].entry.group)) is not None:
+            for one in launches:
+                (recorder.ended if error is None else recorder.failed)(one.position)
+        if error is not None and self._is_failure(launches[0], error, at_launch=False):
+            link.fail(f"{launches[0].name} on {launches[0].entry.channel.name[:100]}: {error}")
+            if not link.session.groups.observing:
+                return
+        self._settle(launches, error)
+
+    def _settle(self, launches: Sequence[_Launch], error: Exception | None) -> None:
+        log = self._log
+        finished: Finished = []
+        with log.lock:
+            if self.link.is_broken:  # the log is frozen, and NCCL may have produced garbage
+                return
+            for launch in launches:
+                if launch.is_repeat:
+                    self._repeats.discard(launch)
+                    log.lock.notify_all()
+                    continue
+                launch.error, self._ended[launch.entry] = error, launch
+                while (entry := launch.entry.channel.next_pending()) in self._ended:
+                    assert entry is not None
+                    self._complete(self._ended.pop(entry), finished)
+        log.finish(finished)
+
+    def _complete(self, launch: _Launch, finished: Finished) -> None:
+        entry, error = launch.entry, launch.error
+        assert entry.work is not None
+        if error is None:
+            try:
+                _deliver(launch)
+            except Exception as raised:
+                error = raised
+        if error is not None:
+            reason = f"it raised {type(error).__name__}, which a replay would not repeat"
+            self._log.problems["error"] = Problem(entry.call.name, reason, "Correct its arguments.")
+        finished.append((entry.work, error, launch.result.tensors if entry.lends else None))
+        self._log.complete(entry, launch.result if error is None else None)
+
+
+def _deliver(launch: _Launch) -> None:
+    """Copy a valid result to the script's tensors."""
+    entry, call = launch.entry, launch.entry.call
+    if call.is_source:
+        if launch.is_adopted:
+            adopt_all(call.outputs, launch.result.tensors)
+    elif not entry.lends:
+        copy_all(call.outputs, launch.result.tensors)
+    if call.outputs and call.outputs[0].is_cuda and not entry.lends:
+        # Once the host has seen the copy end, every stream may use or free the tensors.
+        torch.cuda.current_stream(call.outputs[0].device).synchronize()
+    for observer in entry.observers:
+        observer(launch.result)
+    entry.observers = ()

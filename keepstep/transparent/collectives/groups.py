@@ -1,0 +1,190 @@
+"""The process groups that the script holds, and the table of those that must be connected."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+
+from keepstep.trainer.distributed import c10d_compat
+from keepstep.trainer.distributed.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.transparent.collectives import channels
+
+RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]
+
+
+class Mode(enum.Enum):
+    """How calls are issued."""
+
+    SINGLE = enum.auto()
+    BATCH = enum.auto()  # NCCL launches them as one operation
+    BUCKET = enum.auto()  # the caller reads the result from the future, not from its own tensor
+
+
+class GroupSpec(NamedTuple):
+    """What it takes to connect a group. `options` are the script's `pg_options`."""
+
+    key: str
+    uses_nccl: bool
+    options: Any = None
+
+    @property
+    def ranks(self) -> Sequence[int]:
+        return channels.group_ranks(self.key)
+
+
+class LoggedGroup(ForwardingGroup):
+    """A group whose calls go to `issue(group, calls, mode)`, which returns one work for all of them."""
+
+    def __init__(
+        self,
+        spec: GroupSpec,
+        name: str,
+        group_rank: int,
+        issue: Callable[[LoggedGroup, list[RawCall], Mode], Any],
+        destroy: Callable[[str], None],
+    ) -> None:
+        super().__init__(name, group_rank, len(spec.ranks))
+        self.spec = spec
+        self.issue = issue
+        self._destroy = destroy
+
+    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        if self._batches and (batch := self._batches.get(threading.get_ident())):
+            calls, count = batch
+            calls.append((name, arguments, options))
+            return self._end_coalescing() if len(calls) == count else None
+        return self.issue(self, [(name, arguments, options)], Mode.SINGLE)
+
+    def _end_coalescing(self, device: torch.device | None = None) -> Any:
+        calls, _ = self._batches.pop(threading.get_ident())
+        return self.issue(self, calls, Mode.BATCH)
+
+    def barrier(self, opts: Any = None, *_: Any, **__: Any) -> Any:
+        """A gloo barrier without a timeout of its own, which would run during a recovery."""
+        on_cpu = dist.BarrierOptions()
+        on_cpu.device = torch.device("cpu")
+        if self.spec.uses_nccl:
+            on_cpu.device_ids = getattr(opts, "device_ids", [])
+            if torch.cuda.is_initialized():
+                torch.cuda.current_stream().synchronize()  # as NCCL's barrier does
+        return self.collective("barrier", (on_cpu,), {})
+
+    def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
+        """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
+        work = self.barrier()
+        if timeout is None:
+            work.wait()
+        else:
+            work.wait(timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout))
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        """Do nothing: hang detection replaces timeouts."""
+
+    def _get_sequence_number_for_group(self) -> int:
+        return 0
+
+    def shutdown(self) -> None:
+        self._destroy(self.spec.key)
+
+    def abort(self) -> None:
+        self._destroy(self.spec.key)
+
+
+class GroupTable:
+    """The groups that a generation must connect. The first is the world, which the commit barrier needs too.
+
+    A destroyed group stays until the next commit point, because a replacement will use it again.
+    """
+
+    def __init__(self) -> None:
+        self.specs: dict[str, GroupSpec] = {}
+        self.established: frozenset[str] = frozenset()  # the groups that are older than the segment
+        self._counts: Counter[str] = Counter()  # groups ever created, by their ranks
+        self._destroyed: set[str] = set()
+
+    @property
+    def world(self) -> GroupSpec | None:
+        return next(iter(self.specs.values()), None)
+
+    def create(self, ranks: Sequence[int], uses_nccl: bool, options: Any) -> GroupSpec:
+        """Add a group. All members create their groups in the same order, so they derive the same key."""
+        text = channels.ranks_text(ranks)
+        spec = GroupSpec(f"{text}#{self._counts[text]}", uses_nccl, options)
+        self._counts[text] += 1
+        self.specs = {**self.specs, spec.key: spec}  # other threads may be iterating
+        return spec
+
+    def destroy(self, key: str) -> None:
+        """Note that the script has destroyed a group."""
+        if key in self.specs and self.specs[key] is not self.world:
+            self._destroyed.add(key)
+
+    def commit(self) -> set[str]:
+        """Remove the destroyed groups, and return their keys."""
+        destroyed, self._destroyed = self._destroyed, set()
+        if destroyed or len(self.established) != len(self.specs):
+            self.specs = {key: spec for key, spec in self.specs.items() if key not in destroyed}
+            self.established = frozenset(self.specs)
+        return destroyed
+
+    def state(self) -> dict[str, Any]:
+        """Return the table as it will be after `commit`."""
+        groups = [[key, spec.uses_nccl] for key, spec in self.specs.items() if key not in self._destroyed]
+        return {"groups": groups, "counts": dict(self._counts), "names": c10d._world.group_count}
+
+    def load_state(self, state: dict[str, Any]) -> None:
+        """Take on another process's table. Peers also need the groups that this script no longer refers to."""
+        self.specs = {key: self.specs.get(key) or GroupSpec(key, nccl) for key, nccl in state["groups"]}
+        self.established = frozenset(self.specs)
+        self._counts, self._destroyed = Counter(state["counts"]), set()
+        c10d._world.group_count = max(c10d._world.group_count, state["names"])
+
+
+def replace_backends(
+    create: Callable[[Any, Any, bool], LoggedGroup], supports: Callable[[set[str]], bool]
+) -> None:
+    """Make torch build groups with `create(options, pg_options, uses_nccl)`, but report the script's backend.
+
+    `supports` gets the names of a new group's backends. If it returns False, the group is PyTorch's own.
+    """
+    original = c10d._new_process_group_helper
+    uses_nccl = False
+
+    @functools.wraps(original)
+    def new_process_group(
+        size: int, rank: int, ranks: list[int], backend: str, *arguments: Any, **options: Any
+    ) -> Any:
+        nonlocal uses_nccl
+        config = c10d.BackendConfig(dist.Backend(backend))
+        names = set(map(str, config.get_device_backend_map().values()))
+        if not supports(names):
+            return original(size, rank, ranks, backend, *arguments, **options)
+        uses_nccl = "nccl" in names
+        device = options.pop("device_id", None)  # a bound device would make torch split communicators
+        group, store = original(size, rank, ranks, dist.Backend(BACKEND_NAME), *arguments, **options)
+        if isinstance(group, LoggedGroup):
+            c10d._world.pg_map[group] = (backend, store)
+            c10d._world.pg_backend_config[group] = str(config)
+            if device is not None and uses_nccl and not ranks:
+                eager = dist.BarrierOptions()
+                eager.device_ids = [device.index]
+                group.barrier(eager).wait()  # creates the communicator, as `device_id` asks
+        return group, store
+
+    dist.Backend.register_backend(
+        BACKEND_NAME,
+        lambda options, pg_options=None: create(options, pg_options, uses_nccl),
+        extended_api=True,
+        devices=["cpu", "cuda"],
+    )
+    c10d._new_process_group_helper = new_process_group  # type: ignore[assignment]
+    c10d_compat.install(LoggedGroup)

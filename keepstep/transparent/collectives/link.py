@@ -1,0 +1,228 @@
+"""The connections of one generation: an inner group for each of the script's groups, and the commit barrier."""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.core.timeouts import MAX_TIMEOUT_S
+from keepstep.core.types import Generation
+from keepstep.errors import ProtectionError
+from keepstep.trainer.cuda.group import NcclGroup
+from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.trainer.distributed.barriers import NetworkBarrier
+from keepstep.trainer.distributed.gloo import BACKEND, GlooFabric
+from keepstep.trainer.distributed.p2p import ThreadedWork
+from keepstep.trainer.distributed.store import AgentStore, StoreAborted
+from keepstep.trainer.distributed.work import POLL_INTERVAL
+from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.groups import GroupSpec
+from keepstep.wire.flight_recorder import GroupRecorder, group_label
+
+LINK_ERRORS = (RuntimeError, OSError, ProtectionError)
+_CPU = torch.device("cpu")
+_MAX_EXIT_POLL_S = 0.25
+_RANKS_PER_POLL = 500  # larger jobs poll the store proportionally less often
+
+
+def poll_scale(world_size: int) -> float:
+    """Return the factor by which intervals between store requests grow in a job of this size."""
+    return max(1.0, world_size / _RANKS_PER_POLL)
+
+
+class Link:
+    """This rank's connections in `generation`, whose store and fabric the session has opened.
+
+    Attributes:
+        barriers: The number of commit barriers passed in this generation.
+        operations: Those that were launched, and have not ended. gloo may never end one after a failure.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        generation: Generation,
+        changed: threading.Condition,
+        recorders: dict[str, GroupRecorder | None],
+    ) -> None:
+        assert session.store is not None
+        assert session.fabric is not None
+        rank = generation.rank_of(session.worker)
+        assert rank is not None
+        self.session = session
+        self.generation = generation
+        self.rank = rank
+        self.store: AgentStore = session.store
+        self.fabric: GlooFabric = session.fabric
+        self.recorders = recorders
+        self.inners: dict[str, Any] = {}
+        self.operations: set[object] = set()
+        self.barriers = 0
+        self.is_closed = False
+        self._changed = changed
+        self._stores: list[AgentStore] = []
+        self._network_barrier: NetworkBarrier | None = None
+        self._abandoned_barrier: ThreadedWork | None = None
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether results of this generation no longer count."""
+        return self.is_closed or self.session.groups.poisoned
+
+    def fail(self, reason: str) -> None:
+        """Report a failure, unless it belongs to an earlier generation."""
+        with self.session.lock:
+            if not self.is_closed:
+                self.session.groups.poison(reason.partition("\n")[0][:300])
+
+    # ---- connecting -----------------------------------------------------------------------------
+
+    def connect_world(self, spec: GroupSpec) -> None:
+        """Connect the first group. Raises one of LINK_ERRORS."""
+        self._connect(spec, self.store)
+        if self.session.local_barrier is None:  # on a single node, the agent sees every rank's exit
+            self.fabric.watch()
+
+    def connect_in_background(self, spec: GroupSpec) -> None:
+        """Connect a group once all members have it. A replacement may only create it during the replay."""
+
+        def connect() -> None:
+            try:
+                store = self.open_store()
+                self._connect(spec, store)
+                if not spec.uses_nccl:
+                    store.close()
+            except LINK_ERRORS as error:
+                self.fail(f"connecting the group {spec.key[:100]}: {error}")
+
+        threading.Thread(target=connect, name="keepstep-connect", daemon=True).start()
+
+    def open_store(self) -> AgentStore:
+        """Return another connection to the store, for requests that block. Raises StoreAborted."""
+        store = AgentStore(f"g{self.generation.number}/")
+        with self._changed:
+            if self.is_closed:
+                raise StoreAborted("this generation is over")
+            self._stores.append(store)
+        store.connect(self.session.directory.dial_store(self.generation))
+        return store
+
+    def _connect(self, spec: GroupSpec, store: AgentStore) -> None:
+        name, ranks = channels.digest(spec.key), spec.ranks
+        rank, size = ranks.index(self.rank), len(ranks)
+        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
+        store.set(f"arrived/{name}/{rank}", "1")
+        store.gather(f"arrived/{name}/", size, MAX_TIMEOUT_S)
+        with store.connecting(f"group/{name}", size) as prefixed:
+            limit_s = timeout_s(self.session, "connect")
+            if spec.uses_nccl:
+                inner = self.fabric.connect(prefixed, rank, size, limit_s, spec.options)
+            else:
+                inner = GlooFabric.connect(self.fabric, prefixed, rank, size, limit_s)
+                inner._register_backend(torch.device("cuda"), BACKEND.GLOO, inner._get_backend(_CPU))
+        if self.fabric.is_aborted:
+            self.fabric.abort()  # the first abort may have missed these connections
+        with self._changed:
+            if not self.is_closed:
+                self._begin_recording(spec, rank)
+            self.inners[spec.key] = inner
+            self._changed.notify_all()
+
+    def _begin_recording(self, spec: GroupSpec, rank: int) -> None:
+        flight_recorder = self.session.groups.flight_recorder
+        if spec.key not in self.recorders:
+            self.recorders[spec.key] = None if flight_recorder is None else flight_recorder.add_group()
+        if (recorder := self.recorders[spec.key]) is not None:
+            label = group_label(spec.ranks, int(spec.key.rpartition("#")[2]))
+            recorder.begin(self.generation.number, spec.key, label, len(spec.ranks), rank)
+
+    def batched_groups(self) -> set[str]:
+        """Return the keys of the NCCL groups that have launched batches of sends and receives."""
+        inners = self.inners.copy().items()
+        return {key for key, inner in inners if isinstance(inner, NcclGroup) and inner.has_batched_sends}
+
+    # ---- the commit barrier ---------------------------------------------------------------------
+
+    def await_exits(self, interrupted: Callable[[], bool]) -> bool:
+        """Wait until every rank's script has ended. Return False once `interrupted()`."""
+        began_s, size = time.monotonic(), len(self.generation.ranks)
+        exited = self.store.add(self.exit_key, 1)
+        while exited < size:
+            time.sleep(poll_scale(size) * min(_MAX_EXIT_POLL_S, 0.002 + (time.monotonic() - began_s) / 10))
+            if interrupted():
+                return False
+            exited = self.store.add(self.exit_key, 0)
+        return True
+
+    @property
+    def exit_key(self) -> str:
+        """Exists in the store if some rank's next barrier is the one at exit."""
+        return f"exiting/{self.barriers}"
+
+    def reduce(self, world: str, pending: int, interrupted: Callable[[], bool]) -> int | None:
+        """Return the largest `pending` of all ranks, or None once `interrupted()`. Raises RuntimeError."""
+        if (local := self.session.local_barrier) is not None:
+            return local.reduce(pending, interrupted)
+        if self._network_barrier is None:
+            self._network_barrier = NetworkBarrier(self.inners[world], self.rank, len(self.generation.ranks))
+        work = self._network_barrier.contribute(pending)
+        while True:
+            try:
+                work.wait(POLL_INTERVAL)
+                return self._network_barrier.largest
+            except RuntimeError:
+                if work.is_completed() and not work.is_success():
+                    work.wait()  # raises the real error
+                if interrupted():
+                    self._abandoned_barrier = work
+                    return None
+
+    # ---- closing --------------------------------------------------------------------------------
+
+    def close(self) -> None:
+        """Unblock the threads that use this generation's stores."""
+        with self._changed:
+            self.is_closed = True
+            self._changed.notify_all()
+        for store in self._stores:
+            store.close()
+
+    def drop_group(self, key: str) -> None:
+        """Free the connections of a group that all members have finished using."""
+        if not isinstance(self.inners.get(key), NcclGroup | None):
+            _destroy_in_background([self.inners.pop(key)])
+
+    def release(self) -> None:
+        """Free the inner groups of a closed link, once the replay that followed it has ended."""
+        inners, self.inners, self._network_barrier = list(self.inners.values()), {}, None
+        self.session.retired_stores.extend(self._stores)  # torch's C++ side may still hold them
+        barrier = self._abandoned_barrier
+        if self.operations or (barrier is not None and not barrier.is_completed()):
+            # Leak them: a destructor would wait for the operation forever.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(inners))
+        else:
+            _destroy_in_background(inners)
+        if isinstance(self.fabric, NcclFabric):
+            self.fabric.groups = []
+
+    def before_exit(self) -> None:
+        """End a barrier that still waits in gloo: its thread must not wake up during the interpreter's exit."""
+        if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
+            GlooFabric.abort(self.fabric)
+            try:
+                barrier.wait(20 * POLL_INTERVAL)
+            except RuntimeError:
+                return
+
+
+def _destroy_in_background(inners: list[dist.ProcessGroup]) -> None:
+    """After an error, the destructor of an NCCL group takes seconds."""
+    threading.Thread(target=inners.clear, name="keepstep-release", daemon=False).start()

@@ -1,0 +1,263 @@
+"""The collective log: what this rank needs to replay its collectives since the last commit point.
+
+If all members get the same result, the log keeps the result. Otherwise it keeps the inputs.
+
+Above a budget, the oldest completed entries of a channel are trimmed. That is routine where no two members
+are replicas, because they can all restart from their snapshots. Elsewhere it leaves the segment unprotected.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.calls import Call
+from keepstep.transparent.collectives.scratch import Pool, Scratch, Shape
+from keepstep.transparent.collectives.work import PendingWork
+from keepstep.transparent.problems import Problem
+
+SHARD_LIMIT_VARIABLE, LIMIT_VARIABLE = "KEEPSTEP_SHARD_LOG_BYTES", "KEEPSTEP_LOG_BYTES"
+DEFAULT_SHARD_LIMIT_BYTES = 256 << 20
+DEFAULT_MEMORY_SHARE = 0.25
+# Members differ by the entries that were in flight. Keeping those and a few more spares the shard groups that
+# lost no rank from a restart.
+EXTRA_RETAINED = 3
+ENTRY_OVERHEAD_BYTES = 2048
+
+# Works to finish, each with its error and with the tensors that replace its outputs.
+Finished = list[tuple[PendingWork, Exception | None, list[torch.Tensor] | None]]
+
+
+@dataclass(eq=False, slots=True)
+class Entry:
+    """One collective.
+
+    Attributes:
+        group: The key of its group.
+        work: The script's handle, until the entry is complete.
+        lends: The caller reads the result from the log's buffer, which saves a copy.
+        batch: Equal for entries that must be launched together.
+        observers: Called with the result before the script can see it.
+        ready: On a GPU, an event after which other streams may use its tensors.
+        is_reusable: Nothing but the log refers to its buffers.
+        issued_at, completed_at: Positions in the order of this rank's events.
+    """
+
+    channel: Channel
+    group: str
+    call: Call
+    work: PendingWork | None
+    inputs: Scratch | None = None
+    result: Scratch | None = None
+    lends: bool = False
+    batch: object = None
+    observers: Sequence[Callable[[Scratch], None]] = ()
+    ready: Any = None
+    is_reusable: bool = True
+    index: int = 0
+    nbytes: int = 0
+    issued_at: int = 0
+    completed_at: int | None = None
+
+
+@dataclass(eq=False, slots=True)
+class Channel:
+    """Entries that all members issue in the same order. Those from `retained_from` on are in `entries`."""
+
+    name: str
+    is_trimmable: bool
+    entries: deque[Entry] = field(default_factory=deque)
+    retained_from: int = 0
+    completed: int = 0
+    overlap: int = 0  # the largest number of entries that were pending at once
+
+    @property
+    def issued(self) -> int:
+        return self.retained_from + len(self.entries)
+
+    def next_pending(self) -> Entry | None:
+        """Return the entry that must complete next, if it was issued."""
+        return self.entries[self.completed - self.retained_from] if self.completed < self.issued else None
+
+
+class Log:
+    """The channels of the current segment. Hold `lock` to use it.
+
+    Attributes:
+        shards: Each rank's shard. None before the first commit point, when nothing can be recovered anyway.
+        pending: The number of entries whose works have not been finished.
+        retains: False once no replay can happen.
+        unlogged: By channel, the number of collectives that were passed through since then.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.Condition(threading.RLock())
+        self.pool = Pool()
+        self.channels: dict[str, Channel] = {}
+        self.shards: Sequence[str] | None = None
+        self.problems: dict[str, Problem] = {}
+        self.pending = 0
+        self.retains = True
+        self.unlogged: Counter[str] = Counter()
+        self._clock = 0
+        self._bytes = {True: 0, False: 0}  # by `is_trimmable`
+        self._shard_limit = _setting(SHARD_LIMIT_VARIABLE, DEFAULT_SHARD_LIMIT_BYTES)
+        self._limits: dict[torch.device, int] = {}
+        self._trimmable: dict[str, bool] = {}
+
+    def channel(self, name: str) -> Channel:
+        """Return a channel, which is created if this segment has not used it."""
+        found = self.channels.get(name)
+        if found is None:
+            found = self.channels[name] = Channel(name, self._is_trimmable(name))
+        return found
+
+    def set_shards(self, shards: Sequence[str]) -> None:
+        """Record which ranks are replicas. It applies to channels that have not been used yet."""
+        self.shards, self._trimmable = shards, {}
+
+    def _is_trimmable(self, name: str) -> bool:
+        if self.shards is None:
+            return True
+        key = name.rpartition("/")[0]  # scripts may use a new tag in every step
+        if key not in self._trimmable:
+            ranks = channels.members(name)
+            self._trimmable[key] = len({self.shards[rank] for rank in ranks}) == len(ranks)
+        return self._trimmable[key]
+
+    def append(self, entry: Entry) -> None:
+        """Add an entry that the script has just issued."""
+        channel = entry.channel
+        self._clock += 1
+        entry.index, entry.issued_at = channel.issued, self._clock
+        channel.entries.append(entry)
+        channel.overlap = max(channel.overlap, channel.issued - channel.completed)
+        self.pending += 1
+
+    def retract(self, entry: Entry) -> bool:
+        """Remove an entry that the backend rejected. Returns False if others follow it."""
+        if entry.channel.entries[-1] is not entry:
+            return False
+        entry.channel.entries.pop()
+        self.pending -= 1
+        return True
+
+    def complete(self, entry: Entry, result: Scratch | None) -> None:
+        """Mark a channel's next entry as complete, and keep what a replay needs."""
+        channel = entry.channel
+        self._clock += 1
+        entry.completed_at, entry.work = self._clock, None
+        entry.call.release()
+        channel.completed += 1
+        if entry.call.is_shared:
+            entry.result, entry.inputs, unneeded = result, None, entry.inputs
+        else:
+            unneeded = result
+        if entry.is_reusable:
+            self.pool.give(unneeded)
+        kept = entry.result or entry.inputs
+        entry.nbytes = ENTRY_OVERHEAD_BYTES + (0 if kept is None else kept.nbytes)
+        self._bytes[channel.is_trimmable] += entry.nbytes
+        limit = self._limit(channel, entry.call.device)
+        retained = channel.overlap + EXTRA_RETAINED if self.retains else 0
+        while self._bytes[channel.is_trimmable] > limit and self._trim(channel, retained):
+            if not channel.is_trimmable:
+                self._report_full(f"more than {limit >> 20} MiB")
+
+    def _limit(self, channel: Channel, device: torch.device) -> int:
+        if not self.retains:
+            return 0
+        if channel.is_trimmable:
+            return self._shard_limit
+        if device not in self._limits:
+            self._limits[device] = _setting(LIMIT_VARIABLE, int(DEFAULT_MEMORY_SHARE * _memory_bytes(device)))
+        return self._limits[device]
+
+    def _trim(self, channel: Channel, retained: int) -> bool:
+        if channel.completed - channel.retained_from <= retained:
+            return False
+        entry = channel.entries.popleft()
+        channel.retained_from += 1
+        self._bytes[channel.is_trimmable] -= entry.nbytes
+        if entry.is_reusable and not entry.lends:  # DDP may not have read a lent buffer yet
+            self.pool.give(entry.result or entry.inputs)
+        return True
+
+    def allocate(self, shapes: Sequence[Shape], device: torch.device) -> Scratch:
+        """Return new buffers, at the expense of all completed entries if the GPU is full. Needs no lock."""
+        try:
+            return self.pool.take(shapes, device)
+        except torch.OutOfMemoryError:
+            with self.lock:
+                for channel in self.channels.values():
+                    while self._trim(channel, 0):
+                        if not channel.is_trimmable:
+                            self._report_full("all of the GPU's free memory")
+            return self.pool.take(shapes, device)
+
+    def finish(self, finished: Finished) -> None:
+        """Finish the works of completed entries. Call without the lock: their callbacks may block."""
+        for work, error, outputs in finished:
+            try:
+                work.finish(error, outputs)
+            finally:
+                with self.lock:
+                    self.pending -= 1
+                    if not self.pending:
+                        self.lock.notify_all()
+
+    def fail_pending(self, error: Exception) -> None:
+        """Make all pending works raise `error`, because no generation will follow. Call without the lock."""
+        finished: Finished = []
+        with self.lock:
+            for channel in self.channels.values():
+                while (entry := channel.next_pending()) is not None and entry.work is not None:
+                    finished.append((entry.work, error, None))
+                    self.complete(entry, None)
+        self.finish(finished)
+
+    def _report_full(self, amount: str) -> None:
+        self.problems.setdefault(
+            "full",
+            Problem(
+                "the collective log",
+                f"the collectives between two optimizer steps take {amount}",
+                f"Accumulate gradients under no_sync(), or raise {LIMIT_VARIABLE}.",
+            ),
+        )
+
+    def entries(self) -> Iterator[Entry]:
+        """Yield the retained entries in the order of issue."""
+        every = [entry for channel in self.channels.values() for entry in channel.entries]
+        return iter(sorted(every, key=lambda entry: entry.issued_at))
+
+    def clear(self) -> None:
+        """Start a new segment. All entries must be complete."""
+        for channel in self.channels.values():
+            for entry in channel.entries:
+                if entry.is_reusable:
+                    self.pool.give(entry.result or entry.inputs)
+        self.pool.age()
+        self.channels, self.problems = {}, {}
+        self.unlogged.clear()
+        self._bytes = {True: 0, False: 0}
+
+
+def _setting(variable: str, default: int) -> int:
+    text = os.environ.get(variable, "")
+    return int(text) if text.isdecimal() else default
+
+
+def _memory_bytes(device: torch.device) -> int:
+    """Return the memory that this rank may count on."""
+    if device.type == "cuda":
+        return int(torch.cuda.get_device_properties(device).total_memory)
+    ranks = max(1, _setting("LOCAL_WORLD_SIZE", 1))
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // ranks
