@@ -154,8 +154,6 @@ def resolve_run_options(
     command = "controller" if controller_only else "run"
     if both:
         raise UsageError("--module and --no-python are mutually exclusive")
-    if settings["require_protection"] and settings["mode"] == "observe":
-        raise UsageError("--require-protection and --mode observe are mutually exclusive")
     if not script:
         raise UsageError(f"no script given: keepstep {command} [OPTIONS] SCRIPT [ARGS]...")
     if not controller_only:  # a controller's machine need not have the script

@@ -94,13 +94,13 @@ def free_port() -> str:
         return str(probe.getsockname()[1])
 
 
-def test_script_without_init_gets_torchruns_variables_and_no_spare_runs_it(job: Job) -> None:
+def test_no_transparent_gives_a_script_torchruns_variables_and_no_spare_runs_it(job: Job) -> None:
     (job.folder / "plain.py").write_text(PLAIN)
     flags = ("--role", "trainer", "--max-restarts", "2", "--signals-to-handle", "SIGTERM,SIGUSR1")
     flags += ("--nproc-per-node", "2", "--master-port", free_port())
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--rdzv-id", job.name, *flags]
     subprocess.run([*torchrun, "plain.py", "theirs"], cwd=job.folder, env=os.environ, check=True, timeout=180)
-    job.start(*flags, "--spares", "1", "plain.py", "ours")
+    job.start(*flags, "--spares", "1", "--no-transparent", "plain.py", "ours")
     assert job.exit_codes() == [0], job.output
     assert job.output.count("runs unprotected") == 1
     assert (job.folder / "ours").read_text().count("started") == 2

@@ -61,6 +61,9 @@ def options_of(folder: Path) -> RunOptions:
         "redirects": "1",
         "open_metrics": "yes",
         "webhook": "https://example.org/hook",
+        "no_transparent": "yes",
+        "require_protection": "yes",
+        "drill_interval": "16min",
         "job": "big",
         "policy": str(folder / "policy.toml"),
         "log_dir": str(folder / "run"),
@@ -143,4 +146,5 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "state_transport": "tcp", "signals_to_handle": "SIGALRM", "takeover_timeout": "13.0",
         "record_limit": "1048576", "record_ack": "0.5", "preload": "torch", "tee": "3", "redirects": "1",
         "open_metrics": "yes", "webhook": "https://example.org/hook",
+        "no_transparent": "yes", "require_protection": "yes", "drill_interval": "960.0",
     }  # fmt: skip

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.config.script_scan import calls_init
+from keepstep.config.script_scan import calls_init, is_python_program
 
 
 @pytest.mark.parametrize(
@@ -27,3 +27,13 @@ def test_calls_init(tmp_path: Path, source: str, expected: bool) -> None:
     script = tmp_path / "train.py"
     script.write_text(source)
     assert calls_init(script) is expected
+
+
+@pytest.mark.parametrize(
+    ("first_line", "expected"),
+    [("#!/usr/bin/env python3", True), ("#!/bin/bash", False), ("python x", False)],
+)
+def test_is_python_program(tmp_path: Path, first_line: str, expected: bool) -> None:
+    (tmp_path / "run").write_text(f"{first_line}\npython train.py\n")
+    assert is_python_program(str(tmp_path / "run")) is expected
+    assert is_python_program("python3.12") and not is_python_program("bash")

@@ -10,6 +10,7 @@ import pytest
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.logs import console as module
 from keepstep.agent.logs.console import Console, parse_streams, readable
+from keepstep.core.state.launch import WARM_UP_ENDED
 from keepstep.errors import UsageError
 
 
@@ -52,6 +53,15 @@ def test_rank_0_stdout_and_all_stderr_are_shown_with_a_prefix(screen: Screen) ->
         "[rank 0 | worker 7 | gen 1] loss 0.5",
         "[rank 2 | worker 8 | gen 1] Warning: hot",
     ]
+
+
+def test_a_replacements_output_is_shown_from_the_end_of_its_warm_up(screen: Screen) -> None:
+    screen.console.follow(2, 2, warms_up=True)
+    screen.console.promoted(2, 0, 1, fresh=False)
+    screen.write(2, "step 0: loss 9.0\n10%|")
+    assert screen.shown() == []
+    screen.write(2, b"\n" + WARM_UP_ENDED + b"\nstep 70: loss 0.5\n")
+    assert screen.shown() == ["[rank 0 | worker 2 | gen 1] step 70: loss 0.5"]
 
 
 @pytest.mark.parametrize(

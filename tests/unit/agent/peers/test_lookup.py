@@ -10,6 +10,7 @@ from pathlib import Path
 
 from keepstep.agent.peers import lookup
 from keepstep.wire.backup_frames import pack_record
+from keepstep.wire.messages import NEWEST
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 
 
@@ -41,6 +42,26 @@ def test_lookup_prefers_a_start_record_and_then_the_most_recent_worker(tmp_path:
         nodes["a"].segments[1].write_record("start", 4, A, b"segment start, older worker")
         assert (await nodes["c"].fetch(3, "record", 1, A)).data == b"segment start, older worker"
         assert (await nodes["a"].fetch(3, "record", 1, A)).data == b"segment start, older worker"
+
+    run(tmp_path, scenario)
+
+
+def test_newest_record_comes_from_the_ranks_own_node_or_else_its_backup(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(0, 0, 1)
+        assert (
+            "no state record of rank 1 is stored" in (await nodes["c"].fetch(2, "record", 1, NEWEST)).detail
+        )
+        worker = await Caller.connect(nodes["c"].peers.address)
+        await worker.ask(pack_record(record(3, "c" * 32, b"backup of 3"), b""))
+        await worker.ask(pack_record(record(4, A, b"backup of 4"), b"backup of 3"))
+        nodes["b"].segment(1).write_record("start", 4, A, b"segment of 4")
+        nodes["b"].segments[1].write_record("gate", 5, B, b"segment of 5")
+        for node in "abc":
+            assert (await nodes[node].fetch(2, "record", 1, NEWEST)).data == b"segment of 5"
+        await nodes["b"].peers.close()
+        nodes.announce(1, 0, 2, lost="b")
+        assert (await nodes["a"].fetch(2, "record", 1, NEWEST)).data == b"backup of 4"
 
     run(tmp_path, scenario)
 

@@ -1,0 +1,140 @@
+"""Survivors that restart in place, and replacements that cannot restore their rank."""
+
+from __future__ import annotations
+
+import pytest
+
+from keepstep.core.actions import EndJob, KillWorker
+from keepstep.core.events import RestoreFailed, ScriptFailed, StateReceived, WorkerSuspected
+from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_WARMUP_FAILED
+from tests.unit.core.harness import Job, of
+from tests.unit.core.transparent_job import (
+    after_controller_restart,
+    kill_rank,
+    starts,
+    training,
+    wait_for_ranks,
+)
+
+
+def exit_to_restart(job: Job, rank: int) -> None:
+    job.die(job.generation.ranks[rank], status=EXIT_RESTART_IN_PLACE)
+    job.advance_time(0.1)
+
+
+@pytest.mark.parametrize("survivor_first", [False, True])
+def test_one_failure_in_a_shard_group_takes_one_spare(survivor_first: bool) -> None:
+    job = training(world_size=4, spares=2, max_restarts=0)
+    for react in (exit_to_restart, kill_rank) if survivor_first else (kill_rank, exit_to_restart):
+        react(job, 0 if react is exit_to_restart else 1)
+    wait_for_ranks(job)
+    assert starts(job)[6:] == [(0, "spare")] and job.generation.ranks == (6, 4, 2, 3)
+    job.resume_all(6)
+    [incident] = job.persisted("incident_closed")
+    assert (incident["cause"], incident["resolution"]) == ("death", "rebuilt")
+    assert [victim["rank"] for victim in incident["victims"]] == [1] and incident["restarted_in_place"] == [0]
+    status = job.machine.snapshot()
+    assert status["restarts"] == 0 and [spare["worker"] for spare in status["spares"]] == [5]
+
+
+def test_a_successor_in_place_is_not_counted_as_the_worker_for_a_lost_rank() -> None:
+    job = training(world_size=4, spares=0)
+    job.die(0, status=EXIT_RESTART_IN_PLACE)
+    kill_rank(job, 1)
+    wait_for_ranks(job)
+    assert starts(job)[4:] == [(0, "spare"), (1, "spare")] and job.generation.ranks == (4, 5, 2, 3)
+    assert job.machine.snapshot()["restarts"] == 1
+
+
+def test_a_restart_in_place_outlives_the_controller() -> None:
+    old = training(world_size=4, spares=2)
+    kill_rank(old, 1)
+    exit_to_restart(old, 0)
+    job = after_controller_restart(old, exited={0: EXIT_RESTART_IN_PLACE})
+    wait_for_ranks(job)
+    job.advance_time(0.1)
+    assert not starts(job) and job.generation.ranks == (6, 4, 2, 3)
+    assert len(job.machine.snapshot()["incident"]["victims"]) == 1
+
+
+def test_a_spare_is_used_if_the_successor_dies() -> None:
+    job = training(world_size=4, spares=2)
+    kill_rank(job, 1)
+    exit_to_restart(job, 0)
+    job.die(6)
+    assert job.generation.ranks == (5, 4, 2, 3)
+
+
+def test_restarts_in_place_without_progress_end_the_job() -> None:
+    job = training(world_size=4, same_map_limit=2)
+    kill_rank(job, 1)
+    for _ in range(3):
+        exit_to_restart(job, 0)
+        wait_for_ranks(job)
+        if not of(EndJob, job.past):
+            job.send(received(job, 0))
+    assert "restarted 2 times" in of(EndJob, job.past)[0].reason
+
+
+def received(job: Job, rank: int) -> StateReceived:
+    worker, number = job.generation.ranks[rank], job.generation.number
+    return StateReceived(worker=worker, generation=number, transfer_s=0.0, bytes=1, sources=())
+
+
+def test_a_rank_that_cannot_be_restored_ends_the_job_with_its_exit_code() -> None:
+    job = training()
+    kill_rank(job, 1)
+    [end] = of(EndJob, job.send(RestoreFailed(worker=2, rank=1, reason="it has no snapshot")))
+    assert end.exit_code == 137 and "it has no snapshot" in end.reason
+    assert len(job.persisted("incident_closed")[0]["victims"]) == 1
+
+
+def test_a_rank_that_cannot_be_restored_restarts_all_ranks_if_that_is_allowed() -> None:
+    job = training(max_restarts=1)
+    kill_rank(job, 1)
+    job.send(RestoreFailed(worker=2, rank=1, reason="it has no snapshot"))
+    for worker in (0, 2):
+        job.die(worker)
+    wait_for_ranks(job)
+    job.resume_all(1)
+    [incident] = job.persisted("incident_closed")
+    assert job.generation.fresh and (incident["resolution"], incident["steps_lost"]) == ("rollback", 5)
+
+
+@pytest.mark.parametrize("status", [0, 1, EXIT_WARMUP_FAILED])
+def test_a_warm_up_is_tried_three_times(status: int) -> None:
+    job = training()
+    kill_rank(job, 1)
+    for _ in range(3):
+        assert not of(EndJob, job.past)
+        job.send(ScriptFailed(worker=job.generation.ranks[1], summary="OSError", traceback=""))
+        job.die(job.generation.ranks[1], status=status)
+        wait_for_ranks(job)
+    [end] = of(EndJob, job.past)
+    assert end.exit_code == 137 and "during its warm-up" in end.reason
+
+
+def test_an_error_after_the_state_has_arrived_is_the_scripts() -> None:
+    job = training()
+    kill_rank(job, 1)
+    job.send(received(job, 1))
+    job.send(ScriptFailed(worker=2, summary="ValueError", traceback=""))
+    assert of(EndJob, job.die(2, status=1))[0].exit_code == 1
+
+
+def test_workers_that_keep_dying_before_they_need_a_rank_end_the_job_without_a_wait() -> None:
+    job = training(spares=0)
+    kill_rank(job, 1)
+    for worker in (2, 3, 4):
+        job.die(worker, status=1)
+    assert "died while starting" in of(EndJob, job.past)[0].reason
+
+
+def test_survivors_are_not_hung_while_a_replacement_warms_up() -> None:
+    job = training()
+    kill_rank(job, 1)
+    idle = WorkerSuspected(worker=0, reason="no activity", evidence={"state": "S"})
+    job.advance_time(1800)
+    assert not of(KillWorker, job.send(idle))
+    job.advance_time(1801)
+    assert of(KillWorker, job.send(idle))

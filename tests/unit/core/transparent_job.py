@@ -1,0 +1,75 @@
+"""Test helpers that bring a `JobMachine` into transparent mode."""
+
+from __future__ import annotations
+
+from keepstep.core.actions import Persist, StartDrill, StartWorker
+from keepstep.core.events import AgentJoined, CensusTaken, DrillFinished, ModeChosen, Progressed, WorkerIdle
+from keepstep.core.job.machine import JobConfig, JobMachine
+from keepstep.core.state.launch import BEFORE_INIT
+from tests.unit.core.harness import Job, of
+
+
+def launched(world_size: int = 2, spares: int = 1, max_restarts: int | None = None, **config) -> Job:
+    """Return a job whose ranks run a script that has not chosen a mode."""
+    budget = {"default_restart_budget": True} if max_restarts is None else {"max_restarts": max_restarts}
+    config = {"expects_init": False, "transparent": True, **budget, **config}
+    job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, **config)))
+    job.send(AgentJoined(node="here", slots=world_size + spares))
+    return job
+
+
+def in_setup(**config) -> Job:
+    """Return a transparent job that has announced generation 0, with its spares waiting."""
+    job = launched(**config)
+    for worker in range(job.machine.config.world_size):
+        job.send(ModeChosen(worker=worker, mode="transparent"))
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.advance_time(0.001)
+    wait_for_ranks(job)
+    return job
+
+
+def training(**config) -> Job:
+    """Return a transparent job at step 5."""
+    job = in_setup(**config)
+    job.send(Progressed(worker=0, generation=0, step=5, published=5))
+    return job
+
+
+def wait_for_ranks(job: Job) -> None:
+    """Let every worker that is starting report that it waits for a rank."""
+    for worker in job.machine.state.members.starting():
+        job.send(WorkerIdle(worker=worker.number, readiness=BEFORE_INIT))
+
+
+def pass_census(job: Job) -> None:
+    for worker in job.generation.ranks:
+        job.send(CensusTaken(worker=worker, ok=True, step=3, drill_address=f"here:{worker}"))
+
+
+def finish_drill(job: Job, outcome: str, detail: str = "") -> None:
+    """Answer the latest `StartDrill`."""
+    drill = of(StartDrill, job.past)[-1]
+    job.send(
+        DrillFinished(worker=drill.worker, drill=drill.drill, rank=drill.rank, outcome=outcome, detail=detail)
+    )
+
+
+def kill_rank(job: Job, rank: int) -> None:
+    """Kill a rank's worker, and give the controller the time to react."""
+    job.die(job.generation.ranks[rank])
+    job.advance_time(0.1)
+
+
+def starts(job: Job) -> list[tuple[int, str]]:
+    """Return the slot and the bootstrap role of every worker so far."""
+    return [(one.slot, one.bootstrap) for one in of(StartWorker, job.past)]
+
+
+def after_controller_restart(old: Job, exited: dict[int, int] | None = None) -> Job:
+    job = Job(JobMachine.resume(old.machine.config, of(Persist, old.past)))
+    job.now_s = old.now_s
+    members = old.machine.state.members
+    alive = tuple(worker.number for worker in members.alive())
+    job.send(AgentJoined(node="here", slots=members.slots["here"], workers=alive, exited=exited or {}))
+    return job
