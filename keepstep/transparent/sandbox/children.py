@@ -1,0 +1,170 @@
+"""Contains the programs that the warm-up starts, where there is no overlay.
+
+A seccomp filter binds only the thread that installs it and that thread's children. So programs are started
+from a thread of their own, and the script's threads stay unrestricted. The filter hands file system calls to
+a second thread, which performs them in the view.
+"""
+
+from __future__ import annotations
+
+import _posixsubprocess
+import _thread
+import contextlib
+import ctypes
+import errno
+import fcntl
+import functools
+import os
+import queue
+import select
+import struct
+import subprocess
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from keepstep.transparent.sandbox import kernel, syscalls
+from keepstep.transparent.sandbox.patches import Patches
+from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
+
+_PR_SET_NO_NEW_PRIVS, _SET_MODE_FILTER, _NEW_LISTENER = 38, 1, 8
+_LOAD, _JUMP_IF_EQUAL, _JUMP_IF_SET, _RETURN = 0x20, 0x15, 0x45, 0x06
+_ALLOW, _NOTIFY, _FAIL = 0x7FFF0000, 0x7FC00000, 0x50000
+_RECEIVE, _SEND, _ADD_DESCRIPTOR = 0xC0502100, 0xC0182101, 0x40182103
+_CONTINUE = 1
+_NOTIFICATION = struct.Struct("QIIiIQ6Q")
+_MIN_KERNEL = (5, 9)  # for _ADD_DESCRIPTOR
+_SYS_OPENAT2 = 437
+
+
+class Children:
+    """Patches the functions that start programs.
+
+    Args:
+        warn: Called once if the programs cannot be contained.
+    """
+
+    def __init__(self, view: View, patches: Patches, warn: Callable[[str], None]) -> None:
+        self._view, self._patches, self._warn = view, patches, warn
+        self._starters: dict[tuple[int, bool], _Starter | None] = {}
+        patches.function(_posixsubprocess, "fork_exec", self._fork_exec)
+        for name in ("system", "posix_spawn", "posix_spawnp"):
+            patches.function(os, name, self._start)
+        if sys.version_info < (3, 11, 5):  # these hold the GIL during vfork, which would block the answers
+            subprocess._USE_VFORK = False  # type: ignore[misc]
+
+    def _fork_exec(
+        self, original: Any, words: Any, programs: Any, close: Any, keep: Any, cwd: Any, *rest: Any
+    ) -> Any:
+        if cwd is not None:
+            cwd = self._view.find(os.fsdecode(cwd)).location
+        return self._start(original, words, programs, close, keep, cwd, *rest)
+
+    def _start(self, original: Any, command: Any, /, *args: Any, **kwargs: Any) -> Any:
+        program = command if isinstance(command, str | bytes | os.PathLike) else (command or [""])[0]
+        # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
+        reads = not os.path.basename(os.fsdecode(program).partition(" ")[0]).startswith("python")
+        key = (os.getpid(), reads)
+        if key not in self._starters:
+            try:
+                self._starters[key] = _Starter(self._view, self._patches, reads=reads)
+            except OSError as error:
+                if None not in self._starters.values():
+                    self._warn(f"programs that the warm-up starts can change the job's files: {error}")
+                self._starters[key] = None
+        start = functools.partial(original, command, *args, **kwargs)
+        if (starter := self._starters[key]) is None:
+            return start()
+        # os.system returns only when the command has ended, and others may be started meanwhile.
+        return starter.run(start, blocks=original.__name__ == "system")
+
+    def close(self) -> None:
+        """End the threads. Programs that still run reach the real files from now on."""
+        for starter in filter(None, self._starters.values()):
+            starter.close()
+
+
+class _Starter:
+    """The thread with the filter, and the one that answers it. Raises OSError if the kernel refuses."""
+
+    def __init__(self, view: View, patches: Patches, *, reads: bool) -> None:
+        release = tuple(int(part) for part in os.uname().release.partition("-")[0].split(".")[:2])
+        if syscalls.ARCHITECTURE is None or release < _MIN_KERNEL:
+            raise OSError("it needs Linux 5.9 on x86-64 or AArch64")
+        self._view, self._patches = view, patches
+        self._tasks: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        _thread.start_new_thread(self._work, ())
+        try:
+            listener = self.run(functools.partial(_install_filter, reads=reads))
+        except OSError:
+            self.close()
+            raise
+        _thread.start_new_thread(self._serve, (listener,))
+
+    def run(self, function: Callable[[], Any], *, blocks: bool = False) -> Any:
+        result: Future[Any] = Future()
+
+        def task() -> None:
+            try:
+                result.set_result(function())
+            except BaseException as error:
+                result.set_exception(error)
+
+        self._tasks.put((lambda: _thread.start_new_thread(task, ())) if blocks else task)
+        return result.result()
+
+    def close(self) -> None:
+        self._tasks.put(None)
+
+    def _work(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            task()
+
+    def _serve(self, listener: int) -> None:
+        """Answer calls until no process has the filter any more."""
+        poller = select.poll()
+        poller.register(listener, select.POLLIN)
+        while poller.poll()[0][1] & select.POLLIN:
+            with contextlib.suppress(OSError):  # the caller was killed or interrupted
+                self._answer(listener)
+        os.close(listener)
+
+    def _answer(self, listener: int) -> None:
+        notification = bytearray(_NOTIFICATION.size)
+        fcntl.ioctl(listener, _RECEIVE, notification)
+        identifier, pid, _, number, _, _, *arguments = _NOTIFICATION.unpack(notification)
+
+        def add_descriptor(descriptor: int, flags: int) -> int:
+            request = bytearray(struct.pack("QIIII", identifier, 0, descriptor, 0, flags & os.O_CLOEXEC))
+            return fcntl.ioctl(listener, _ADD_DESCRIPTOR, request)
+
+        result, code = None, 0
+        try:
+            if self._patches.active:
+                result = syscalls.Call(self._view, pid, number, arguments, add_descriptor).perform()
+        except Exception as error:  # the caller waits for an answer in any case
+            result, code = 0, getattr(error, "errno", None) or errno.EIO
+        response = struct.pack("QqiI", identifier, result or 0, -code, _CONTINUE if result is None else 0)
+        fcntl.ioctl(listener, _SEND, bytearray(response))
+
+
+def _install_filter(*, reads: bool) -> int:
+    """Install the filter in the calling thread, and return the descriptor that receives its calls."""
+    assert syscalls.ARCHITECTURE is not None
+    identifier, seccomp, numbers = syscalls.ARCHITECTURE
+    allow, notify = (_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _NOTIFY)
+    code = [(_LOAD, 0, 0, 4), (_JUMP_IF_EQUAL, 1, 0, identifier), allow, (_LOAD, 0, 0, 0)]
+    code += [(_JUMP_IF_EQUAL, 0, 1, _SYS_OPENAT2), (_RETURN, 0, 0, _FAIL | errno.ENOSYS)]
+    for number, name in numbers.items():
+        if not reads and name in ("open", "openat"):
+            flags_offset = 16 + 8 * (1 if name == "open" else 2)
+            code += [(_JUMP_IF_EQUAL, 0, 4, number), (_LOAD, 0, 0, flags_offset)]
+            code += [(_JUMP_IF_SET, 0, 1, WRITE_FLAGS), notify, allow]
+        elif reads or name not in syscalls.READS:
+            code += [(_JUMP_IF_EQUAL, 0, 1, number), notify]
+    code.append(allow)
+    instructions = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *line) for line in code))
+    kernel.call("prctl", _PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+    program = struct.pack("HP", len(code), ctypes.addressof(instructions))
+    return kernel.call("syscall", seccomp, _SET_MODE_FILTER, _NEW_LISTENER, program)

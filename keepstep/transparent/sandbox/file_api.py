@@ -1,0 +1,258 @@
+"""Routes Python's file functions through the view."""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import functools
+import io
+import os
+import stat
+import sys
+import tempfile
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from keepstep.transparent.sandbox.patches import Handler, Patches
+from keepstep.transparent.sandbox.shadow import Entry
+from keepstep.transparent.sandbox.view import View
+
+_OPENER_POSITIONS = {"open": 6, "FileIO": 2}  # after the first argument
+
+
+class FileApi:
+    """Installs the patches.
+
+    Attributes:
+        files: The file objects that were opened through them.
+        temporary_directories: Those made by `tempfile` outside the system's temporary directory.
+    """
+
+    def __init__(self, view: View, patches: Patches) -> None:
+        self._view = view
+        self.files: weakref.WeakSet[Any] = weakref.WeakSet()
+        self.temporary_directories: list[str] = []
+        handlers: dict[str, Handler] = {
+            "open": self._os_open,
+            "lstat": functools.partial(self._status, follow=False),
+            "access": self._access,
+            "mkdir": self._mkdir,
+            "rmdir": functools.partial(self._remove, directory=True),
+            "truncate": self._truncate,
+            "readlink": functools.partial(self._read, follow=False),
+            "listdir": self._listdir,
+            "scandir": self._scandir,
+            "stat": self._status,
+        }
+        handlers |= dict.fromkeys(("chdir", "statvfs", "getxattr", "listxattr"), self._read)
+        handlers |= dict.fromkeys(("remove", "unlink"), functools.partial(self._remove, directory=False))
+        handlers |= dict.fromkeys(("mkfifo", "mknod"), self._create)
+        handlers |= dict.fromkeys(("chmod", "chown", "utime", "setxattr", "removexattr"), self._metadata)
+        handlers["lchown"] = functools.partial(self._metadata, follow=False)
+        for name, handler in handlers.items():
+            patches.function(os, name, functools.partial(_with_path, handler))
+        for name, handler in (("rename", self._rename), ("replace", self._rename), ("link", self._link)):
+            patches.function(os, name, functools.partial(self._with_two_paths, handler))
+        patches.function(os, "symlink", self._symlink)
+        for name in ("getcwd", "getcwdb"):
+            patches.function(os, name, self._getcwd)
+        patches.function(builtins, "open", self._open)
+        patches.function(io, "FileIO", self._open)
+        patches.function(tempfile, "mkdtemp", self._mkdtemp)
+        patches.function(tempfile, "_sanitize_params", self._temporary_place)
+
+    def _find(self, path: Any, options: dict[str, Any], follow: bool = True) -> Entry:
+        follow = follow and options.get("follow_symlinks", True)
+        return self._view.find(os.fsdecode(path), options.pop("dir_fd", None), follow=follow)
+
+    def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
+        position = _OPENER_POSITIONS[original.__name__]
+        # An opener keeps the file object's name. The script's own opener calls os.open itself.
+        if len(args) <= position and kwargs.get("opener") is None:
+            kwargs["opener"] = lambda path, flags: os.open(path, flags, 0o666)
+        opened = original(file, *args, **kwargs)
+        self.files.add(opened)
+        return opened
+
+    def _os_open(self, original: Any, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:
+        follow = not flags & os.O_NOFOLLOW and not (flags & os.O_CREAT and flags & os.O_EXCL)
+        return original(self._view.for_open(self._find(path, options, follow), flags), flags, mode)
+
+    def _status(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
+        follow = follow and options.get("follow_symlinks", True)
+        location = self._view.for_status(self._find(path, options, follow), follow=follow)
+        return original(location, *args, **options)
+
+    def _access(self, original: Any, path: Any, *args: Any, **options: Any) -> Any:
+        try:
+            return self._status(original, path, *args, **options)
+        except OSError:
+            return False
+
+    def _read(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
+        return original(_like(path, self._find(path, options, follow).location), *args, **options)
+
+    def _mkdir(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
+        self._view.make_directory(self._view.find(_stripped(path), options.get("dir_fd"), follow=False), mode)
+
+    def _remove(self, original: Any, path: Any, *, directory: bool, dir_fd: int | None = None) -> None:
+        self._view.remove(self._view.find(_stripped(path), dir_fd, follow=False), directory=directory)
+
+    def _truncate(self, original: Any, path: Any, length: int) -> None:
+        flags = os.O_WRONLY | (0 if length else os.O_TRUNC)
+        original(self._view.for_open(self._find(path, {}), flags), length)
+
+    def _create(self, original: Any, path: Any, *args: Any, **options: Any) -> None:
+        original(self._view.for_creation(self._find(path, options, False)), *args, **options)
+
+    def _metadata(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> None:
+        if (location := self._view.for_metadata(self._find(path, options, follow))) is not None:
+            original(location, *args, **options)
+
+    def _symlink(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
+        with _named(dst):
+            original(src, self._view.for_creation(self._find(dst, options, False)), *args, **options)
+
+    def _with_two_paths(
+        self, handler: Callable[[Entry, Entry], None], original: Any, /, src: Any, dst: Any, **options: Any
+    ) -> None:
+        with _named(src, dst):
+            source = self._view.find(_stripped(src), options.get("src_dir_fd"), follow=False)
+            handler(source, self._view.find(_stripped(dst), options.get("dst_dir_fd"), follow=False))
+
+    def _rename(self, source: Entry, target: Entry) -> None:
+        self._view.rename(source, target)
+
+    def _link(self, source: Entry, target: Entry) -> None:
+        self._view.link(self._view.find(source.path), target)
+
+    def _getcwd(self, original: Any) -> Any:
+        location = original()
+        return _like(location, self._view.shadow.visible_path(os.fsdecode(location)))
+
+    def _folder(self, path: Any) -> Entry:
+        return self._view.find(".", path) if isinstance(path, int) else self._view.find(os.fsdecode(path))
+
+    def _listdir(self, original: Any, path: Any) -> list[Any]:
+        return [_like(path, name) for name in self._view.names(self._folder(path))]
+
+    def _scandir(self, original: Any, path: Any) -> _Listing:
+        folder = self._folder(path)
+        names = self._view.names(folder)
+        if not folder.private:
+            visible = {_like(path, name) for name in names}
+            with original(path if folder.location == folder.path else folder.location) as entries:
+                return _Listing([entry for entry in entries if entry.name in visible])
+        prefix = "" if isinstance(path, int) else os.fspath(path)
+        children = ((_like(path, name), self._view.shadow.child(folder, name).path) for name in names)
+        return _Listing([_DirEntry(name, os.path.join(prefix, name), full) for name, full in children])
+
+    def _temporary_place(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        """Put temporary files in a real directory. Their names are unique, and some are sockets."""
+        prefix, suffix, folder, kind = original(*args, **kwargs)
+        if os.path.realpath(os.fsdecode(folder)) == os.path.realpath(tempfile.gettempdir()):
+            folder = _like(folder, self._view.places.temporary)
+        return prefix, suffix, folder, kind
+
+    def _mkdtemp(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        made = original(*args, **kwargs)
+        if not self._view.is_shared(entry := self._view.find(os.fsdecode(made))):
+            self.temporary_directories.append(entry.path)
+        return made
+
+    def flush(self) -> None:
+        """Write out the buffers of all files."""
+        for file in (*self.files, sys.stdout, sys.stderr):
+            with contextlib.suppress(Exception):
+                if file.writable():  # a flush would disturb the position of a text file that is being read
+                    file.flush()
+
+
+def _with_path(handler: Handler, original: Any, /, path: Any = None, *args: Any, **kwargs: Any) -> Any:
+    lists = original.__name__ in ("listdir", "scandir")
+    if path is None and (lists or original.__name__ == "listxattr"):
+        path = "."
+    if not isinstance(path, str | bytes | os.PathLike) and not (lists and isinstance(path, int)):
+        return original(path, *args, **kwargs)
+    with _named(path):
+        return handler(original, path, *args, **kwargs)
+
+
+@contextlib.contextmanager
+def _named(path: Any, second: Any = None) -> Iterator[None]:
+    """Report errors with the script's names for the files."""
+    try:
+        yield
+    except OSError as error:
+        error.filename = path if isinstance(path, int) else os.fspath(path)
+        if second is not None:
+            error.filename2 = os.fspath(second)
+        raise
+
+
+def _like(model: Any, text: str) -> Any:
+    """Return `text` as bytes if `model` is a path in bytes."""
+    return os.fsencode(text) if not isinstance(model, int) and isinstance(os.fspath(model), bytes) else text
+
+
+def _stripped(path: Any) -> str:
+    text = os.fsdecode(path)
+    return text.rstrip("/") or text
+
+
+class _Listing:
+    """The result of `os.scandir`."""
+
+    def __init__(self, entries: list[Any]) -> None:
+        self._entries = iter(entries)
+
+    def __iter__(self) -> _Listing:
+        return self
+
+    def __next__(self) -> Any:
+        return next(self._entries)
+
+    def __enter__(self) -> _Listing:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        self._entries = iter(())
+
+
+class _DirEntry:
+    """An `os.DirEntry` in a directory with changes."""
+
+    def __init__(self, name: Any, path: Any, full_path: str) -> None:
+        self.name, self.path, self._full_path = name, path, full_path
+
+    def __fspath__(self) -> Any:
+        return self.path
+
+    def stat(self, *, follow_symlinks: bool = True) -> os.stat_result:
+        found = os.lstat(self._full_path)
+        return os.stat(self._full_path) if follow_symlinks and stat.S_ISLNK(found.st_mode) else found
+
+    def _is(self, test: Callable[[int], bool], follow: bool) -> bool:
+        try:
+            return test(self.stat(follow_symlinks=follow).st_mode)
+        except OSError:
+            return False
+
+    def is_dir(self, *, follow_symlinks: bool = True) -> bool:
+        return self._is(stat.S_ISDIR, follow_symlinks)
+
+    def is_file(self, *, follow_symlinks: bool = True) -> bool:
+        return self._is(stat.S_ISREG, follow_symlinks)
+
+    def is_symlink(self) -> bool:
+        return self._is(stat.S_ISLNK, False)
+
+    def is_junction(self) -> bool:
+        return False
+
+    def inode(self) -> int:
+        return self.stat(follow_symlinks=False).st_ino

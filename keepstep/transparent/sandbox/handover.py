@@ -1,0 +1,126 @@
+"""Moves what the warm-up still holds from the sandbox's files to the real ones."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import mmap
+import os
+import posix
+import stat
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.shadow import Entry
+from keepstep.transparent.sandbox.view import View
+
+_MAP_FIXED = 0x10
+_KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O_PATH
+
+
+class _Map(NamedTuple):
+    path: str
+    address: int
+    length: int
+    offset: int
+
+
+class Handover:
+    """Lists the open files and maps while the sandbox is active. `finish` moves them once it is not."""
+
+    def __init__(self, view: View) -> None:
+        self._view = view
+        self._descriptors = list(self._find_descriptors())
+        self._maps = list(self._find_maps())
+        try:
+            self._directory = view.shadow.visible_path(posix.getcwd())
+        except FileNotFoundError:  # the script has removed it
+            self._directory = posix.readlink("/proc/self/cwd").removesuffix(" (deleted)")
+
+    def _sandboxed(self, location: str) -> Entry | None:
+        if not location.startswith("/") or location.endswith(" (deleted)"):
+            return None
+        entry = self._view.find(location, follow=False)
+        return None if self._view.places.is_own(entry.path) else entry
+
+    def _find_descriptors(self) -> Iterator[tuple[int, str, os.stat_result]]:
+        for descriptor in map(int, posix.listdir("/proc/self/fd")):
+            with contextlib.suppress(OSError):  # closed meanwhile
+                if (entry := self._sandboxed(posix.readlink(f"/proc/self/fd/{descriptor}"))) is None:
+                    continue
+                found, flags = os.fstat(descriptor), fcntl.fcntl(descriptor, fcntl.F_GETFL)
+                # A reader keeps its file: a change of contents under it would be worse than old contents.
+                written = (
+                    stat.S_ISREG(found.st_mode) and flags & os.O_ACCMODE and self._view.has_written(entry)
+                )
+                if written or (stat.S_ISDIR(found.st_mode) and not flags & os.O_PATH):
+                    yield descriptor, entry.path, found
+
+    def _find_maps(self) -> Iterator[_Map]:
+        with open("/proc/self/maps", "rb") as file:
+            lines = [os.fsdecode(line).rstrip("\n").split(maxsplit=5) for line in file if b" rw-s " in line]
+        for addresses, _, offset, _, _, *name in lines:
+            if name and (entry := self._sandboxed(name[0])) is not None and self._view.has_written(entry):
+                start, end = (int(address, 16) for address in addresses.split("-"))
+                yield _Map(entry.path, start, end - start, int(offset, 16))
+
+    def keep(self, folders: Iterable[str]) -> None:
+        """Copy directories of the sandbox to the real file system, while it is active."""
+        for folder in folders:
+            with contextlib.suppress(OSError):
+                self._copy_out(self._view.find(folder))
+
+    def _copy_out(self, entry: Entry) -> None:
+        real = self._view.overlay.real(entry.path) if self._view.overlay else entry.path
+        mode = posix.lstat(entry.location).st_mode
+        if stat.S_ISDIR(mode):
+            paths.make_directories(real)
+            posix.chmod(real, stat.S_IMODE(mode))
+            for name in self._view.shadow.names(entry):
+                self._copy_out(self._view.shadow.child(entry, name))
+        elif stat.S_ISREG(mode) and paths.status(real) is None:
+            paths.copy_file(entry.location, real)
+
+    def finish(self, *, create: bool) -> list[str]:
+        """Point the descriptors and maps at the real files, and return warnings.
+
+        Args:
+            create: Whether to create missing files. On the lost rank's host, a file is missing because its
+                name is unique to this process. The descriptor then keeps the sandbox's file.
+        """
+        warnings = []
+        os.makedirs(self._directory, exist_ok=True)
+        os.chdir(self._directory)
+        for descriptor, path, found in self._descriptors:
+            try:
+                _reopen(descriptor, path, found, create=create)
+            except FileNotFoundError:
+                pass
+            except OSError as error:
+                warnings.append(f"what the script writes to {path} is lost: {error}")
+        for mapping in self._maps:
+            with contextlib.suppress(OSError):  # the map keeps working on the sandbox's file
+                _remap(mapping)
+        return warnings
+
+
+def _reopen(descriptor: int, path: str, found: os.stat_result, *, create: bool) -> None:
+    if not os.path.samestat(found, os.fstat(descriptor)):
+        return
+    flags, regular = fcntl.fcntl(descriptor, fcntl.F_GETFL) & _KEPT_FLAGS, stat.S_ISREG(found.st_mode)
+    real = os.open(path, flags | (os.O_CREAT if create and regular else 0), stat.S_IMODE(found.st_mode))
+    try:
+        if regular:
+            position = os.lseek(descriptor, 0, os.SEEK_CUR)
+            os.lseek(real, *((0, os.SEEK_END) if position >= found.st_size else (position, os.SEEK_SET)))
+        os.dup2(real, descriptor, inheritable=os.get_inheritable(descriptor))
+    finally:
+        os.close(real)
+
+
+def _remap(mapping: _Map) -> None:
+    with open(mapping.path, "r+b") as file:
+        if os.fstat(file.fileno()).st_size > mapping.offset + mapping.length - mmap.PAGESIZE:
+            access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
+            kernel.call("mmap", mapping.address, mapping.length, access, flags, file.fileno(), mapping.offset)

@@ -1,0 +1,173 @@
+"""Decides which of the job's files the warm-up does not see, from their timestamps and without scanning.
+
+Hidden means absent from listings and existence checks. A script that opens a hidden file without asking
+evidently needs it, and gets it.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import itertools
+import os
+import posix
+import re
+import stat
+from collections.abc import Callable
+
+from keepstep.transparent.sandbox import checkpoints, kernel, paths
+from keepstep.transparent.sandbox.history import History, path_key
+
+# Larger files from before the first commit point count as prepared data.
+SMALL_BYTES = 1 << 20
+MAX_PINNED_BYTES = 1 << 30
+_MAX_SURVEYED_ENTRIES = 200
+_NEVER_HIDDEN = re.compile(r"/(\.?cache|__pycache__|site-packages|[^/]*_cache|cache-[^/]*)(/|$)|\.(py|so)$")
+
+
+class Hiding:
+    """The rules, and what the warm-up has uncovered so far. Paths are canonical and name real files.
+
+    Args:
+        history: The start of the job.
+        is_exempt: Tells the paths that are shared with the job.
+        scratch: A directory for copies of checkpoints.
+    """
+
+    def __init__(self, history: History, is_exempt: Callable[[str], bool], scratch: str) -> None:
+        self.history = history
+        self.rank: int | None = None
+        self.enabled = True
+        self._is_exempt = is_exempt
+        self._scratch = scratch
+        self._start_directory = posix.getcwd()
+        self._uncovered: set[str] = set()
+        self._claimed: set[str] = set()  # directories that the warm-up believes it has created
+        self._used: set[str] = set()  # directories whose contents it has come to know
+        self._pinned: dict[str, str] = {}
+
+    def born_ns(self, path: str, found: os.stat_result) -> int | None:
+        """Return when the job created the file, or None if it is older than the job or is never hidden."""
+        started_ns = self.history.started_ns
+        if not self.enabled or found.st_ctime_ns < started_ns or _NEVER_HIDDEN.search(path):
+            return None
+        born_ns = kernel.birth_time_ns(path) or _oldest_change_ns(path, found)
+        if born_ns < started_ns or path_key(path) in self.history.preceding:
+            return None
+        return None if self._is_exempt(path) or paths.within(self._start_directory, path) else born_ns
+
+    def hides(self, path: str, found: os.stat_result, *, listed: bool = False) -> bool:
+        """Whether an existence check, or with `listed` a listing, misses the file."""
+        if path not in self._uncovered and (born_ns := self.born_ns(path, found)) is not None:
+            if (commit_ns := self.history.first_commit_ns) is None:
+                return self.rank is None  # a script that does not know its rank waits for no other
+            if born_ns >= commit_ns:
+                return True
+            if stat.S_ISDIR(found.st_mode):
+                return self._is_output(path, or_small=not listed) and (listed or not self.rank)
+            if found.st_mtime_ns >= commit_ns:
+                return True
+            if not listed:
+                self.use(path)
+        return self._is_torn(path, found, pin=not listed)
+
+    def looks_empty(self, folder: str) -> bool:
+        """Whether to also hide the small files from before the first commit point, in a listing.
+
+        That is for an output directory which was empty or absent when the job started.
+        """
+        if not self.enabled or folder in self._used or self.history.first_commit_ns is None:
+            return False
+        for path, found in _first_entries(folder):
+            if self.born_ns(path, found) is None:
+                return False
+        return self._is_output(folder, or_small=folder in self._claimed and not self.rank)
+
+    def _is_output(self, folder: str, *, or_small: bool) -> bool:
+        """Whether a directory has changed since the first commit point, or is cheap for rank 0 to fill again."""
+        assert self.history.first_commit_ns is not None
+        pending, entries, size_bytes = collections.deque([folder]), 0, 0
+        while pending:
+            for path, found in _first_entries(pending.popleft()):
+                if found.st_mtime_ns >= self.history.first_commit_ns and not _NEVER_HIDDEN.search(path):
+                    return True
+                if (entries := entries + 1) >= _MAX_SURVEYED_ENTRIES:
+                    return False
+                if stat.S_ISDIR(found.st_mode):
+                    pending.append(path)
+                else:
+                    size_bytes += found.st_size
+        return or_small and size_bytes <= SMALL_BYTES
+
+    def claim(self, folder: str, found: os.stat_result) -> bool:
+        """Whether creating this directory should succeed although it exists. It does once."""
+        if folder in self._claimed or self.born_ns(folder, found) is None:
+            return False
+        self._claimed.add(folder)
+        self._uncover(folder)
+        return True
+
+    def use(self, path: str) -> None:
+        """Note that the warm-up reads or writes `path`, so that it stays visible."""
+        self._used.add(os.path.dirname(path))
+        self._uncover(os.path.dirname(path))
+
+    def _uncover(self, path: str) -> None:
+        while path not in self._uncovered:
+            self._uncovered.add(path)
+            path = os.path.dirname(path)
+
+    def for_reading(self, path: str) -> str | None:
+        """Return where to read a file, or None if it is an incomplete checkpoint."""
+        if (found := paths.status(path)) is None or found.st_ctime_ns < self.history.started_ns:
+            return self.location(path)
+        if self._is_torn(path, found, pin=True):
+            return None
+        if not self._is_exempt(path):
+            self._uncover(path)
+            if not stat.S_ISDIR(found.st_mode):
+                self.use(path)
+        return self.location(path)
+
+    def location(self, path: str) -> str:
+        """Return the copy of a checkpoint that the job may overwrite, or else `path`."""
+        return self._pinned.get(path, path)
+
+    def forget_copies(self) -> None:
+        """Make later reads see the current checkpoints."""
+        self._pinned.clear()
+
+    def _is_torn(self, path: str, found: os.stat_result, *, pin: bool) -> bool:
+        """Whether `path` is an incomplete checkpoint. With `pin`, a complete one is copied so that it stays so."""
+        changed = found.st_mtime_ns >= (self.history.first_commit_ns or self.history.started_ns)
+        if not changed or not stat.S_ISREG(found.st_mode) or path in self._pinned or self._is_exempt(path):
+            return False
+        try:
+            if not checkpoints.is_checkpoint(path):
+                return False
+            if not checkpoints.is_complete(path):
+                return True
+            if not pin or found.st_size > MAX_PINNED_BYTES:
+                return False
+            copy = f"{self._scratch}/{os.getpid()}-{found.st_mtime_ns}{path}"
+            paths.make_directories(os.path.dirname(copy))
+            paths.copy_file(path, copy)
+            if not checkpoints.is_complete(copy):
+                return True
+        except OSError:
+            return False
+        self._pinned[path] = copy
+        return False
+
+
+def _first_entries(folder: str) -> list[tuple[str, os.stat_result]]:
+    with contextlib.suppress(OSError), posix.scandir(folder) as entries:
+        first = [entry.path for entry in itertools.islice(entries, _MAX_SURVEYED_ENTRIES)]
+        return [(path, found) for path in first if (found := paths.status(path))]
+    return []
+
+
+def _oldest_change_ns(path: str, found: os.stat_result) -> int:
+    """Estimate the time of creation, on a file system that does not record it."""
+    entries = _first_entries(path) if stat.S_ISDIR(found.st_mode) else []
+    return min([found.st_mtime_ns, *(entry.st_mtime_ns for _, entry in entries)])

@@ -1,0 +1,138 @@
+"""When the job started and first committed, and which files preceded it. Recorded by its original ranks."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import dataclasses
+import itertools
+import json
+import os
+import socket
+import sys
+import time
+import zlib
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.transparent.sandbox import kernel
+from keepstep.transparent.sandbox.patches import Patches
+
+MAX_SCANNED_ENTRIES = 2000
+_MAX_ENTRIES_PER_DIRECTORY = 200
+_MAX_DIRECTORIES_MADE = 100
+_CLOCK_REALTIME_COARSE = 5  # the clock of file timestamps
+_START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """What a replacement knows about the start of the rank that it replaces.
+
+    Attributes:
+        started_ns: When the rank's process started.
+        first_commit_ns: When it reached its first commit point, if that is known.
+        preceding: The `path_key` of files that existed then. One that the job replaces looks new otherwise.
+        directories: Those that the rank created, or made sure of, before that commit point.
+        host: The rank's host name.
+    """
+
+    started_ns: int
+    first_commit_ns: int | None = None
+    preceding: frozenset[int] = frozenset()
+    directories: tuple[str, ...] = ()
+    host: str = ""
+
+    def encode(self) -> bytes:
+        fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
+        return json.dumps(fields, separators=(",", ":")).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> History:
+        """Raises ValueError."""
+        started_ns, first_commit_ns, preceding, directories, host = json.loads(data)
+        return cls(started_ns, first_commit_ns, frozenset(preceding), tuple(directories), host)
+
+    def publish(self) -> None:
+        """Leave a copy for this node's spares, which need it before they have a rank."""
+        if (path := _published_path()) is not None:
+            with contextlib.suppress(OSError):
+                with open(f"{path}.{os.getpid()}", "wb") as file:
+                    file.write(self.encode())
+                os.replace(file.name, path)
+
+    @classmethod
+    def of_node(cls) -> History:
+        """Return the published copy. Without one, the job is taken to be as old as this node's agent."""
+        if (path := _published_path()) is None:
+            return cls(_process_start_ns())
+        try:
+            with open(path, "rb") as file:
+                return cls.decode(file.read())
+        except (OSError, ValueError):
+            return cls(kernel.birth_time_ns(os.path.dirname(path)) or _process_start_ns())
+
+
+class Recorder:
+    """Collects the history in a rank, from its start to its first commit point."""
+
+    def __init__(self) -> None:
+        started_ns = _process_start_ns()
+        self._history = History(started_ns, None, _scan(started_ns), (), socket.gethostname())
+        self._history.publish()
+        self._directories: dict[str, None] = {}
+        self._patches = Patches()
+        self._patches.function(os, "mkdir", self._mkdir)
+
+    def _mkdir(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        if len(self._directories) < _MAX_DIRECTORIES_MADE and kwargs.get("dir_fd") is None:
+            with contextlib.suppress(OSError, TypeError):
+                self._directories[os.path.abspath(os.fsdecode(path))] = None
+        original(path, *args, **kwargs)
+
+    def finish(self) -> History:
+        """Return the complete history."""
+        self._patches.remove()
+        history = dataclasses.replace(
+            self._history,
+            first_commit_ns=time.clock_gettime_ns(_CLOCK_REALTIME_COARSE),
+            directories=tuple(filter(os.path.isdir, self._directories)),
+        )
+        history.publish()
+        return history
+
+
+def path_key(path: str) -> int:
+    """Return a short key for a canonical path."""
+    return zlib.crc32(os.fsencode(path))
+
+
+def _published_path() -> str | None:
+    segment = os.environ.get("KEEPSTEP_PAGE")
+    return os.path.join(os.path.dirname(segment), "sandbox-history") if segment else None
+
+
+def _process_start_ns() -> int:
+    with open("/proc/self/stat", "rb") as file:
+        ticks = int(file.read().rpartition(b")")[2].split()[_START_TIME_FIELD])
+    age_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - ticks * 10**9 // os.sysconf("SC_CLK_TCK")
+    return time.time_ns() - age_ns
+
+
+def _scan(started_ns: int) -> frozenset[int]:
+    """Return the keys of the first files, breadth first, under the paths on the command line and `.`."""
+    words = [word.rpartition("=")[2] for word in sys.argv[1:]]
+    pending = collections.deque(os.path.realpath(word) for word in (*words, ".") if os.path.exists(word))
+    seen, keys = set(pending), set()
+    while pending:
+        path = pending.popleft()
+        with contextlib.suppress(OSError):
+            if (kernel.birth_time_ns(path) or os.lstat(path).st_mtime_ns) < started_ns:
+                keys.add(path_key(path))
+            if len(seen) < MAX_SCANNED_ENTRIES and not os.path.islink(path):
+                with os.scandir(path) as entries:
+                    first = itertools.islice(entries, _MAX_ENTRIES_PER_DIRECTORY)
+                    new = {entry.path for entry in first if not entry.name.startswith(".")} - seen
+                pending.extend(sorted(new))
+                seen |= new
+    return frozenset(keys)

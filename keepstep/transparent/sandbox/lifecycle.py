@@ -1,0 +1,165 @@
+"""Enters and leaves the process's one sandbox."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import sys
+from collections.abc import Callable
+
+from keepstep.errors import UsageError
+from keepstep.transparent.sandbox import kernel, native, overlay
+from keepstep.transparent.sandbox.children import Children
+from keepstep.transparent.sandbox.file_api import FileApi
+from keepstep.transparent.sandbox.handover import Handover
+from keepstep.transparent.sandbox.history import History, Recorder
+from keepstep.transparent.sandbox.patches import Patches
+from keepstep.transparent.sandbox.places import Places
+from keepstep.transparent.sandbox.view import View
+
+MECHANISMS = ("auto", "overlay", "redirect")
+
+
+class _Sandbox:
+    def __init__(self, mechanism: str) -> None:
+        places, history = Places(), History.of_node()
+        obstacle = "KEEPSTEP_SANDBOX=redirect" if mechanism == "redirect" else overlay.obstacle(places)
+        if obstacle and mechanism == "overlay":
+            places.release()
+            raise UsageError(f"KEEPSTEP_SANDBOX=overlay is not possible here: {obstacle}. Use auto.")
+        self.view = View(places, None if obstacle else overlay.Overlay(places), history)
+        self.history_loaded = False
+        self.before_leaving: list[Callable[[], None]] = []
+        self._patches = Patches()
+        self._files = FileApi(self.view, self._patches)
+        self._children = Children(self.view, self._patches, _log) if obstacle else None
+        self._patches.spread()
+        native.install(self.view, self._patches)
+        self._wrote_bytecode = not sys.dont_write_bytecode
+        sys.dont_write_bytecode = True  # the import system does not use the patched functions
+        _log(f"sandbox: path redirection ({obstacle})" if obstacle else "sandbox: overlay mounts")
+
+    def refresh(self) -> None:
+        self.view.hiding.forget_copies()
+        if self.view.overlay is not None:
+            self.view.overlay.refresh()
+
+    def leave(self) -> list[str]:
+        view = self.view
+        for callback in self.before_leaving:
+            callback()
+        self._files.flush()
+        kernel.libc.fflush(None)
+        handover = Handover(view)
+        handover.keep(self._files.temporary_directories)
+        self._patches.remove()
+        sys.dont_write_bytecode = not self._wrote_bytecode
+        if self._children is not None:
+            self._children.close()
+        children = _children()
+        if view.overlay is not None:
+            view.overlay.leave(in_use=bool(children))
+        history = view.hiding.history
+        moved = history.host not in ("", socket.gethostname())
+        if moved:  # the rank's directories may have been on its local disk
+            for folder in history.directories:
+                with contextlib.suppress(OSError):
+                    os.makedirs(folder, exist_ok=True)
+        warnings = handover.finish(create=moved)
+        view.places.release()
+        return warnings
+
+
+_current: _Sandbox | None = None
+_recorder: Recorder | None = None
+
+
+def _log(message: str) -> None:
+    print(f"keepstep: {message}", file=sys.stderr, flush=True)
+
+
+def _children() -> list[str]:
+    """Return the process IDs of this process's children."""
+    found = []
+    for thread in os.listdir("/proc/self/task"):
+        try:
+            with open(f"/proc/self/task/{thread}/children", encoding="ascii") as file:
+                found += file.read().split()
+        except FileNotFoundError:
+            if thread == str(os.getpid()):  # the kernel does not list them
+                return ["unknown"]
+    return found
+
+
+def enter() -> None:
+    """Enter the sandbox. Call it before the script starts, while the process has one thread.
+
+    Raises:
+        UsageError: If `KEEPSTEP_SANDBOX` is invalid or names a mechanism that is not available.
+        OSError: If the scratch space cannot be created.
+    """
+    global _current
+    mechanism = os.environ.get("KEEPSTEP_SANDBOX") or "auto"
+    if mechanism not in MECHANISMS:
+        raise UsageError(f"KEEPSTEP_SANDBOX={mechanism} is invalid. Use one of: {', '.join(MECHANISMS)}.")
+    if _current is None:
+        _current = _Sandbox(mechanism)
+
+
+def active() -> bool:
+    """Whether this process is in the sandbox."""
+    return _current is not None
+
+
+def wake(rank: int) -> None:
+    """Refresh the view of the files after an idle time, now that the spare has a rank."""
+    if _current is not None:
+        _current.refresh()
+        _current.view.hiding.rank = rank
+        if not _current.history_loaded:
+            _current.view.hiding.history = History.of_node()
+
+
+def load_history(data: bytes) -> None:
+    """Hide what the job has created since the `record_first_commit` that returned `data`."""
+    if _current is not None and data:
+        _current.view.hiding.history, _current.history_loaded = History.decode(data), True
+        _current.view.hiding.history.publish()
+
+
+def reveal() -> None:
+    """Stop hiding the job's files. Writes are still contained."""
+    if _current is not None:
+        _current.refresh()
+        _current.view.hiding.enabled = False
+
+
+def before_leaving(callback: Callable[[], None]) -> None:
+    """Have `leave` call `callback` while writes are still contained."""
+    if _current is not None:
+        _current.before_leaving.append(callback)
+
+
+def leave() -> list[str]:
+    """Drop what was written and return to the real files. Return warnings for the log."""
+    global _current
+    if _current is None:
+        return []
+    warnings = _current.leave()
+    _current = None
+    return warnings
+
+
+def record_start() -> None:
+    """In a rank that starts the job, note which files precede it."""
+    global _recorder
+    if _current is None and _recorder is None:
+        _recorder = Recorder()
+
+
+def record_first_commit() -> bytes:
+    """In a rank that started the job, return what a replacement passes to `load_history`."""
+    global _recorder
+    recorder, _recorder = _recorder or Recorder(), None
+    return recorder.finish().encode()

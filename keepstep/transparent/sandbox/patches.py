@@ -1,0 +1,166 @@
+"""Replaces functions in a way that can be undone, also in modules that are imported later."""
+
+from __future__ import annotations
+
+import functools
+import importlib.util
+import inspect
+import pkgutil
+import sys
+from collections.abc import Callable, Mapping
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+#: Called with the original function, followed by the caller's arguments.
+Handler = Callable[..., Any]
+
+# The sandbox itself and the import system call these.
+_UNPATCHED_MODULES = ("posix", "_io", "_frozen_importlib", "_frozen_importlib_external")
+
+
+class _Wrapper:
+    """Stands for a built-in function or class. Unlike a Python function, it does not bind as a method."""
+
+    def __init__(self, original: Any, handler: Handler, public_name: str) -> None:
+        functools.update_wrapper(self, original, updated=())
+        self._original, self._public_name = original, public_name
+        self.handler: Handler | None = handler
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        if (handler := self.handler) is None:
+            return self._original(*args, **kwargs)
+        return handler(self._original, *args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
+
+    # For tests such as `os.stat in os.supports_dir_fd`.
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self._original
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
+    def __reduce__(self) -> Any:
+        # By name where possible: `datasets` finds its cache by the pickle of a function and its globals.
+        name = self._original.__name__
+        if getattr(sys.modules.get(self.__module__), name, None) is self:
+            return name
+        return pkgutil.resolve_name, (self._public_name,)
+
+    def __instancecheck__(self, instance: object) -> bool:
+        return isinstance(instance, self._original)
+
+    def __subclasscheck__(self, cls: type) -> bool:
+        return issubclass(cls, self._original)
+
+    def __mro_entries__(self, bases: object) -> tuple[type, ...]:
+        return (self._original,)
+
+    def __or__(self, other: Any) -> Any:
+        return self._original | other
+
+    def __ror__(self, other: Any) -> Any:
+        return other | self._original
+
+
+class Patches:
+    """A set of replacements. References to them that outlive `remove` call the originals."""
+
+    def __init__(self) -> None:
+        self.active = True
+        self._wrappers: list[_Wrapper] = []
+        self._undo: list[Callable[[], object]] = []
+
+    def function(self, module: ModuleType, name: str, handler: Handler) -> None:
+        """Replace a function or class of a module."""
+        wrapper = _Wrapper(getattr(module, name), handler, f"{module.__name__}:{name}")
+        self._wrappers.append(wrapper)
+        setattr(module, name, wrapper)
+
+    def spread(self) -> None:
+        """Also replace the functions in modules that have imported them by name."""
+        _rebind({id(wrapper._original): wrapper for wrapper in self._wrappers})
+
+    def method(self, cls: type, name: str, handler: Handler) -> None:
+        """Replace a method. Raises TypeError if the class is immutable."""
+        original = getattr(cls, name)
+
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return handler(original, *args, **kwargs) if self.active else original(*args, **kwargs)
+
+        own = vars(cls).get(name)
+        static = isinstance(inspect.getattr_static(cls, name), staticmethod)
+        setattr(cls, name, staticmethod(patched) if static else patched)
+        self._undo.append(lambda: delattr(cls, name) if own is None else setattr(cls, name, own))
+
+    def on_import(self, callbacks: Mapping[str, Callable[[ModuleType], None]]) -> None:
+        """Call each callback with its module, now or as soon as the script has imported it."""
+        finder = _ImportWatcher(self, dict(callbacks))
+        sys.meta_path.insert(0, finder)
+        self._undo.append(lambda: finder in sys.meta_path and sys.meta_path.remove(finder))
+        for name in callbacks:
+            if (module := sys.modules.get(name)) is not None:
+                finder.imported(name, module)
+
+    def remove(self) -> None:
+        """Put the originals back."""
+        self.active = False
+        for wrapper in self._wrappers:
+            wrapper.handler = None
+        _rebind({id(wrapper): wrapper._original for wrapper in self._wrappers})
+        while self._undo:
+            self._undo.pop()()
+
+
+def _rebind(replacements: Mapping[int, object]) -> None:
+    for name, module in list(sys.modules.items()):
+        if issubclass(type(module), ModuleType) and name not in _UNPATCHED_MODULES:
+            namespace = ModuleType.__getattribute__(module, "__dict__")  # does not load a lazy module
+            if not replacements.keys().isdisjoint(map(id, list(namespace.values()))):
+                namespace.update(
+                    {
+                        key: replacements[id(old)]
+                        for key, old in list(namespace.items())
+                        if id(old) in replacements
+                    }
+                )
+
+
+class _ImportWatcher:
+    """A finder that lets the others find a module, and runs a callback after its code."""
+
+    def __init__(self, patches: Patches, callbacks: dict[str, Callable[[ModuleType], None]]) -> None:
+        self._patches, self._callbacks = patches, callbacks
+        self._finding: set[str] = set()
+
+    def imported(self, name: str, module: ModuleType) -> None:
+        if self._patches.active and (callback := self._callbacks.pop(name, None)) is not None:
+            callback(module)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in self._callbacks or name in self._finding:
+            return None
+        self._finding.add(name)
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._finding.discard(name)
+        if spec is not None and spec.loader is not None:
+            spec.loader = _NotifyingLoader(spec.loader, functools.partial(self.imported, name))  # type: ignore[assignment]
+        return spec
+
+
+class _NotifyingLoader:
+    def __init__(self, loader: Any, notify: Callable[[ModuleType], None]) -> None:
+        self._loader, self._notify = loader, notify
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        if module.__spec__ is not None:
+            module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._notify(module)

@@ -1,0 +1,130 @@
+"""The sandbox's scratch space, and the directories that it shares with the job."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import functools
+import getpass
+import os
+import posix
+import re
+import secrets
+import tempfile
+
+from keepstep.transparent.sandbox import paths
+
+# Libraries fill these under locks and name the entries after their contents. Sharing them saves the warm-up
+# from downloading and compiling again, and a replacement goes on using what it has loaded from them.
+_CACHE_VARIABLES = (
+    *("HF_HUB_CACHE", "HF_DATASETS_CACHE", "HF_MODULES_CACHE", "HF_XET_CACHE"),
+    *("TORCHINDUCTOR_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "TRITON_CACHE_DIR", "CUDA_CACHE_PATH"),
+)
+_BASE_VARIABLES = ("HOME", "XDG_CACHE_HOME", "HF_HOME", "TORCH_HOME")
+_KERNEL = re.compile(
+    r"/(proc|sys)(/|$)|/dev(/(?!shm/)|$)|/dev/shm/(keepstep-|sem\.|torch_|nccl|psm_|pym-|cuda|__KMP)"
+)
+_PREFIX = "keepstep-sandbox-"
+
+
+class Places:
+    """Creates the scratch space, and knows where writes must reach the real files.
+
+    Attributes:
+        data: Holds everything that the sandbox drops.
+        stage: An empty directory to mount on.
+        temporary: Holds the script's temporary files, which outlive the sandbox.
+        system_temporary: The directory where those would otherwise be.
+        own: Keepstep's directories, and others that are shared from the start.
+    """
+
+    def __init__(self) -> None:
+        self.system_temporary = os.path.realpath(_system_temporary())
+        self._start_directory = os.getcwd()
+        # The agent removes its socket directory when the job ends.
+        sockets = os.path.dirname(os.environ.get("KEEPSTEP_SOCKET", ""))
+        base = os.path.realpath(os.environ.get("KEEPSTEP_SANDBOX_DIR") or sockets or self.system_temporary)
+        os.makedirs(base, exist_ok=True)
+        _sweep(base)
+        self._scratch, self._lock = _make_scratch(base)
+        self.data, self.stage = f"{self._scratch}/data", f"{self._scratch}/stage"
+        self.temporary = os.path.realpath(f"{sockets or self._scratch}/tmp")
+        own = [self.data, self.temporary]
+        if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
+            # Not the whole run directory: it may also be the script's output directory.
+            own += [f"{run_dir}/logs", f"{run_dir}/reports"]
+        for folder in (self.stage, *own):
+            os.makedirs(folder, exist_ok=True)
+        own += [sockets, os.path.dirname(os.environ.get("KEEPSTEP_PAGE", ""))]
+        own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
+        self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
+        try:
+            user = getpass.getuser()
+        except (KeyError, OSError):
+            user = f"uid_{os.getuid()}"
+        self._inductor = f"{self.system_temporary}/torchinductor_{user}"
+
+    def caches(self) -> tuple[str, ...]:
+        """Return the shared caches, which may not exist yet. The script can move them at any time."""
+        values = tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
+        return _caches(values, self._inductor, self._start_directory)
+
+    def is_own(self, path: str) -> bool:
+        """Whether `path` belongs to Keepstep or the kernel."""
+        return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in tuple(self.own))
+
+    def release(self) -> None:
+        """Remove what the sandbox has written."""
+        _remove_scratch(self._scratch)
+        os.close(self._lock)
+
+
+@functools.lru_cache(maxsize=4)
+def _caches(values: tuple[str, ...], inductor: str, start_directory: str) -> tuple[str, ...]:
+    home, cache, hugging_face, torch, *named = values
+    home = home or os.path.expanduser("~")
+    cache = cache or f"{home}/.cache"
+    hugging_face = hugging_face or f"{cache}/huggingface"
+    folders = [f"{hugging_face}/{name}" for name in ("hub", "datasets", "modules", "xet")]
+    folders += [f"{torch or cache + '/torch'}/hub", f"{cache}/torch/kernels", f"{cache}/torch_extensions"]
+    folders += [f"{home}/.triton", f"{home}/.nv", inductor, *filter(None, named)]
+    canonical = (os.path.realpath(os.path.expanduser(folder)) for folder in folders)
+    return tuple(folder for folder in canonical if not paths.within(start_directory, folder))
+
+
+def _system_temporary() -> str:
+    """Return tempfile's directory without fixing its choice: the script may still set TMPDIR."""
+    chosen = tempfile.tempdir
+    try:
+        return tempfile.gettempdir()
+    finally:
+        tempfile.tempdir = chosen
+
+
+def _make_scratch(base: str) -> tuple[str, int]:
+    """Create a directory that is locked for as long as its process lives."""
+    token = secrets.token_hex(4)
+    unlocked, scratch = f"{base}/.{_PREFIX}{token}", f"{base}/{_PREFIX}{token}"
+    os.mkdir(unlocked, 0o700)
+    lock = os.open(f"{unlocked}/lock", os.O_RDWR | os.O_CREAT, 0o600)
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    os.rename(unlocked, scratch)
+    return scratch, lock
+
+
+def _sweep(base: str) -> None:
+    """Remove the scratch space of spares and drills that have exited."""
+    for name in os.listdir(base):
+        if name.startswith(_PREFIX):
+            with contextlib.suppress(OSError), open(f"{base}/{name}/lock", "r+b") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                _remove_scratch(f"{base}/{name}")
+
+
+def _remove_scratch(scratch: str) -> None:
+    with contextlib.suppress(OSError):
+        paths.remove_tree(f"{scratch}/data")
+    with contextlib.suppress(OSError):
+        posix.rmdir(f"{scratch}/stage")  # never recursively: real directories may be mounted under it
+        posix.unlink(f"{scratch}/lock")
+        posix.rmdir(scratch)

@@ -1,0 +1,187 @@
+"""A copy-on-write view of the files that needs no privileges: changes go to a tree in the scratch space.
+
+All state is in that tree, so forked children share it. A deleted file has a marker in its directory's copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import os
+import posix
+import stat
+import time
+from typing import NamedTuple
+
+from keepstep.transparent.sandbox import kernel, paths
+
+_MARKER = ".keepstep-deleted-"
+# Starts the target of a link that stands for a renamed real file, which is too costly to copy.
+_ALIAS = "/././."
+_MAX_LINKS = 40
+_MAX_LISTED = 1000
+
+
+class Entry(NamedTuple):
+    """A path in the view, which need not exist."""
+
+    path: str  # canonical, as the script would name it
+    location: str  # where to read it
+    private: bool = False  # whether the tree has it
+    masked: bool = False  # whether the real file was deleted
+
+
+class Shadow:
+    """The tree of changes under `root`. Its methods raise OSError like the calls that they stand for."""
+
+    def __init__(self, root: str) -> None:
+        self.root = root
+        paths.make_directories(root)
+
+    def visible_path(self, location: str) -> str:
+        """Return the script's name for a location."""
+        if not location.startswith(self.root):
+            return location
+        return "/" + location[len(self.root) :].partition("/")[2]  # a listing's root has a suffix
+
+    def find(self, path: str, *, follow: bool = True) -> Entry:
+        """Resolve an absolute path."""
+        pending = self.visible_path(path).split("/")[::-1]
+        trail, links = [Entry("/", "/", private=True)], 0
+        while pending:
+            name = pending.pop()
+            if name == "..":
+                trail = trail[:-1] or trail
+            elif name not in ("", "."):
+                entry = self.child(trail[-1], name)
+                if entry.path == "/proc":  # only the kernel can follow its links
+                    rest = "/".join([entry.path, *reversed(pending)])
+                    return Entry(rest, rest)
+                if (follow or pending) and (target := paths.link_target(entry.location)) is not None:
+                    if (links := links + 1) > _MAX_LINKS:
+                        raise kernel.error(errno.ELOOP, path)
+                    pending += target.split("/")[::-1]
+                    trail = trail[:1] if target.startswith("/") else trail
+                else:
+                    trail.append(entry)
+        return trail[-1]
+
+    def child(self, parent: Entry, name: str) -> Entry:
+        """Return an entry of a directory, without following links."""
+        path = f"{parent.path.rstrip('/')}/{name}"
+        copy = self.root + path
+        masked = parent.masked or (parent.private and paths.status(self._marker(path)) is not None)
+        if not parent.private or (found := paths.status(copy)) is None:
+            return Entry(path, copy if masked else path, False, masked)
+        if stat.S_ISDIR(found.st_mode) and not masked and paths.is_directory(path):
+            return Entry(path, path, True, False)
+        if stat.S_ISLNK(found.st_mode) and (target := posix.readlink(copy)).startswith(_ALIAS):
+            return Entry(path, target[len(_ALIAS) :], True, masked)
+        return Entry(path, copy, True, masked)
+
+    def _marker(self, path: str) -> str:
+        folder, name = os.path.split(path)
+        return (
+            f"{self.root}{folder}/{_MARKER}{hashlib.blake2b(os.fsencode(name), digest_size=12).hexdigest()}"
+        )
+
+    def names(self, folder: Entry) -> list[str]:
+        """List a directory."""
+        names = posix.listdir(folder.location)
+        if not folder.private:
+            return names
+        changes = posix.listdir(self.root + folder.path)
+        if any(name.startswith(_MARKER) for name in changes):
+            names = [name for name in names if paths.status(self.child(folder, name).location)]
+        return [name for name in dict.fromkeys(names + changes) if not name.startswith(_MARKER)]
+
+    def listing(self, folder: Entry) -> str:
+        """Return a directory of empty files with the names in `folder`, for a program that lists it itself."""
+        if not folder.private:
+            return folder.location
+        names = self.names(folder)
+        if len(names) > _MAX_LISTED or set(names) == set(posix.listdir(folder.location)):
+            return folder.location
+        listing = f"{self.root}-{time.monotonic_ns()}{folder.path}"
+        paths.make_directories(listing)
+        for name in names:
+            if paths.is_directory(self.child(folder, name).location):
+                posix.mkdir(f"{listing}/{name}")
+            else:
+                os.close(posix.open(f"{listing}/{name}", os.O_CREAT, 0o600))
+        return listing
+
+    def _prepare(self, entry: Entry, *, changes_parent: bool = True) -> str:
+        """Return the entry's place in the tree, whose parent then exists."""
+        parent = self.find(os.path.dirname(entry.path))
+        if not stat.S_ISDIR(posix.stat(parent.location).st_mode):
+            raise kernel.error(errno.ENOTDIR, entry.path)
+        if changes_parent:
+            _check_writable(parent.location)
+        paths.make_directories(self.root + parent.path)
+        return self.root + entry.path
+
+    def for_open(self, entry: Entry, flags: int) -> str:
+        """Return the location to open for writing with these flags."""
+        found = paths.status(entry.location)
+        if found is None:
+            if not flags & os.O_CREAT:
+                raise kernel.error(errno.ENOENT, entry.path)
+            return self._prepare(entry)
+        if flags & os.O_CREAT and flags & os.O_EXCL:
+            raise kernel.error(errno.EEXIST, entry.path)
+        if not stat.S_ISREG(found.st_mode) or entry.location == self.root + entry.path:
+            return entry.location
+        _check_writable(entry.location)
+        return self.copy(entry, contents=not flags & os.O_TRUNC)
+
+    def copy(self, entry: Entry, *, contents: bool = True) -> str:
+        """Copy a regular file into the tree, and return the copy."""
+        copy = self._prepare(entry, changes_parent=False)
+        if entry.location != copy:
+            if entry.private:
+                posix.unlink(copy)
+            paths.copy_file(entry.location, copy, contents=contents)
+        return copy
+
+    def for_creation(self, entry: Entry) -> str:
+        """Return the location at which to create a directory, link or special file."""
+        if paths.status(entry.location):
+            raise kernel.error(errno.EEXIST, entry.path)
+        return self._prepare(entry)
+
+    def remove(self, entry: Entry) -> None:
+        """Remove a file, or a directory with its contents."""
+        copy = self._prepare(entry)
+        if entry.private:
+            paths.remove_tree(copy)
+        if not entry.masked and paths.status(entry.path):
+            os.close(posix.open(self._marker(entry.path), os.O_CREAT, 0o600))
+
+    def move(self, source: Entry, target: Entry) -> None:
+        """Rename `source` to `target`, which does not exist."""
+        self._prepare(source)
+        self._transfer(source, self._prepare(target))
+        self.remove(self.find(source.path, follow=False))
+
+    def _transfer(self, source: Entry, target: str) -> None:
+        mode = posix.lstat(source.location).st_mode
+        if stat.S_ISDIR(mode):
+            posix.mkdir(target)
+            for name in self.names(source):
+                with contextlib.suppress(FileNotFoundError):  # the job has removed it meanwhile
+                    self._transfer(self.child(source, name), f"{target}/{name}")
+        elif source.private:
+            posix.rename(self.root + source.path, target)
+        else:
+            posix.symlink(posix.readlink(source.path) if stat.S_ISLNK(mode) else _ALIAS + source.path, target)
+
+
+def _check_writable(location: str) -> None:
+    """Fail as the real write would: libraries choose another directory then."""
+    if posix.access(location, os.W_OK, effective_ids=True):
+        return
+    # A read-only mount may be the overlay's protection of a file system that rejects overlays.
+    if not posix.statvfs(location).f_flag & os.ST_RDONLY:
+        raise kernel.error(errno.EACCES, location)

@@ -1,0 +1,239 @@
+"""The files as the warm-up sees them: the real ones, less the hidden ones, plus its own changes.
+
+A change goes to the real file if the path is shared, else to the overlay if there is one that can take it, and
+else to the shadow tree. The methods raise OSError like the calls that they stand for.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import posix
+import stat
+
+from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
+from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.overlay import Overlay
+from keepstep.transparent.sandbox.places import Places
+from keepstep.transparent.sandbox.shadow import Entry, Shadow
+
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_MAX_CHECKED_ENTRIES = 1000
+
+
+class View:
+    """File operations on entries, for the patched Python functions and for child processes."""
+
+    def __init__(self, places: Places, overlay: Overlay | None, history: History) -> None:
+        self.places, self.overlay = places, overlay
+        self.shadow = Shadow(f"{places.data}/files")
+        self._caches = places.caches()
+        self._shared_caches = {folder for folder in self._caches if paths.is_directory(folder)}
+        self.hiding = Hiding(history, self._is_exempt, f"{places.data}/pinned")
+
+    def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> Entry:
+        """Resolve a path as the script gives it."""
+        if not path:
+            raise kernel.error(errno.ENOENT, path)
+        if not path.startswith("/"):
+            path = f"{posix.getcwd() if dir_fd is None else posix.readlink(f'/proc/self/fd/{dir_fd}')}/{path}"
+        return self.shadow.find(path, follow=follow)
+
+    def _is_exempt(self, path: str) -> bool:
+        return self.places.is_own(path) or paths.enclosing(path, self._caches) is not None
+
+    def is_shared(self, entry: Entry) -> bool:
+        """Whether changes to the entry go to the real file."""
+        if entry.masked:
+            return False
+        if self.places.is_own(entry.path):
+            return True
+        self._caches = self.places.caches()
+        if (cache := paths.enclosing(entry.path, self._caches)) is None:
+            return False
+        if cache not in self._shared_caches:
+            paths.make_directories(self.overlay.real(cache) if self.overlay else cache)
+            if self.overlay:
+                self.overlay.share(cache)
+            self._shared_caches.add(cache)
+        return True
+
+    def _in_place(self, entry: Entry) -> bool:
+        """Whether the entry can be changed under its own name."""
+        if self.is_shared(entry):
+            return True
+        if self.overlay is None or entry.private or entry.masked:
+            return False
+        return paths.is_directory(os.path.dirname(entry.path)) and self.overlay.contains_writes(entry.path)
+
+    def has_written(self, entry: Entry) -> bool:
+        """Whether the sandbox has its own version of the entry."""
+        return entry.private or (self.overlay is not None and self.overlay.has_written(entry.path))
+
+    def _job_status(self, entry: Entry) -> os.stat_result | None:
+        """Return the status of a real file that may have changed since the job started."""
+        found = None if entry.private or entry.masked else paths.status(entry.path)
+        if found is None or found.st_ctime_ns < self.hiding.history.started_ns or self.has_written(entry):
+            return None
+        return found
+
+    def for_status(self, entry: Entry, *, follow: bool = True) -> str:
+        """Return the location for an existence check."""
+        if (found := self._job_status(entry)) is None:
+            return entry.location
+        # rmtree starts with lstat, and a script that calls it without a check has found the directory.
+        if (follow or not stat.S_ISDIR(found.st_mode)) and self.hiding.hides(entry.path, found):
+            raise kernel.error(errno.ENOENT, entry.path)
+        return self.hiding.location(entry.path)
+
+    def for_open(self, entry: Entry, flags: int) -> str:
+        """Return the location to open with these flags."""
+        if not flags & WRITE_FLAGS or flags & os.O_DIRECTORY:  # O_TMPFILE changes no directory
+            if self._job_status(entry) is None:
+                return entry.location
+            if (location := self.hiding.for_reading(entry.path)) is None:
+                raise kernel.error(errno.ENOENT, entry.path)
+            return location
+        if flags & os.O_CREAT:
+            entry = self._vacate(entry, exclusive=bool(flags & os.O_EXCL))
+        return entry.path if self._in_place(entry) else self.shadow.for_open(entry, flags)
+
+    def for_creation(self, entry: Entry) -> str:
+        """Return the location at which to create a link or a special file."""
+        entry = self._vacate(entry, exclusive=True)
+        return entry.path if self._in_place(entry) else self.shadow.for_creation(entry)
+
+    def for_metadata(self, entry: Entry) -> str | None:
+        """Return the location for a change of mode, owner or times, or None to skip the change."""
+        posix.lstat(entry.location)
+        if paths.within(entry.location, self.shadow.root) or self._in_place(entry):
+            return entry.location
+        return None
+
+    def _vacate(self, entry: Entry, *, exclusive: bool) -> Entry:
+        """Remove a file of the job that is in the way of a new one, unlike when the rank started."""
+        if self.is_shared(entry):
+            return entry
+        self.hiding.use(entry.path)
+        if (found := self._job_status(entry)) is None:
+            return entry
+        if not self.hiding.hides(entry.path, found, listed=True) and (
+            not exclusive or self.hiding.born_ns(entry.path, found) is None
+        ):
+            return entry
+        return self._discard(entry)
+
+    def _discard(self, entry: Entry) -> Entry:
+        if self._in_place(entry):
+            try:
+                paths.remove_tree(entry.path)
+                return self.shadow.find(entry.path, follow=False)
+            except OSError:
+                pass  # a mount point, or another user's file
+        self.shadow.remove(entry)
+        return self.shadow.find(entry.path, follow=False)
+
+    def names(self, folder: Entry) -> list[str]:
+        """List a directory."""
+        names = self.shadow.names(folder)
+        if folder.location != folder.path or self._is_exempt(folder.path):
+            return names
+        unchanged = posix.stat(folder.path).st_ctime_ns < self.hiding.history.started_ns
+        if unchanged and len(names) > _MAX_CHECKED_ENTRIES:
+            return names
+        recent = {
+            name: found for name in names if (found := self._job_status(self.shadow.child(folder, name)))
+        }
+        empty = bool(recent) and self.hiding.looks_empty(folder.path)
+        hidden = {
+            name
+            for name, found in recent.items()
+            if (empty and found.st_size <= SMALL_BYTES)
+            or self.hiding.hides(os.path.join(folder.path, name), found, listed=True)
+        }
+        return [name for name in names if name not in hidden]
+
+    def make_directory(self, entry: Entry, mode: int) -> None:
+        """Create a directory."""
+        found = self._job_status(entry)
+        if found is not None and stat.S_ISDIR(found.st_mode) and self.hiding.claim(entry.path, found):
+            return
+        if paths.status(entry.location):
+            raise kernel.error(errno.EEXIST, entry.path)
+        posix.mkdir(entry.path if self._in_place(entry) else self.shadow.for_creation(entry), mode)
+
+    def remove(self, entry: Entry, *, directory: bool) -> None:
+        """Remove a file or an empty directory."""
+        if self.is_shared(entry):
+            (posix.rmdir if directory else posix.unlink)(entry.path)
+            return
+        self._check_replaceable(entry, directory=directory)
+        self._discard(entry)
+
+    def _check_replaceable(self, entry: Entry, *, directory: bool) -> None:
+        if stat.S_ISDIR(posix.lstat(entry.location).st_mode) != directory:
+            raise kernel.error(errno.ENOTDIR if directory else errno.EISDIR, entry.path)
+        # What the warm-up has not seen, or the job has added since it looked, is not in the way.
+        for name in self.names(entry) if directory else ():
+            child = self.shadow.child(entry, name)
+            if (found := self._job_status(child)) is None or self.hiding.born_ns(child.path, found) is None:
+                raise kernel.error(errno.ENOTEMPTY, entry.path)
+
+    def rename(self, source: Entry, target: Entry) -> None:
+        """Rename a file or a directory."""
+        directory = stat.S_ISDIR(posix.lstat(source.location).st_mode)
+        shared = self.is_shared(source), self.is_shared(target)
+        if all(shared) or source.path == target.path:
+            posix.rename(source.location, target.location)
+            return
+        if paths.within(target.path, source.path):
+            raise kernel.error(errno.EINVAL, source.path)
+        if any(shared):
+            self._rename_across(source, target, directory=directory)
+            return
+        self.hiding.use(target.path)
+        if paths.status(target.location):
+            self._check_replaceable(target, directory=directory)
+            target = self._discard(target)
+        if self._in_place(source) and self._in_place(target):
+            try:
+                posix.rename(source.path, target.path)
+                return
+            except OSError as error:
+                if error.errno not in (errno.EXDEV, errno.EBUSY):  # limits of the overlay
+                    raise
+        self.shadow.move(source, target)
+
+    def _rename_across(self, source: Entry, target: Entry, *, directory: bool) -> None:
+        """Rename into or out of a shared directory, as for a temporary file that replaces an output."""
+        if link := paths.link_target(source.location):
+            posix.symlink(link, self.for_creation(target))
+        elif directory:
+            self.make_directory(target, 0o777)
+            target = self.shadow.find(target.path)
+            for name in self.shadow.names(source):
+                self.rename(self.shadow.child(source, name), self.shadow.child(target, name))
+        else:
+            paths.copy_file(source.location, self.for_open(target, WRITE_FLAGS))
+        self._discard(self.shadow.find(source.path, follow=False))
+
+    def link(self, source: Entry, target: Entry) -> None:
+        """Create a hard link. A write through it must not reach a real file, so the result may be a copy."""
+        location = self.for_creation(target)
+        shared = self.is_shared(source) and self.is_shared(target)
+        if shared or all(paths.within(path, self.shadow.root) for path in (source.location, location)):
+            posix.link(source.location, location)
+        else:
+            paths.copy_file(source.location, location)
+
+    def for_filling(self, folder: Entry) -> str:
+        """Return a directory in which native code may create the files of `folder`."""
+        if self._in_place(self.shadow.child(folder, "any")):
+            return folder.path
+        paths.make_directories(self.shadow.root + folder.path)
+        return self.shadow.root + folder.path
+
+    def in_shadow_directory(self) -> bool:
+        """Whether the working directory exists only in the shadow tree, which misleads relative paths."""
+        return paths.within(posix.getcwd(), self.shadow.root)

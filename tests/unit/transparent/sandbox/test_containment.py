@@ -1,0 +1,223 @@
+"""Code in the sandbox sees its own changes, and the job's files stay as they are."""
+
+import os
+
+import pytest
+
+FILES = {
+    "log.txt": "old\n",
+    "out/checkpoint-1/model": "1",
+    "out/checkpoint-2/model": "2",
+    "../home/settings": "home",
+    "../tmp/shared": "tmp",
+    "../other/data/a": "a",
+}
+
+OPERATIONS = """
+with open("log.txt", "a") as file:
+    file.write("new\\n")
+    assert file.name == "log.txt"
+assert Path("log.txt").read_text() == "old\\nnew\\n"
+assert fails(FileExistsError, open, "log.txt", "x")
+assert fails(FileNotFoundError, open, "absent/file", "w")
+assert fails(OSError, os.rmdir, "out") and fails(FileExistsError, os.mkdir, "out")
+try:
+    os.stat("absent")
+except FileNotFoundError as error:
+    assert error.filename == "absent"
+
+os.rename("out/checkpoint-2", "out/checkpoint-3")
+shutil.rmtree("out/checkpoint-1")
+assert os.listdir("out") == ["checkpoint-3"] and Path("out/checkpoint-3/model").read_text() == "2"
+with open("out/checkpoint-3/model", "r+") as file:
+    file.write("3")
+assert not os.path.islink("out/checkpoint-3/model")
+shutil.copytree("out", "copy")
+shutil.rmtree("out")
+os.makedirs("out/deep/er")
+assert [folder for folder, _, _ in os.walk("out")] == ["out", "out/deep", "out/deep/er"]
+assert glob.glob("copy/*/*") == ["copy/checkpoint-3/model"] and os.listdir(b"copy") == [b"checkpoint-3"]
+
+os.symlink(BASE / "other/data", "link")
+Path("link/a").write_text("through a link")
+assert (BASE / "other/data/a").read_text() == "through a link"
+os.link(BASE / "tmp/shared", "hard")
+Path("hard").write_text("through a hard link")
+os.chmod(BASE / "tmp/shared", 0o600)
+os.truncate(BASE / "tmp/shared", 1)
+with tempfile.NamedTemporaryFile("w", delete=False) as file:
+    file.write("replaced")
+shutil.move(file.name, Path.home() / "settings")
+assert (Path.home() / "settings").read_text() == "replaced"
+
+os.chdir("out/deep")
+Path("../relative").touch()
+assert os.getcwd() == f"{BASE}/work/out/deep" and os.path.exists(BASE / "work/out/relative")
+os.chdir(BASE / "work")
+if os.fork() == 0:
+    os.remove("log.txt")
+    os._exit(0)
+os.wait()
+assert not os.path.exists("log.txt")
+"""
+
+PROGRAMS = """
+subprocess.run("echo new >> log.txt && mkdir -p a/b && mv out/checkpoint-1 a/b && cp log.txt a/copy", shell=True, check=True)
+assert subprocess.check_output(["cat", "a/copy", "a/b/checkpoint-1/model"]) == b"old\\nnew\\n1"
+assert os.system("rm -r out ~/settings && touch $BASE/other/new && chmod 600 $TMPDIR/shared") == 0
+assert not os.path.exists("out") and os.path.exists(BASE / "other/new")
+subprocess.run([sys.executable, "-c", "import os; os.remove('../other/data/a'); open('made', 'w').write('x')"], check=True)
+assert Path("made").read_text() == "x" and os.listdir("../other/data") == []
+assert os.waitpid(os.posix_spawnp("ln", ["ln", "-s", "made", "link"], os.environ), 0)[1] == 0
+assert Path("link").read_text() == "x"
+"""
+
+LIBRARIES = """
+import sqlite3, numpy, pyarrow, pyarrow.parquet, safetensors.torch, tokenizers, torch
+os.mkdir("new")
+for folder in ("out", "new"):
+    torch.save(torch.ones(2), f"{folder}/model.pt")
+    assert torch.load(f"{folder}/model.pt", mmap=True).sum() == 2
+    safetensors.torch.save_file({"a": torch.ones(3)}, f"{folder}/model.safetensors")
+    assert safetensors.torch.load_file(f"{folder}/model.safetensors")["a"].sum() == 3
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE())
+    tokenizer.save(f"{folder}/tokenizer.json")
+    tokenizer.model.save(folder)
+    tokenizers.Tokenizer.from_file(f"{folder}/tokenizer.json")
+    assert os.path.exists(f"{folder}/merges.txt")
+    table = pyarrow.table({"a": [1]})
+    pyarrow.parquet.write_table(table, f"{folder}/table.parquet")
+    assert pyarrow.parquet.read_table(f"{folder}/table.parquet") == table
+    with pyarrow.OSFile(f"{folder}/table.arrow", "wb") as sink, pyarrow.ipc.new_file(sink, table.schema) as writer:
+        assert isinstance(sink, pyarrow.OSFile)
+        writer.write_table(table)
+    assert pyarrow.ipc.open_file(pyarrow.memory_map(f"{folder}/table.arrow")).read_all() == table
+    numpy.ones(4).tofile(f"{folder}/raw")
+    assert numpy.fromfile(f"{folder}/raw").sum() == 4
+    sqlite3.connect(f"{folder}/base.db").execute("create table t (a)")
+sandbox.leave()
+torch.save(torch.ones(2), "after.pt")
+os.remove("after.pt")
+assert isinstance(pyarrow.OSFile, type) and "from_file" not in vars(torch.UntypedStorage)
+"""
+
+
+@pytest.mark.parametrize("code", [OPERATIONS, PROGRAMS], ids=["python", "programs"])
+def test_changes_are_seen_and_dropped(site, code):
+    site.write(FILES)
+    before = site.files()
+    output = site.run(
+        f"sandbox.enter()\n{code}\nassert sandbox.leave() == []\nassert os.path.exists('out/checkpoint-2')"
+    )
+    assert site.files() == before
+    assert ("overlay mounts" if site.mechanism == "overlay" else "path redirection") in output
+    assert os.listdir(site.base / "sockets") == ["tmp"]
+
+
+@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+def test_native_writers_are_contained(site):
+    site.write(FILES | {"out/model.pt": "old"})
+    before = site.files()
+    site.run(f"sandbox.enter()\n{LIBRARIES}")
+    assert site.files() == before
+
+
+@pytest.mark.parametrize("site", ["overlay", "overlay-user"], indirect=True)
+def test_overlay_contains_unknown_native_code_on_other_mounts(site):
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    site.write(FILES)
+    (site.work / "mounted").mkdir()
+    before, user, site.user = site.files(), site.user, False
+    site.run(f"""
+        from keepstep.transparent.sandbox import kernel
+        from tests.support.users import as_user, give_to_user
+        kernel.call("unshare", kernel.CLONE_NEWNS)
+        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)
+        kernel.mount("tmpfs", "mounted", "tmpfs")
+        Path("mounted/file").write_text("old")
+        give_to_user(BASE)
+        spare = [sys.executable, "-c", '''if True:
+            import ctypes, os, shutil
+            from keepstep.transparent import sandbox
+            sandbox.enter()
+            assert ctypes.CDLL(None).unlink(b"mounted/file") == 0
+            assert ctypes.CDLL(None).unlink(b"out/checkpoint-1/model") == 0
+            ctypes.CDLL(None).truncate(b"log.txt", 0)
+            open("log.txt", "w").write("new")
+            shutil.rmtree("out")
+            os.mkdir("out")
+            assert os.listdir("out") == os.listdir("mounted") == []
+            sandbox.leave()
+        ''']
+        subprocess.run(as_user(spare) if {user} else spare, check=True)
+        assert Path("mounted/file").read_text() == "old"
+    """)
+    assert site.files() == before
+
+
+@pytest.mark.parametrize("site", ["overlay-user", "redirect-user"], indirect=True)
+def test_directories_of_other_users_keep_their_permissions(site):
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    site.run("pass")
+    site.write({"../other/open/file": "old", "../other/closed/file": "old"})
+    (site.base / "other/open").chmod(0o777)
+    (site.base / "other/open/file").chmod(0o666)
+    before = site.files()
+    code = """
+        sandbox.enter()
+        Path("../other/open/new").write_text("new")
+        Path("../other/open/file").write_text("new")
+        assert Path("../other/open/file").read_text() == "new"
+        assert fails(PermissionError, open, "../other/closed/new", "w")
+    """
+    site.run(code, own=False)
+    assert site.files() == before
+
+
+def test_keepstep_files_devices_and_library_caches_are_shared(site):
+    site.run("""
+        import socket
+        server = socket.socket(socket.AF_UNIX)
+        server.bind(os.environ["KEEPSTEP_SOCKET"])
+        server.listen()
+        sandbox.enter()
+        socket.socket(socket.AF_UNIX).connect(os.environ["KEEPSTEP_SOCKET"])
+        for name in ("segments/chunk", "run/logs/log", "run/reports/report", "run/output"):
+            (BASE / name).write_text("real")
+        with open(os.devnull, "w") as nothing, open("/dev/urandom", "rb") as noise:
+            nothing.write(noise.read(1).hex())
+        os.environ["HF_HOME"] = str(BASE / "other/hf")
+        os.makedirs(BASE / "other/hf/hub/model")
+        subprocess.run(["touch", BASE / "other/hf/hub/model/weights"], check=True)
+    """)
+    for name in ("segments/chunk", "run/logs/log", "run/reports/report", "other/hf/hub/model/weights"):
+        assert (site.base / name).exists()
+    assert not (site.base / "run/output").exists()
+
+
+def test_next_sandbox_removes_the_scratch_space_of_one_that_was_never_left(site):
+    site.run("sandbox.enter(); Path('file').touch()")
+    assert len(os.listdir(site.base / "sockets")) == 2
+    site.run("sandbox.enter(); sandbox.leave()")
+    assert os.listdir(site.base / "sockets") == ["tmp"]
+
+
+@pytest.mark.parametrize("site", ["overlay"], indirect=True)
+def test_root_without_mount_rights_falls_back_and_keeps_its_privileges(site):
+    code = """
+        from keepstep.transparent.sandbox import kernel
+        rights = kernel.capabilities()[0] & ~kernel.CAP_SYS_ADMIN
+        kernel.set_capabilities(rights, rights)
+        sandbox.enter()
+        sandbox.leave()
+        assert kernel.capabilities() == (rights, rights)
+    """
+    assert "path redirection (mounting is not permitted" in site.run(code, KEEPSTEP_SANDBOX="auto")
+
+
+@pytest.mark.parametrize("site", ["redirect-user"], indirect=True)
+def test_invalid_mechanism_is_rejected(site):
+    code = "from keepstep.errors import UsageError\nassert fails(UsageError, sandbox.enter) and not sandbox.active()"
+    site.run(code, KEEPSTEP_SANDBOX="none")

@@ -1,0 +1,90 @@
+"""The warm-up sees the files as the rank saw them at its start, plus caches and prepared data."""
+
+RANK = """
+import zipfile
+def save(name):
+    with zipfile.ZipFile(name + ".tmp", "w") as archive:
+        archive.writestr("weights", "new")
+    os.replace(name + ".tmp", name)
+sandbox.record_start()
+os.makedirs("out")
+Path("out/config.json").write_text("{}")
+Path("log.txt").write_text("start\\n")
+os.makedirs("prepared")
+Path("prepared/tokens.bin").write_bytes(bytes(2 << 20))
+Path("ready").touch()
+os.makedirs("logs/version_0")
+time.sleep(0.02)  # file times are coarse
+(BASE / "history").write_bytes(sandbox.record_first_commit())
+os.makedirs("out/checkpoint-5")
+for name in ("out/checkpoint-5/model.pt", "snapshot.pt", "resumed.pt", "logs/version_0/last.ckpt"):
+    save(name)
+Path("killed.pt").write_bytes(Path("snapshot.pt").read_bytes()[:50])
+Path("log.txt").write_text("step 5\\n")
+os.makedirs("cache")
+Path("cache/late").touch()
+"""
+SPARE = "sandbox.enter()\nsandbox.wake({})\nsandbox.load_history((BASE / 'history').read_bytes())\n"
+
+
+def run_rank(site):
+    site.write({"resumed.pt": "old", "killed.pt": "old"})
+    site.run(RANK)
+
+
+def test_outputs_are_hidden_and_inputs_are_not(site):
+    run_rank(site)
+    before = site.files()
+    site.run(
+        SPARE.format(0)
+        + """
+assert not any(map(os.path.exists, ("out", "snapshot.pt", "log.txt", "killed.pt")))
+assert all(map(os.path.exists, ("prepared", "prepared/tokens.bin", "ready", "resumed.pt", "cache/late")))
+assert fails(FileNotFoundError, open, "killed.pt", "rb")
+assert os.listdir("logs") == [] and glob.glob("*.pt") == ["resumed.pt"]
+os.makedirs("out")
+assert os.listdir("out") == [] and fails(FileExistsError, os.mkdir, "out")
+os.mkdir("out/tmp")
+Path("out/tmp/model.pt").touch()
+os.rename("out/tmp", "out/checkpoint-5")
+assert os.path.getsize("out/checkpoint-5/model.pt") == 0
+open("out/config.json", "x").close()
+open("log.txt", "a").close()
+assert Path("log.txt").read_text() == ""
+shutil.rmtree("logs")
+assert not os.path.lexists("logs")
+sandbox.reveal()
+assert os.path.exists("snapshot.pt")
+"""
+    )
+    site.run(
+        SPARE.format(1)
+        + """
+assert os.path.isdir("out") and os.listdir("out") == [] and os.listdir("prepared") == ["tokens.bin"]
+assert Path("snapshot.pt").read_bytes().startswith(b"PK")  # needed, since the script did not ask
+"""
+    )
+    assert site.files() == before
+
+
+def test_checkpoint_stays_readable_while_the_job_overwrites_it(site):
+    run_rank(site)
+    site.run("""
+        import zipfile
+        sandbox.enter()
+        assert not os.path.exists("snapshot.pt") and os.path.exists("resumed.pt")
+        job("printf PK > resumed.pt")
+        assert zipfile.ZipFile("resumed.pt").read("weights") == b"new"
+    """)
+
+
+def test_waking_shows_what_changed_while_the_spare_was_idle(site):
+    site.write({"replaced": "old", "removed": "old"})
+    site.run("""
+        sandbox.enter()
+        assert subprocess.run(["cat", "replaced", "removed", "added"], capture_output=True).stdout == b"oldold"
+        job("echo new > added; echo new > tmp; mv tmp replaced; rm removed")
+        sandbox.wake(1)
+        assert Path("added").read_text() == Path("replaced").read_text() == "new\\n"
+        assert not os.path.exists("removed")
+    """)

@@ -1,0 +1,86 @@
+"""After `leave`, what the warm-up still holds works on the real files."""
+
+
+def test_open_files_and_maps_continue_on_the_real_files(site):
+    site.write({"log.txt": "job\n", "append.txt": "job\n", "map": "job-", "data": "data"})
+    site.run("""
+        import mmap
+        sandbox.enter()
+        files = [open("log.txt", "w"), open("append.txt", "a"), open("unique.txt", "w")]
+        for file in files:
+            file.write("warm-up, still in the buffer\\n")
+        reader, folder = open("data", "rb", buffering=0), os.open(".", os.O_RDONLY)
+        assert reader.read(2) == b"da"
+        with open("map", "r+b") as file:
+            shared = mmap.mmap(file.fileno(), 0)
+        shared[:1] = b"w"
+        with open("own-map", "w+b") as file:
+            file.truncate(4)
+            own = mmap.mmap(file.fileno(), 0)
+        own[:] = b"kept"
+        assert sandbox.leave() == []
+        for file in files:
+            file.write("after\\n")
+            file.close()
+        shared[3:] = b"!"
+        assert own[:] == b"kept" and reader.read() == b"ta"
+        os.mkdir("made", dir_fd=folder)
+    """)
+    assert (site.work / "log.txt").read_text() == (site.work / "append.txt").read_text() == "job\nafter\n"
+    assert (site.work / "map").read_text() == "job!"
+    assert sorted(site.files()) == ["append.txt", "data", "log.txt", "made", "map"]
+
+
+def test_temporary_directories_and_sockets_stay_usable(site):
+    site.run("""
+        from multiprocessing.connection import Client, Listener
+        sandbox.enter()
+        folders = [tempfile.TemporaryDirectory(), tempfile.TemporaryDirectory(dir=BASE / "other")]
+        for folder in folders:
+            Path(folder.name, "file").write_text("kept")
+        listener = Listener(family="AF_UNIX")
+        sandbox.leave()
+        for folder in folders:
+            assert subprocess.check_output(["cat", f"{folder.name}/file"]) == b"kept"
+        Client(listener.address).close()
+    """)
+    assert site.files() == {}
+
+
+def test_threads_and_new_children_see_the_real_files_with_the_usual_rights(site):
+    site.run("""
+        import builtins, io
+        def status():
+            names = ("CapEff", "Seccomp", "NoNewPrivs")
+            return [line for line in open("/proc/thread-self/status") if line.startswith(names)]
+        originals, before, finders = (open, io.open, os.stat, os.system), status(), list(sys.meta_path)
+        sandbox.enter()
+        from os import mkdir
+        early = subprocess.Popen(["sh", "-c", "read line; echo $line > /dev/null"], stdin=subprocess.PIPE)
+        left, seen = threading.Event(), []
+        thread = threading.Thread(target=lambda: (left.wait(), Path("thread").touch(), seen.append(status())))
+        thread.start()
+        sandbox.leave()
+        left.set()
+        thread.join()
+        mkdir("folder")
+        subprocess.run(["touch", "child"], check=True)
+        early.communicate(b"line\\n")
+        assert early.returncode == 0 and not sandbox.active()
+        assert seen == [before] and status() == before and sys.meta_path == finders
+        assert all(map(lambda a, b: a is b, originals, (builtins.open, io.open, os.stat, os.system)))
+    """)
+    assert sorted(site.files()) == ["child", "folder", "thread"]
+
+
+def test_another_host_gets_the_directories_and_files_of_the_rank(site):
+    site.run("""
+        from keepstep.transparent.sandbox.history import History
+        sandbox.enter()
+        sandbox.load_history(History(1, 2, frozenset(), (f"{BASE}/work/out",), "elsewhere").encode())
+        os.mkdir("out")
+        log = open("out/log", "w")
+        sandbox.leave()
+        print("after", file=log, flush=True)
+    """)
+    assert (site.work / "out/log").read_text() == "after\n"
