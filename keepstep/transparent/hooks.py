@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 
 from keepstep.errors import ProtectionError
 from keepstep.trainer import torch_internals
-from keepstep.transparent import cpython, launch, loaders, sandbox, tensors, trackers
+from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.warmup import Restored
 
@@ -217,6 +217,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
         return with_step_hooks(hooks.wrap_step(update))
 
     Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
+    collectives.install()
     tensors.install()
     loaders.install(launch.applies)
     trackers.install()

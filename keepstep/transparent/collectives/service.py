@@ -16,6 +16,7 @@ from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
+from keepstep.trainer.distributed.work import BatchWork, DoneWork
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
@@ -28,7 +29,9 @@ from keepstep.transparent.collectives.link import LINK_ERRORS, Link
 from keepstep.transparent.collectives.log import Log
 from keepstep.transparent.collectives.results import Results
 from keepstep.transparent.collectives.store import ScriptStore
+from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.snapshot import Rule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder
 
 WATCH_INTERVAL_S = 0.25
@@ -40,6 +43,23 @@ USES_STORE = Problem(
     "Use collectives instead after the first optimizer step.",
 )
 WAITS_ALONE = "the replacement took another path: it and the other ranks wait for each other"
+
+
+class _CompletedWorkRule(Rule):
+    """A script may keep a work in a variable. At a commit point, it is complete."""
+
+    def capture(self, obj: Any) -> object:
+        return tuple(obj.result())
+
+    def create(self, cls: type, state: Any, existing: Any | None) -> object:
+        return DoneWork(list(state))
+
+
+def install() -> None:
+    """Call before the script can import names from torch.distributed. It has no effect on other groups."""
+    objects.install()
+    for kind in (PendingWork, DoneWork, BatchWork):
+        register_rule(kind, _CompletedWorkRule())
 
 
 class Collectives:
@@ -95,7 +115,7 @@ class Collectives:
             self._is_installed = True
             replace_backends(self._create_group, self._supports)
             self._reducers.install()
-            objects.install()
+            install()
             atexit.register(self._before_exit, os.getpid())
         options = {name: value for name, value in script_options.items() if name != "init_method"}
         if options.get("store") is None:
