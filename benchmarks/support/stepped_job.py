@@ -1,0 +1,110 @@
+"""A job of `workloads/trainer_job.py` that trains only when told to, one step at a time."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+SCRIPT = Path(__file__).resolve().parents[1] / "workloads" / "trainer_job.py"
+RANKS = 2
+STEP_TIMEOUT_S = 600.0
+STOP_TIMEOUT_S = 60.0
+
+
+class SteppedJob:
+    """A running job. Between calls, its ranks wait at the end of step `step`, and `reports` has what they sent."""
+
+    def __init__(self, folder: Path, process: subprocess.Popen[bytes], listener: socket.socket) -> None:
+        self.folder = folder
+        self.step = 0
+        self.reports: dict[int, dict[str, Any]] = {}
+        self._process = process
+        self._listener = listener
+        self._waiting: list[socket.socket] = []
+
+    def advance(self, *, kill_after_s: float | None = None) -> float:
+        """Run one step and return its duration, or the time from killing rank 1 to the end of the step."""
+        self.release()
+        if kill_after_s is not None:
+            time.sleep(kill_after_s)
+            os.kill(self.reports[1]["pid"], signal.SIGKILL)
+        began_s = time.monotonic()
+        self.step, self.reports = self.step + 1, {}
+        while len(self.reports) < RANKS:
+            connection = self._accept(began_s + STEP_TIMEOUT_S)
+            report = json.loads(connection.recv(4096))
+            if report["step"] < self.step:  # repeated after a failure
+                connection.close()
+            else:
+                self.reports[report["rank"]] = report
+                self._waiting.append(connection)
+        return time.monotonic() - began_s
+
+    def advance_to(self, step: int) -> None:
+        """Train until the end of `step`."""
+        while self.step < step:
+            self.advance()
+
+    def release(self) -> None:
+        """Let the waiting ranks continue."""
+        while self._waiting:
+            self._waiting.pop().close()
+
+    def rank_memory_mb(self) -> float:
+        """Return the mean resident memory of the ranks."""
+        return (
+            sum(psutil.Process(one["pid"]).memory_info().rss for one in self.reports.values()) / RANKS / 1e6
+        )
+
+    def _accept(self, deadline_s: float) -> socket.socket:
+        while self._process.poll() is None and time.monotonic() < deadline_s:
+            with contextlib.suppress(TimeoutError):
+                return self._listener.accept()[0]
+        output = (self.folder / "output").read_text(errors="replace")
+        raise RuntimeError(f"the job did not finish step {self.step}:\n{output[-4000:]}")
+
+
+@contextlib.contextmanager
+def stepped_job(folder: Path, launcher: Sequence[str], arguments: Sequence[str]) -> Iterator[SteppedJob]:
+    """Start the job with `python -m LAUNCHER...` in the new directory `folder`, and stop it afterwards."""
+    folder.mkdir()
+    address = str(folder.with_suffix(".sock"))
+    command = [
+        sys.executable,
+        "-m",
+        *launcher,
+        "--nproc-per-node",
+        str(RANKS),
+        str(SCRIPT),
+        address,
+        *arguments,
+    ]
+    with (
+        socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener,
+        open(folder / "output", "wb") as output,
+    ):
+        listener.bind(address)
+        listener.listen()
+        listener.settimeout(1.0)
+        process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=subprocess.STDOUT)
+        job = SteppedJob(folder, process, listener)
+        try:
+            yield job
+        finally:
+            process.terminate()
+            try:
+                process.wait(STOP_TIMEOUT_S)
+            finally:
+                process.kill()
+                job.release()

@@ -1,0 +1,144 @@
+"""Cost and recovery time of transparent mode, with an unmodified Hugging Face Trainer script.
+
+The same script runs under torchrun and under `keepstep run` with one spare. The two jobs take turns step by step, so
+that a change in the machine's speed affects both. All their threads use SCHED_BATCH, which Keepstep would otherwise
+apply to gloo's threads alone. Rank 1 of each job is then killed halfway between two checkpoints.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+
+from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.stepped_job import SteppedJob, stepped_job
+
+SAVE_STEPS = 20
+MAX_STEPS_UNTIL_VERIFIED = 200
+TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
+KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
+WITHOUT_DRILLS = (*KEEPSTEP, "--drill-interval", "0")
+
+
+@dataclass(frozen=True, slots=True)
+class Size:
+    """The workload. `settled` is the first step that is timed, and `late` that of the second kill."""
+
+    rows: int
+    settled: int
+    timed: int
+    late: int
+    tiny: bool
+
+    def arguments(self, *, scale: int = 1, tiny: bool = False) -> list[str]:
+        return ["--rows", str(self.rows * scale), *(["--tiny"] if tiny or self.tiny else [])]
+
+
+FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False)
+QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True)
+
+
+def is_verified(job: SteppedJob) -> bool:
+    """Return whether the first census and the first drill have passed."""
+    command = [sys.executable, "-m", "keepstep", "status", "--json", str(job.folder / "run")]
+    status = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+    return bool(status["verification"]["verified"])
+
+
+def snapshot_ms(job: SteppedJob) -> float:
+    """Return the last step's snapshot time on the slower rank."""
+    return 1000 * max(float(report["snapshot_s"]) for report in job.reports.values())
+
+
+def compare(folder: Path, size: Size, *, drills: bool) -> dict[str, float]:
+    """Time steps and one recovery under both launchers."""
+    with (
+        stepped_job(folder / "torchrun", TORCHRUN, size.arguments()) as plain,
+        stepped_job(
+            folder / "keepstep", KEEPSTEP if drills else WITHOUT_DRILLS, size.arguments()
+        ) as protected,
+    ):
+        plain.advance()
+        protected.advance_to(size.settled)
+        while drills and not is_verified(protected):
+            if protected.step > MAX_STEPS_UNTIL_VERIFIED:
+                raise SystemExit(f"the job was not verified within {protected.step} steps")
+            protected.advance()
+        verified_step = protected.step
+        plain.advance_to(verified_step)
+        print(f"timing steps from step {verified_step}", flush=True)
+        plain_s, protected_s, snapshots_ms = [], [], []
+        while len(plain_s) < size.timed or plain.step % SAVE_STEPS != SAVE_STEPS // 2:
+            saves = plain.step % SAVE_STEPS == 0  # the checkpoint is written after a step's report
+            times_s = plain.advance(), protected.advance()
+            snapshots_ms.append(snapshot_ms(protected))
+            if not saves:
+                plain_s.append(times_s[0])
+                protected_s.append(times_s[1])
+        step_s = statistics.median(plain_s)
+        figures = {
+            "step_s": step_s,
+            "step_ratio": sum(protected_s) / sum(plain_s),
+            "snapshot_ms": statistics.mean(snapshots_ms),
+            "verified_step": verified_step,
+            "rank_memory_mb": plain.rank_memory_mb(),
+            "extra_memory_mb": protected.rank_memory_mb() - plain.rank_memory_mb(),
+        }
+        print(f"killing rank 1 in step {plain.step + 1}", flush=True)
+        restart_s = plain.advance(kill_after_s=step_s / 2)
+        recovery_s = protected.advance(kill_after_s=step_s / 2)
+    return figures | {
+        "restart_s": restart_s,
+        "recovery_s": recovery_s,
+        "recovery_speedup": restart_s / recovery_s,
+    }
+
+
+def larger_dataset(folder: Path, size: Size) -> float:
+    """Return the snapshot time with ten times the dataset."""
+    print(f"timing snapshots with {10 * size.rows} rows", flush=True)
+    with stepped_job(folder / "larger", WITHOUT_DRILLS, size.arguments(scale=10)) as job:
+        job.advance_to(size.settled)
+        times_ms = []
+        for _ in range(size.timed):
+            job.advance()
+            times_ms.append(snapshot_ms(job))
+    return statistics.mean(times_ms)
+
+
+def early_and_late(folder: Path, size: Size) -> dict[str, float]:
+    """Time two recoveries of one job. A small model reaches a late step quickly, and hides no growth."""
+    print(f"killing rank 1 of a small model after steps 110 and {size.late}", flush=True)
+    figures = {}
+    with stepped_job(folder / "long", WITHOUT_DRILLS, size.arguments(tiny=True)) as job:
+        for name, step in (("early_recovery_s", 110), ("late_recovery_s", size.late)):
+            job.advance_to(step)
+            job.wait_for_spare()
+            figures[name] = job.advance(kill_after_s=0.005)
+    return figures
+
+
+def main(options: Options) -> None:
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    os.environ["OMP_NUM_THREADS"] = "1"
+    size = QUICK if options.quick else FULL
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        figures = compare(folder, size, drills=not options.quick)
+        figures["snapshot_10x_ms"] = larger_dataset(folder, size)
+        if size.late:
+            figures |= early_and_late(folder, size)
+    print(table(("figure", "value"), list(figures.items())))
+    write_results(options, figures, packages=("transformers",))
+
+
+if __name__ == "__main__":
+    start(main, __doc__)

@@ -1,0 +1,102 @@
+"""The job of transparent.py: Hugging Face Trainer with default arguments, which reports to the benchmark after each step."""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import json
+import os
+import random
+import socket
+import sys
+import time
+from collections.abc import Callable
+from typing import Any
+
+import transformers
+from transformers.trainer_utils import get_last_checkpoint
+
+MODEL = "distilbert/distilgpt2"
+BATCH, TOKENS, SAVE_STEPS = 2, 128, 20
+ANSWER_TIMEOUT_S = 1800.0
+
+snapshot_s = [0.0]
+
+
+def time_snapshots() -> None:
+    """Add up what Keepstep spends on capturing and storing snapshots, and on guarding the tensors they name."""
+    commit, tensors = (sys.modules.get(f"keepstep.transparent.{name}") for name in ("commit", "tensors"))
+    if commit is None or tensors is None:
+        return
+
+    def timed(method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def call(*args: Any) -> Any:
+            began_s = time.perf_counter()
+            result = method(*args)
+            snapshot_s[0] += time.perf_counter() - began_s
+            return result
+
+        return call
+
+    for owner, name in (
+        (commit.Commits, "_capture"),
+        (commit.Commits, "_save"),
+        (tensors.TensorState, "before_update"),
+        (tensors.TensorState, "after_update"),
+    ):
+        setattr(owner, name, timed(getattr(owner, name)))
+
+
+class Reporter(transformers.TrainerCallback):
+    """Reports each step and waits for the answer, so that the benchmark can let two jobs take turns."""
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        sandbox = sys.modules.get("keepstep.transparent.sandbox")
+        if sandbox is not None and sandbox.active():
+            return  # a warm-up or a drill
+        report = {"rank": args.process_index, "step": state.global_step, "pid": os.getpid()}
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as benchmark:
+            benchmark.settimeout(ANSWER_TIMEOUT_S)
+            benchmark.connect(self.address)
+            benchmark.send(json.dumps(report | {"snapshot_s": snapshot_s[0]}).encode())
+            benchmark.recv(1)
+        snapshot_s[0] = 0.0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("address")
+    parser.add_argument("--rows", type=int, required=True)
+    parser.add_argument("--tiny", action="store_true", help="a small random model instead of distilgpt2")
+    options = parser.parse_args()
+    transformers.set_seed(0)
+    if options.tiny:
+        config = transformers.GPT2Config(vocab_size=512, n_positions=TOKENS, n_embd=32, n_layer=1, n_head=2)
+        model = transformers.GPT2LMHeadModel(config)
+    else:
+        model = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
+    text = random.choices(range(model.config.vocab_size), k=options.rows + TOKENS)
+    rows = [
+        {"input_ids": text[at : at + TOKENS], "labels": text[at : at + TOKENS]} for at in range(options.rows)
+    ]
+    arguments = transformers.TrainingArguments(
+        "checkpoints",
+        use_cpu=True,
+        ddp_backend="gloo",
+        per_device_train_batch_size=BATCH,
+        save_steps=SAVE_STEPS,
+        save_total_limit=1,
+    )
+    time_snapshots()
+    trainer = transformers.Trainer(
+        model, arguments, train_dataset=rows, callbacks=[Reporter(options.address)]
+    )
+    trainer.train(resume_from_checkpoint=get_last_checkpoint("checkpoints"))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,64 @@
+"""Hugging Face Trainer with accumulation, evaluation, rotating checkpoints and the best model at the end."""
+
+import sys
+
+import datasets
+import peft
+import tiny_lm
+import transformers
+from marks import mark
+
+
+class Marks(transformers.TrainerCallback):
+    def on_prediction_step(self, *args, **kwargs):
+        mark("evaluation")
+
+
+class Trainer(transformers.Trainer):
+    def _save_optimizer_and_scheduler(self, output_dir):
+        mark("saving")  # the weights are written, the rest of the checkpoint is not
+        super()._save_optimizer_and_scheduler(output_dir)
+
+
+def metrics(prediction):
+    return {"accuracy": float((prediction.predictions.argmax(-1) == prediction.label_ids).mean())}
+
+
+transformers.set_seed(1)
+tokenizer, model = tiny_lm.tokenizer(), tiny_lm.model()
+data = datasets.Dataset.from_dict({"text": tiny_lm.texts(120)})
+data = data.map(lambda rows: tokenizer(rows["text"]), batched=True, remove_columns="text")
+if "--peft" in sys.argv:
+    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM", lora_dropout=0.1))
+arguments = transformers.TrainingArguments(
+    "run",
+    use_cpu=True,
+    ddp_backend="gloo",
+    per_device_train_batch_size=4,
+    per_device_eval_batch_size=4,
+    gradient_accumulation_steps=2,
+    max_steps=25,
+    learning_rate=3e-3,
+    warmup_steps=4,
+    logging_steps=3,
+    eval_strategy="steps",
+    eval_steps=5,
+    save_steps=5,
+    save_total_limit=2,
+    load_best_model_at_end=True,
+    report_to="none",
+)
+trainer = Trainer(
+    model,
+    arguments,
+    data_collator=transformers.DataCollatorForLanguageModeling(tokenizer, mlm=False),
+    train_dataset=data.select(range(104)),
+    eval_dataset=data.select(range(104, 120)),
+    processing_class=tokenizer,
+    compute_metrics=metrics,
+    callbacks=[Marks()],
+)
+trainer.train()
+mark("after the loop")
+trainer.save_model("final")
+tiny_lm.write_history(trainer)
