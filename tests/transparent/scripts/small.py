@@ -1,0 +1,46 @@
+"""A small training script for tests of launching. Usage: small.py [OPTION...]
+
+hash: keep an object that no snapshot can hold.
+inference: never step the optimizer.
+crash: rank 1 is killed before its first step, unless the job has been restarted.
+"""
+
+import hashlib
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+
+STEPS = 14
+VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
+
+
+def main(options):
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    print("starting")
+    Path("results").mkdir(exist_ok=True)
+    if "crash" in options and rank == 1 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+    torch.manual_seed(rank)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+    optimizer = torch.optim.AdamW(model.parameters())
+    digest = hashlib.sha256() if "hash" in options else None
+    for step in range(STEPS):
+        model(torch.randn(2, 4)).square().mean().backward()
+        if "inference" not in options:
+            optimizer.step()
+        optimizer.zero_grad()
+        if digest is not None:
+            digest.update(bytes(step))
+    print("finished")
+    Path(f"results/{rank}.json").write_text(json.dumps({name: os.environ[name] for name in VARIABLES}))
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

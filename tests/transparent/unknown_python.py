@@ -1,0 +1,5 @@
+"""Preload this module to make the interpreter's self-test fail in every worker."""
+
+from keepstep.transparent import cpython
+
+cpython.self_test = lambda: "this interpreter's frames have an unknown layout"
