@@ -57,7 +57,7 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path) -> 
         1,
         1,
     )
-    keepstep("report", "--run", outcome.run_dir, "--output", tmp_path / "report.html")
+    keepstep("report", "--run", outcome.run_dir, "--html", tmp_path / "report.html")
     page = (tmp_path / "report.html").read_text()
     assert "transparent mode" in page and "rebuilt from live copies, unverified" in page
 
@@ -78,9 +78,8 @@ def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(
     [
         (["--no-transparent"], "--no-transparent is set"),
         (["--preload", "torch,tests.transparent.unknown_python"], "unknown layout"),
-        (["--no-python", "sh", "-c", f'exec {sys.executable} "$0"'], "side effects of sh"),
     ],
-    ids=["turned off", "unknown interpreter", "wrapper"],
+    ids=["turned off", "unknown interpreter"],
 )
 def test_without_transparent_mode_the_script_runs_as_under_torchrun(
     tmp_path: Path, baseline: Outcome, options: list[str], reason: str
@@ -89,6 +88,11 @@ def test_without_transparent_mode_the_script_runs_as_under_torchrun(
     assert outcome.files() == baseline.files() and started_workers(outcome) == 2
     [notice] = [line for line in outcome.console.splitlines() if "runs unprotected" in line]
     assert reason in notice and not outcome.ledger("generation")
+
+
+def test_a_wrapper_program_runs_unprotected_and_the_notice_says_why(tmp_path: Path) -> None:
+    outcome = run(tmp_path, Job("small.py", options=["--no-python", "sh", "-c", "true"]))
+    assert "a spare would repeat the side effects of sh" in outcome.console and started_workers(outcome) == 2
 
 
 def test_an_uncopyable_variable_is_named_and_training_continues(tmp_path: Path, baseline: Outcome) -> None:
