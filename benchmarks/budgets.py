@@ -56,6 +56,12 @@ BUDGETS = (
     # replica_check.py
     Budget("check_share_0p8m", maximum=0.005),
     Budget("check_share_16m", maximum=0.005),
+    # transparent.py
+    Budget("step_ratio", maximum=1.05),
+    Budget("snapshot_ms", maximum=10.0),
+    Budget("snapshot_10x_ms", maximum=1.5, of="snapshot_ms"),
+    Budget("recovery_speedup", minimum=3.0),
+    Budget("late_recovery_s", maximum=1.5, of="early_recovery_s"),
     # transfer.py
     Budget("fraction_of_tcp", minimum=0.6),
     Budget("extra_memory_fraction", maximum=0.1),
@@ -82,6 +88,7 @@ REQUIRED_FIGURES = {
     ),
     "overhead": ("ratio_0p8m", "ratio_16m"),
     "replica_check": ("check_share_0p8m", "check_share_16m"),
+    "transparent": ("step_ratio", "snapshot_ms", "snapshot_10x_ms", "recovery_speedup", "late_recovery_s"),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),

@@ -36,6 +36,17 @@ TABLES = {
         "Step time relative to plain DDP, 0.8M parameters": "{ratio_0p8m:.3f}",
         "Step time relative to plain DDP, 16M parameters": "{ratio_16m:.3f}",
     },
+    "transparent": {
+        "Step time under torchrun (median)": "{step_s:.2f} s",
+        "Step time relative to torchrun": "{step_ratio:.3f}",
+        "Snapshot per step, 50,000 rows (mean)": "{snapshot_ms:.1f} ms",
+        "Snapshot per step, 500,000 rows (mean)": "{snapshot_10x_ms:.1f} ms",
+        "Kill until the next new step: Keepstep, torchrun": "{recovery_s:.1f} s, {restart_s:.1f} s",
+        "Recovery speed-up": "{recovery_speedup:.1f}",
+        "Kill until the next new step, small model: after step 110, after step 1,010": "{early_recovery_s:.1f} s, {late_recovery_s:.1f} s",
+        "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
+        "Step at which the first census and drill had passed": "{verified_step:.0f}",
+    },
     "replica_check": {
         "Share of step time, 0.8M parameters": "{check_share_0p8m:.2%}",
         "Share of step time, 16M parameters": "{check_share_16m:.2%}",
@@ -106,6 +117,11 @@ HEADLINES = (
     ),
     ("migration", "Stall of a live migration (5M parameters, 4 ranks, median)", "{stall_s:.2f} s"),
     ("overhead", "Step time relative to plain DDP (16M parameters, 2 ranks)", "{ratio_16m:.3f}"),
+    (
+        "transparent",
+        "Transparent mode with Hugging Face Trainer and distilgpt2: step time and recovery, relative to torchrun",
+        "{step_ratio:.2f}; {recovery_speedup:.1f} times as fast",
+    ),
     (
         "peers",
         "Run time with three faults, relative to none (best configuration of each, one run)",

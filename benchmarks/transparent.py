@@ -13,8 +13,10 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import time
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
@@ -23,6 +25,7 @@ from benchmarks.support.stepped_job import SteppedJob, stepped_job
 
 SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
+SPARE_TIMEOUT_S = 300.0
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
 KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
 WITHOUT_DRILLS = (*KEEPSTEP, "--drill-interval", "0")
@@ -46,11 +49,19 @@ FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False)
 QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True)
 
 
-def is_verified(job: SteppedJob) -> bool:
-    """Return whether the first census and the first drill have passed."""
+def status(job: SteppedJob) -> Any:
+    """Return the output of `keepstep status --json`."""
     command = [sys.executable, "-m", "keepstep", "status", "--json", str(job.folder / "run")]
-    status = json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
-    return bool(status["verification"]["verified"])
+    return json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+
+
+def wait_for_spare(job: SteppedJob) -> None:
+    """Wait until a spare has finished its imports."""
+    deadline_s = time.monotonic() + SPARE_TIMEOUT_S
+    while all(worker["state"] != "warm" for worker in status(job)["workers"]):
+        if time.monotonic() > deadline_s:
+            raise SystemExit(f"no spare was ready within {SPARE_TIMEOUT_S:.0f} s")
+        time.sleep(1.0)
 
 
 def snapshot_ms(job: SteppedJob) -> float:
@@ -68,11 +79,12 @@ def compare(folder: Path, size: Size, *, drills: bool) -> dict[str, float]:
     ):
         plain.advance()
         protected.advance_to(size.settled)
-        while drills and not is_verified(protected):
+        while drills and not status(protected)["verification"]["verified"]:
             if protected.step > MAX_STEPS_UNTIL_VERIFIED:
                 raise SystemExit(f"the job was not verified within {protected.step} steps")
             protected.advance()
         verified_step = protected.step
+        wait_for_spare(protected)
         plain.advance_to(verified_step)
         print(f"timing steps from step {verified_step}", flush=True)
         plain_s, protected_s, snapshots_ms = [], [], []
@@ -107,6 +119,7 @@ def larger_dataset(folder: Path, size: Size) -> float:
     print(f"timing snapshots with {10 * size.rows} rows", flush=True)
     with stepped_job(folder / "larger", WITHOUT_DRILLS, size.arguments(scale=10)) as job:
         job.advance_to(size.settled)
+        wait_for_spare(job)
         times_ms = []
         for _ in range(size.timed):
             job.advance()
@@ -121,7 +134,7 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     with stepped_job(folder / "long", WITHOUT_DRILLS, size.arguments(tiny=True)) as job:
         for name, step in (("early_recovery_s", 110), ("late_recovery_s", size.late)):
             job.advance_to(step)
-            job.wait_for_spare()
+            wait_for_spare(job)
             figures[name] = job.advance(kill_after_s=0.005)
     return figures
 

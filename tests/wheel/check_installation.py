@@ -99,6 +99,9 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation
     installation.run(f"pip install -q --no-compile -c source/constraints.txt {wheel.name}")
     shutil.rmtree(folder / "source")
     script = re.findall(r"(?ms)^```python\n(.*?)^```", (ROOT / "README.md").read_text(encoding="utf-8"))[0]
+    assert "range(50)" in script
+    (folder / "unmodified.py").write_text(script.replace("range(50)", "range(3)"))
+    script = (ROOT / "examples" / "model_aware.py").read_text(encoding="utf-8")
     assert "epochs=50)" in script
     (folder / "train.py").write_text(script.replace("epochs=50)", "epochs=3)"))
     yield installation
@@ -141,7 +144,11 @@ def test_gpu_test_workload_is_installed(installed: Installation) -> None:
     assert "--state-mb" in installed.run(f"python -m {module.strip()} --help")
 
 
-def test_quick_start_survives_a_kill(installed: Installation, baseline: dict[Any, float]) -> None:
+def test_quick_start_recovers_exactly(installed: Installation) -> None:
+    assert "identical" in installed.run("keepstep prove --ranks 2 --kill rank=1,step=7 unmodified.py")
+
+
+def test_model_aware_script_survives_a_kill(installed: Installation, baseline: dict[Any, float]) -> None:
     with installed.start("keepstep run --nproc-per-node 2 --spares 1 --log-dir killed train.py") as job:
         installed.wait_for_training(job, "killed")
         workers = json.loads(installed.run("keepstep status killed --json"))["workers"]
@@ -152,7 +159,7 @@ def test_quick_start_survives_a_kill(installed: Installation, baseline: dict[Any
     assert "SIGKILL" in installed.run("keepstep incidents show 1 --run killed")
 
 
-def test_quick_start_survives_a_node_loss(installed: Installation, baseline: dict[Any, float]) -> None:
+def test_model_aware_script_survives_a_node_loss(installed: Installation, baseline: dict[Any, float]) -> None:
     token = installed.folder / "job.token"
     token.touch(0o600)
     token.write_text(secrets.token_urlsafe(32))

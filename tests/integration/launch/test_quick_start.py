@@ -32,9 +32,9 @@ def test_quick_start_survives_a_kill_and_reports_it(tmp_path: Path) -> None:
     [script] = re.findall(
         r"^```python\n(.*?)^```", README.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
     )
-    assert "epochs=50)" in script
+    assert "range(50)" in script
     path = tmp_path / "train.py"
-    path.write_text(script.replace("epochs=50)", "epochs=1)"))
+    path.write_text(script.replace("range(50)", "range(1)"))
     run_dir = tmp_path / "run"
     options = ["--tee", "3"]
     job = run_job(run_dir, [str(path)], ranks=2, spares=1, faults=["rank=1,step=7"], options=options)

@@ -1,0 +1,58 @@
+"""Records are signed, and unchanged pages keep their chunks."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+
+import pytest
+
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.records import Record, RecordCodec, Route, SavedState, Waypoint
+
+LARGE = random.Random(0).randbytes(2_500_000)
+
+
+def make_record(changing=b"step 7"):
+    first = SavedState(step=2, site="a/0", heap=(LARGE, b"step 2"), tensors=(), groups=b"")
+    state = SavedState(step=7, site="b/1", heap=(LARGE, changing), tensors=(LARGE[:70_000],), groups=b"{}")
+    route = Route(
+        setup_results=b"setup",
+        files=b"files",
+        waypoints=(Waypoint(start=first, results=b"results", leads_to="b/1"),),
+        sites=("a/0", "b/1"),
+        native_count=3,
+    )
+    return Record(state, route)
+
+
+def encode(record):
+    return b"".join(chunk.data for chunk in RecordCodec("secret", "job", 1).encode(record))
+
+
+def test_record_survives_encoding_and_stores_a_shared_page_once():
+    data = encode(make_record())
+    assert RecordCodec("secret", "job", 1).decode(data) == make_record()
+    assert len(data) < len(LARGE) + 72_000
+
+
+def test_only_the_first_chunk_changes_with_a_small_page():
+    codec, record = RecordCodec("secret", "job", 1), make_record()
+    before = codec.encode(record)
+    after = codec.encode(Record(dataclasses.replace(record.state, heap=(LARGE, b"step 8")), record.route))
+    assert before[0].digest != after[0].digest
+    assert all(one is other for one, other in zip(before[1:], after[1:], strict=True))
+
+
+@pytest.mark.parametrize("identity", [("other", "job", 1), ("secret", "other", 1), ("secret", "job", 0)])
+def test_record_of_another_job_or_rank_is_rejected(identity):
+    with pytest.raises(RestoreError, match="not signed"):
+        RecordCodec(*identity).decode(encode(make_record()))
+
+
+def test_any_changed_or_missing_byte_is_rejected():
+    data, generator = encode(make_record()), random.Random(1)
+    for at in [*range(0, 420, 7), *(generator.randrange(len(data)) for _ in range(10))]:
+        for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
+            with pytest.raises(RestoreError):
+                RecordCodec("secret", "job", 1).decode(damaged)
