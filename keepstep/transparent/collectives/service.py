@@ -113,7 +113,7 @@ class Collectives:
         """
         if not self._is_installed:
             self._is_installed = True
-            replace_backends(self._create_group, self._supports)
+            replace_backends(self.create_group, self._supports)
             self._reducers.install()
             install()
             atexit.register(self._before_exit, os.getpid())
@@ -132,7 +132,8 @@ class Collectives:
             )
         return backends <= supported
 
-    def _create_group(self, options: Any, pg_options: Any, uses_nccl: bool) -> LoggedGroup:
+    def create_group(self, options: Any, pg_options: Any, uses_nccl: bool) -> LoggedGroup:
+        """Return a new group. torch calls this on its members, with a `_DistributedBackendOptions`."""
         ranks = list(options.global_ranks_in_group) or range(options.group_size)
         with self._log.lock:
             spec = self._table.create(ranks, uses_nccl, pg_options)
@@ -405,9 +406,15 @@ class Collectives:
                 self.misaligned, self._issuer.counts_unlogged = True, False
                 self._ended.set()
 
+    def close(self) -> None:
+        """Stop the background threads, which must not wake up while the interpreter exits."""
+        self._ended.set()
+        if self._issuer.dispatcher is not None:
+            self._issuer.dispatcher.stop()
+        if self._link is not None:
+            self._link.before_exit()
+
     def _before_exit(self, pid: int) -> None:
         if os.getpid() == pid:
-            self._ended.set()
-            if self._link is not None:
-                self._link.before_exit()
+            self.close()
             wait_until_idle()

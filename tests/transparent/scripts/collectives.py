@@ -127,17 +127,22 @@ dist.broadcast(tokens, src=0)
 store = dist.distributed_c10d._get_default_store()
 store.set(f"greeting {rank}", f"from {rank}")
 note(store.get(f"greeting {(rank + 1) % size}"))
-for wrong in (lambda: dist.all_gather([torch.empty(3)] * size, torch.empty(2)), lambda: dist.broadcast(tokens, size)):
+for wrong in (
+    lambda: dist.all_gather([torch.empty(3)] * size, torch.empty(2)),
+    lambda: dist.broadcast(tokens, size),
+):
     try:
         wrong()
     except (RuntimeError, ValueError) as error:
         note(type(error).__name__)
 
 accumulating = DistributedDataParallel(layers(), bucket_cap_mb=0.01)
-static = DistributedDataParallel(layers(), static_graph=True, gradient_as_bucket_view=True, bucket_cap_mb=0.01)
+static = DistributedDataParallel(
+    layers(), static_graph=True, gradient_as_bucket_view=True, bucket_cap_mb=0.01
+)
 choosing = DistributedDataParallel(Branches(), find_unused_parameters=True)
 compressed = DistributedDataParallel(nn.Linear(8, 8))
-compressed.register_comm_hook(None, default_hooks.bf16_compress_hook)
+compressed.register_comm_hook(None, default_hooks.fp16_compress_hook)
 models = nn.ModuleList([accumulating, static, choosing, compressed])
 optimizer = torch.optim.SGD(models.parameters(), lr=0.01, momentum=0.9)
 

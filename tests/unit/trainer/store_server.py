@@ -36,17 +36,17 @@ class StoreServer:
             session.received(data)
         writer.close()
 
+    def dial(self, own: Callable[[socket.socket], None]) -> socket.socket:
+        """Open a connection, for `AgentStore.connect`."""
+        sock = socket.socket(socket.AF_UNIX)
+        own(sock)
+        sock.connect(self._path)
+        return sock
+
     def client(self, prefix: str = "g0/") -> AgentStore:
         """Return a connected client for one rank."""
-
-        def dial(own: Callable[[socket.socket], None]) -> socket.socket:
-            sock = socket.socket(socket.AF_UNIX)
-            own(sock)
-            sock.connect(self._path)
-            return sock
-
         store = AgentStore(prefix)
-        store.connect(dial)
+        store.connect(self.dial)
         return store
 
     def close(self) -> None:

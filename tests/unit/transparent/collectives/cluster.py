@@ -1,0 +1,136 @@
+"""Ranks as threads of the test process, with real gloo groups and a real store."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from keepstep.core.timeouts import Workload
+from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.trainer.distributed.gloo import GlooFabric
+from keepstep.trainer.distributed.registry import GroupRegistry
+from keepstep.transparent.collectives import Collectives
+from keepstep.transparent.collectives.groups import LoggedGroup
+from tests.unit.trainer.store_server import StoreServer
+
+DEADLINE_S = 30.0
+
+
+class Rank:
+    """One worker. `world` is its default group, and `diverged` lists what `on_diverged` was called with."""
+
+    def __init__(self, server: StoreServer, rank: int, size: int, shard: str) -> None:
+        self.rank = rank
+        self.session: Any = SimpleNamespace(
+            worker=rank,
+            lock=threading.Condition(threading.RLock()),
+            groups=GroupRegistry(size),
+            segment=SimpleNamespace(workload=Workload(), collectives=0),
+            link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
+            machine=SimpleNamespace(shard=shard),
+            directory=SimpleNamespace(dial_store=lambda _: server.dial),
+            store=None,
+            fabric=None,
+            local_barrier=None,
+            released=False,
+            retired_stores=[],
+            log=print,
+        )
+        self.collectives = Collectives(self.session)
+        self.diverged: list[str] = []
+        self.collectives.on_diverged = self.diverged.append
+        self.world: LoggedGroup
+
+    def new_group(self, ranks: Sequence[int]) -> LoggedGroup:
+        options = SimpleNamespace(
+            global_ranks_in_group=list(ranks), group_rank=ranks.index(self.rank), group_id="group"
+        )
+        return self.collectives.create_group(options, None, False)
+
+    def commit(self, *, final: bool = False) -> bool:
+        """Pass a commit point, and return whether that was possible."""
+        if not self.collectives.wait_idle() or self.collectives.barrier(0, final=final) is None:
+            return False
+        self.collectives.commit()
+        return True
+
+
+class Cluster:
+    """A job that has passed its first commit point. Ranks with equal `shards` are replicas."""
+
+    def __init__(self, folder: Path, shards: Sequence[str]) -> None:
+        self._server = StoreServer(folder)
+        self._shards = shards
+        self._threads = ThreadPoolExecutor(32, thread_name_prefix="keepstep-test")
+        self._number = -1
+        self.ranks = [Rank(self._server, rank, len(shards), shard) for rank, shard in enumerate(shards)]
+        self._connect()
+        self.each(self._create_world)
+        self.commit()
+
+    def start(self, work: Callable[..., Any], *arguments: Any) -> Future[Any]:
+        return self._threads.submit(work, *arguments)
+
+    def each(self, work: Callable[[Rank], Any], ranks: Sequence[int] | None = None) -> list[Any]:
+        """Run `work` on the ranks at the same time, and return its results."""
+        chosen = self.ranks if ranks is None else [self.ranks[rank] for rank in ranks]
+        return [future.result(DEADLINE_S) for future in [self.start(work, rank) for rank in chosen]]
+
+    def commit(self) -> None:
+        assert all(self.each(Rank.commit))
+        self._states = [rank.collectives.state() for rank in self.ranks]
+
+    def replace(self, *lost: int, setup: Callable[[Rank], Any] = lambda rank: None) -> ReplayPlan:
+        """Replace ranks by workers that have run `setup` alone, and start the replay if no rank must restart."""
+        self._disconnect()
+        for number in lost:
+            rank = self.ranks[number] = Rank(self._server, number, len(self.ranks), self._shards[number])
+            rank.session.groups.set_state(solo=True)
+            self._create_world(rank)
+            setup(rank)
+            rank.collectives.load_state(self._states[number])
+            rank.collectives.go_live()
+        generation = self._connect()
+        plan, *others = self.each(
+            lambda one: one.collectives.agree(generation, 1, keeps=one.rank not in lost)
+        )
+        assert all(other == plan for other in others)
+        for rank in () if plan.restart else self.ranks:
+            rank.collectives.start_replay(plan)
+        return plan
+
+    def _create_world(self, rank: Rank) -> None:
+        rank.world = rank.new_group(range(len(self.ranks)))
+
+    def _connect(self) -> Any:
+        self._number += 1
+        generation = SimpleNamespace(
+            number=self._number, ranks=range(len(self.ranks)), rank_of=lambda one: one
+        )
+        for rank in self.ranks:
+            rank.session.store = self._server.client(f"g{self._number}/")
+            rank.session.fabric = GlooFabric("127.0.0.1")
+        self.each(lambda rank: rank.collectives.connect(generation))
+        for rank in self.ranks:
+            rank.session.groups.set_state(poisoned=False)
+        return generation
+
+    def _disconnect(self) -> None:
+        for rank in self.ranks:
+            rank.session.groups.set_state(poisoned=True)
+        for rank in self.ranks:
+            rank.collectives.disconnect()
+            rank.session.store.close()
+        self._retired = [*getattr(self, "_retired", ()), *self.ranks]
+
+    def close(self) -> None:
+        self._disconnect()
+        for rank in self._retired:
+            rank.session.released = True
+            rank.collectives.close()
+        self._threads.shutdown()
+        self._server.close()
