@@ -1,0 +1,150 @@
+"""Continues a TensorBoard run: the replacement adds an event file to the lost rank's directory.
+
+Writers that are created in the sandbox or by a restore are dormant: they have no file and no thread until they
+get an event outside the sandbox.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import inspect
+import os
+import struct
+import weakref
+from collections.abc import Hashable
+from typing import Any
+
+from keepstep.transparent import sandbox
+from keepstep.transparent.sandbox.patches import Patches
+from keepstep.transparent.snapshot import Rule, register_rule
+
+_HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
+_MAX_TAIL_BYTES = 64 << 20
+
+
+class _Writer:
+    """What is known about one `EventFileWriter`."""
+
+    def __init__(self, arguments: tuple[Any, ...]) -> None:
+        self.arguments = arguments  # of its constructor
+        self.folder: str = arguments[0]
+        self.opened = self.closed = self.changed = False
+        self.size_bytes = 0  # at the last commit point
+        self.repeated: collections.Counter[Hashable] = (
+            collections.Counter()
+        )  # events that the run has already
+
+
+class TensorBoard:
+    """Patches `EventFileWriter`, which PyTorch, Transformers and Lightning all write through."""
+
+    def __init__(self, module: Any, patches: Patches) -> None:
+        cls = module.EventFileWriter
+        self._parse = module.event_pb2.Event.FromString
+        self._construct, self._signature = cls.__init__, inspect.signature(cls.__init__)
+        self._writers: weakref.WeakKeyDictionary[Any, _Writer] = weakref.WeakKeyDictionary()
+        patches.method(cls, "__init__", self._init)
+        patches.method(cls, "add_event", self._add_event)
+        patches.method(cls, "flush", self._flush)
+        patches.method(cls, "close", self._close)
+        register_rule(cls, _WriterRule(self._writers))
+
+    def _init(self, original: Any, obj: Any, *args: Any, **kwargs: Any) -> None:
+        bound = self._signature.bind(obj, *args, **kwargs)
+        bound.apply_defaults()
+        writer = self._writers[obj] = _Writer((os.fspath(bound.args[1]), *bound.args[2:]))
+        obj._logdir = writer.folder
+        if not sandbox.active():
+            self._open(obj, writer)
+        elif "://" not in writer.folder:
+            os.makedirs(writer.folder, exist_ok=True)
+
+    def _open(self, obj: Any, writer: _Writer) -> None:
+        if not writer.opened:
+            writer.opened = True
+            self._construct(obj, *writer.arguments)
+
+    def _add_event(self, original: Any, obj: Any, event: Any) -> None:
+        if (writer := self._writers.get(obj)) is not None:
+            if sandbox.active():
+                return
+            self._open(obj, writer)
+            if writer.repeated and writer.repeated[key := _key(event)] > 0:
+                writer.repeated[key] -= 1
+                return
+            writer.changed = True
+        original(obj, event)
+
+    def _flush(self, original: Any, obj: Any) -> None:
+        if (writer := self._writers.get(obj)) is None or writer.opened:
+            original(obj)
+
+    def _close(self, original: Any, obj: Any) -> None:
+        self._flush(original, obj)
+        if (writer := self._writers.get(obj)) is not None:
+            writer.closed = True
+
+    def capture(self) -> tuple[Any, ...]:
+        """Flush the local files that have new events, and return their directories, names and sizes."""
+        files = []
+        for obj, writer in list(self._writers.items()):
+            writer.repeated.clear()
+            if writer.opened and not writer.closed and "://" not in writer.folder:
+                if writer.changed:
+                    writer.changed = False
+                    obj.flush()
+                    with contextlib.suppress(OSError):
+                        writer.size_bytes = os.path.getsize(obj._file_name)
+                files.append((writer.folder, obj._file_name, writer.size_bytes))
+        return tuple(files)
+
+    def restore(self, state: tuple[Any, ...]) -> None:
+        """Prepare to skip the events that the lost rank wrote after the commit point."""
+        for folder, path, size_bytes in state:
+            repeated = collections.Counter(map(_key, self._read(path, size_bytes)))
+            # Newest first: a writer that the restore has created takes precedence over the warm-up's.
+            for obj, writer in reversed(list(self._writers.items())):
+                if writer.folder == folder and not writer.opened and not writer.closed:
+                    self._open(obj, writer)
+                    writer.repeated = repeated
+                    break
+
+    def _read(self, path: str, offset: int) -> list[Any]:
+        """Return the complete events from `offset` on."""
+        try:
+            with open(path, "rb") as file:
+                file.seek(offset)
+                data = file.read(_MAX_TAIL_BYTES)
+        except OSError:
+            return []
+        events, start = [], 0
+        while start + _HEADER.size <= len(data):
+            end = start + _HEADER.size + _HEADER.unpack_from(data, start)[0]
+            if end + _FOOTER_BYTES > len(data):
+                break
+            events.append(self._parse(data[start + _HEADER.size : end]))
+            start = end + _FOOTER_BYTES
+        return events
+
+
+def _key(event: Any) -> Hashable:
+    return event.step, event.WhichOneof("what"), tuple(value.tag for value in event.summary.value)
+
+
+class _WriterRule(Rule):
+    def __init__(self, writers: weakref.WeakKeyDictionary[Any, _Writer]) -> None:
+        self._writers = writers
+
+    def applies(self, obj: Any) -> bool:
+        return obj in self._writers
+
+    def capture(self, obj: Any) -> object:
+        return self._writers[obj].arguments
+
+    def create(self, cls: type, state: Any, existing: Any | None) -> object:
+        obj: Any = object.__new__(cls) if existing is None else existing
+        self._writers.pop(obj, None)
+        writer = self._writers[obj] = _Writer(state)
+        obj._logdir = writer.folder
+        return obj
