@@ -54,6 +54,7 @@ class Worker:
         set_rank_environment(self._rank)
 
         tensors, collectives = TensorState(session), Collectives(session)
+        tensors.inject(faults)
         script = self._script = ScriptState(Heap(tensors), tensors, collectives)
         session.checks.on_disabled = self._stop_protecting
         if session.groups.observing:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from keepstep.transparent.tensors.findings import NoReplica
 from keepstep.transparent.tensors.state import TensorState, install
 
-__all__ = ["TensorState", "install"]
+__all__ = ["NoReplica", "TensorState", "install"]

@@ -2,94 +2,345 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+import functools
+import time
+import weakref
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from torch import Tensor, UntypedStorage
+import torch
+from torch import Tensor, UntypedStorage, nn
 from torch.optim import Optimizer
 
+from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
-from keepstep.trainer.recovery.recovery import TransferResult
-from keepstep.transparent.problems import Problem
+from keepstep.errors import ProtectionError
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.recovery.recovery import TransferResult, report_inexact
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.transfer import Manifest, TransferCancelledError, TransferError
+from keepstep.transfer.pinned import Buffer
+from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.tensors import memory, optimizers, pages
+from keepstep.transparent.tensors.capture import Capture, Capturer
+from keepstep.transparent.tensors.download import Connection, verify
+from keepstep.transparent.tensors.holdings import Holdings, Update, used_generators
+from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
+from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
+from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
 
 if TYPE_CHECKING:
+    from keepstep.trainer.distributed.store import AgentStore
+    from keepstep.trainer.runtime.faults import Faults
     from keepstep.trainer.runtime.session import Session
 
+SMALL_BYTES = 4 << 10  # a smaller CPU storage is its own description
+_ATTEMPTS = 3  # per source, which makes a new offer whenever its script spoils one
 
+_states: weakref.WeakSet[TensorState] = weakref.WeakSet()
+
+
+@functools.cache
 def install() -> None:
-    """Start tracking optimizers and wrappers. Call before the script builds any. Idempotent."""
+    """Start tracking optimizers, wrappers and loaded weights. Call before the script builds anything."""
+    optimizers.track_optimizers()
+    original = nn.Module.load_state_dict
+
+    @functools.wraps(original)
+    def load_state_dict(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            for state in _states:
+                state.preserve(self)
+        return original(self, *args, **kwargs)
+
+    nn.Module.load_state_dict = load_state_dict  # type: ignore[method-assign]
 
 
 class TensorState:
-    """The tensors of one worker."""
+    """The tensors of one worker. Methods run on the training thread, or while it waits, unless noted."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
+        self._commit_points = optimizers.CommitPoints()
+        self._holdings = Holdings()
+        self._source = Source(session, self._holdings)
+        self.peers = Peers(session)
+        self._capturer = Capturer(self._holdings, self._commit_points, self.peers)
+        self._capture: Capture | None = None  # from `before_capture` to the update
+        self._update: Update | None = None  # during an update
+        self._generators: dict[str, Any] = {}
+        self._restore: Restore | None = None
+        self._received = False
+        self._unverified: tuple[int, str, list[str]] | None = None  # source, its address, and regions
+        self._on_chunk: Callable[[], None] = lambda: None
+        _states.add(self)
+
+    def inject(self, faults: Faults) -> None:
+        """Let `faults` fire during transfers."""
+        self._source.on_chunk = faults.as_source
+        self._on_chunk = functools.partial(faults.at, "transfer_target")
+
+    # ---- optimizers and replicas ----------------------------------------------------------------
 
     def is_commit_point(self, optimizer: Optimizer) -> bool:
-        """Return whether `optimizer.step()` is a commit point."""
-        raise NotImplementedError
+        """Return whether `optimizer.step()` is a commit point. The first answer for an optimizer stands."""
+        self._leave_waypoint()
+        return self._commit_points.includes(optimizer)
 
     def optimizer_key(self, optimizer: Optimizer) -> int:
-        """Return the optimizer's creation ordinal."""
-        raise NotImplementedError
+        """Return the optimizer's creation order."""
+        return optimizers.key_of(optimizer)
 
     def shard(self) -> str:
         """Return a string that is equal exactly on replicas. Any thread."""
-        raise NotImplementedError
+        return self.peers.shard()
 
-    def before_capture(self, optimizer: Optimizer | None) -> None:
-        """Call before each `Heap.capture`. `optimizer` is None at the exit barrier."""
-        raise NotImplementedError
+    def before_rendezvous(self, store: AgentStore) -> None:
+        """Publish the replica sets to a new generation."""
+        self.peers.publish(store)
+
+    def after_rendezvous(self, store: AgentStore) -> None:
+        """Learn the replica sets from the other members."""
+        self.peers.adopt(store)
+
+    @property
+    def layout(self) -> Layout | None:
+        """The optimizers' storages after the last update."""
+        return self._holdings.retention.layout
+
+    # ---- commit points --------------------------------------------------------------------------
+
+    def before_capture(self, optimizer: Optimizer) -> None:
+        """Call before each `Heap.capture`."""
+        self._leave_waypoint()
+        self._restore = None
+        with self._holdings.lock:
+            self._capture = self._capturer.begin(optimizer)
+            stand_ins = self._holdings.gradients.stand_ins(self._capturer.stepping)
+        if stand_ins:
+            report_inexact(self._session, f"the gradients of {list_names(stand_ins)} were lost")
 
     def after_capture(self) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
-        """Return the pages that belong to the capture, and what cannot be restored."""
-        raise NotImplementedError
+        """Return the pages that belong to the capture, and what cannot be restored. A warm-up has none."""
+        assert self._capture is not None
+        if self._session.warming_up and not self._received:
+            self._capturer.abandon()
+            return (), ()
+        return self._capturer.finish(self._capture)
+
+    @staticmethod
+    def differences(first: Sequence[bytes], second: Sequence[bytes]) -> list[str]:
+        """Describe how two results of `after_capture` for the same commit point differ."""
+        return pages.differences(first, second)
 
     def before_update(self, optimizer: Optimizer) -> None:
         """Call after the commit barrier. Withdraws any offer."""
-        raise NotImplementedError
+        holdings, capture = self._holdings, self._capture
+        with holdings.lock:
+            self._source.close_step()
+            holdings.update = self._capture = self._update = self._unverified = None
+            holdings.gradients.release()
+            holdings.retention.release(keep_layout=self._capturer.release())
+            if capture is not None and capture.digests:
+                holdings.slots.hold()
+                before = {owner: {**tree, "state": {}} for owner, tree in capture.values.trees.items()}
+                self._update, self._generators = Update(capture.digests, before=before), rng.capture()
 
     def after_update(self, optimizer: Optimizer) -> None:
         """Call right after the update, before `BlockEnded`."""
-        raise NotImplementedError
+        update, self._update = self._update, None
+        if update is None:
+            return
+        update.generators = used_generators(self._generators)
+        with self._holdings.lock:
+            update.after, layout = self._capturer.survey(updated=True)
+            self._holdings.retain(update, layout, self._capturer.stepping)
+        self.peers.contribute(layout)
+
+    def preserve(self, module: nn.Module) -> None:
+        """Copy a module's trained parameters, which the script is about to overwrite."""
+        with self._holdings.lock:
+            if self._holdings.update is not None and not self._session.groups.observing:
+                parts = map(local_of, module.parameters())
+                self._holdings.retention.preserve(
+                    [id(one.untyped_storage()) for one in parts if has_storage(one)]
+                )
+
+    # ---- StorageStore ---------------------------------------------------------------------------
 
     def named(self) -> Mapping[int, Hashable]:
         """Return the names of the objects that the heap must not enter, by id."""
-        raise NotImplementedError
+        if self._restore is not None:
+            return {id(state): name for name, state in self._restore.states.items()}
+        return self._capturer.states
 
     def resolve(self, name: Any) -> object:
         """Return this process's object for a name from `named`."""
-        raise NotImplementedError
+        assert self._restore is not None
+        return self._restore.resolve(name)
 
     def owns_gradient(self, tensor: Tensor) -> bool:
         """Return whether the heap must leave `tensor.grad` alone. Other gradients are ordinary heap state."""
-        raise NotImplementedError
+        if self._restore is None:
+            layout = self._capturer.layout
+            return layout is not None and id(tensor) in layout.parameter_ids
+        local = local_of(tensor)
+        description = has_storage(local) and self._restore.binder.descriptions.get(
+            id(local.untyped_storage())
+        )
+        return bool(description) and "/params/" in description[1] and tensor.requires_grad
 
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
-        """Return a small value, made of tuples, str, int and bytes, from which `materialize` gets the storage."""
-        raise NotImplementedError
+        """Return a small plain value from which `materialize` gets the storage."""
+        layout, restore, key = self._capturer.layout, self._restore, id(storage)
+        slots = self._holdings.slots
+        if restore is not None:  # the heap is checking its work
+            if key in restore.binder.descriptions:
+                return restore.binder.descriptions[key]
+            if (entry := slots.find(storage)) is not None:
+                return entry.description
+        elif layout is not None and (region := layout.by_storage.get(key)) is not None:
+            return region.description
+        size_bytes, device_type = storage.nbytes(), storage.device.type
+        if not size_bytes or device_type == "meta":
+            return ("empty", size_bytes, device_type)
+        # A gradient needs a slot, so that it can be attached to the restored storage.
+        if (
+            size_bytes <= SMALL_BYTES
+            and device_type == "cpu"
+            and key not in self._holdings.gradients.storages
+        ):
+            return ("bytes", memory.host_memory(storage.data_ptr(), size_bytes).tobytes())
+        if restore is not None or not self._capturer.active:
+            entry = slots.find(storage)
+            return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
+        return slots.reach(storage, tensor).description
 
     def materialize(self, description: Any, existing: UntypedStorage | None) -> UntypedStorage:
         """Return the storage for a description. Its contents may arrive later, in `receive`."""
-        raise NotImplementedError
+        assert self._restore is not None
+        return self._restore.materialize(description, existing)
+
+    # ---- as a source ----------------------------------------------------------------------------
 
     def offer(self, action: ServeState) -> None:
-        """Serve the state as it was right after the last update. Any thread; does not block."""
-        raise NotImplementedError
+        """Serve the state as it was right after the last update. Any thread; the script may be running."""
+        self._source.offer(action)
 
     def withdraw(self) -> None:
         """Stop serving. Any thread."""
-        raise NotImplementedError
+        self._source.withdraw()
 
-    def begin_restore(self, pages: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
+    def export(self) -> tuple[Manifest, list[Buffer]]:
+        """Return what `offer` would serve, for `receive_from`. The buffers may be the script's live memory."""
+        return self._source.export()
+
+    # ---- as a replacement -----------------------------------------------------------------------
+
+    def begin_restore(self, record: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
         """Call before `Heap.restore`. `final` is False for a waypoint, which no `receive` follows."""
-        raise NotImplementedError
+        holdings = self._holdings
+        self._restore = restore = Restore(pages.decode(record), optimizer, holdings.slots, final=final)
+        holdings.slots, self._capture = restore.slots, None
+        self._capturer.resume(restore.record.facts)
+        optimizers.continue_numbering(restore.record.facts["optimizers"])
+
+    def _adopt_optimizers(self, restore: Restore) -> dict[int, Optimizer]:
+        states = {ordinal: state for (_, ordinal, position), state in restore.states.items() if not position}
+        stepping = {restore.record.header["stepping"]: restore.optimizer}
+        self._commit_points.adopt(restore.record.facts["optimizers"], states, stepping)
+        return self._commit_points.alive()
+
+    def _leave_waypoint(self) -> None:
+        if self._restore is not None and not self._restore.final:
+            self._adopt_optimizers(self._restore)
+            self._restore = None
 
     def receive(self, action: ReceiveState) -> TransferResult:
-        """Receive the replica's tensors. Dispatches `CopyStarted`; the caller dispatches `CopyCompleted`."""
-        raise NotImplementedError
+        """Receive a replica's tensors, after `Heap.restore`. May be repeated in a later generation.
+
+        Raises:
+            RestoreError: If no replica has a valid copy. Errors of the transfer and the store propagate.
+        """
+        session, lineage = self._session, action.recovery_plan.lineage
+        store, generation = session.store, session.machine.generation
+        if lineage is None or store is None or generation is None:
+            raise ProtectionError("asked to receive state without a target")
+        started_s, key = time.monotonic(), state_key(session, lineage.digest)
+        # A donor has stopped right after its update only in a planned generation.
+        turn = session.worker % max(1, len(action.sources))
+        sources = [*action.sources[turn:], *action.sources[:turn]]
+        sources.sort(key=lambda worker: (worker in generation.donors) != generation.planned)
+        errors: list[Exception] = [ProtectionError("the recovery plan has no source")]
+        for source in sources[:MAX_SOURCES]:
+            address = store.get_within(f"serve/{source}", timeout_s(session, "offer")).decode()
+            try:
+                copied = self._copy(address, key, confirm=True)
+            except TransferCancelledError:
+                raise
+            except (RestoreError, TransferError) as error:
+                errors.append(error)
+                continue
+            if source in generation.ranks and (copied.unguarded or self._holdings.slots.held):
+                self._unverified = (source, address, copied.unguarded)
+            for reason in copied.inexact:
+                session.protected.mark_inexact(reason, once=True)
+            return TransferResult(
+                copied.size_bytes, time.monotonic() - started_s, (source,), not copied.inexact
+            )
+        # A source that failed may still have a valid copy in the next generation.
+        raise next((error for error in errors if isinstance(error, TransferError)), errors[-1])
+
+    def receive_from(self, addresses: Sequence[str], key: str) -> TransferResult:
+        """Like `receive`, from a server that offers a result of `export` under `key`."""
+        started_s = time.monotonic()
+        copied = self._copy(addresses[0], key, confirm=False)
+        return TransferResult(copied.size_bytes, time.monotonic() - started_s, (), not copied.inexact)
+
+    def _copy(self, address: str, key: str, *, confirm: bool) -> Copied:
+        session, restore, holdings = self._session, self._restore, self._holdings
+        assert restore is not None
+        connection = Connection(session, address, session.copying.is_set)
+        connection.on_chunk = self._on_chunk
+        alive, limit_s = self._adopt_optimizers(restore), timeout_s(session, "offer")
+        for attempts_left in reversed(range(_ATTEMPTS)):
+            try:
+                with torch.no_grad():
+                    copied, serial = restore.copy_from(connection, key, limit_s, alive, holdings.gradients)
+                if confirm:
+                    connection.notify(key, serial)
+                if copied.torn:
+                    raise TransferError("the replica's script wrote a tensor during the transfer")
+                break
+            except TransferError:
+                if not attempts_left or session.copying.is_set():
+                    raise
+        if not self._received and (reason := advance_generators(copied.update.generators)):
+            copied.inexact.append(reason)
+        with holdings.lock:
+            holdings.retention.volatile.update(copied.volatile)
+            holdings.slots.settle()
+            holdings.slots.hold()
+            stepped = optimizers.updated_by(restore.optimizer)
+            holdings.retain(copied.update, copied.layout, stepped, copied.missing)
+        self._received = True
+        return copied
 
     def verify_recovery(self) -> str:
-        """Return "" or why the last recovery was inexact. Cheap if there was none."""
-        raise NotImplementedError
+        """Return "" or why the last recovery was inexact. Every rank calls this at the next commit point."""
+        holdings, unverified, self._unverified = self._holdings, self._unverified, None
+        self._source.reach_commit_point()
+        reasons = []
+        if unverified is not None and (layout := self.layout) is not None:
+            source, address, names = unverified
+            wanted = set() if layout.resized() else set(names)
+            own = {one.name: one.data for one in layout.regions if one.name in wanted}
+            reasons.append(verify(self._session, source, address, own))
+        with holdings.lock:
+            misused = holdings.gradients.take_misused()
+        if misused:
+            reasons.append(
+                f"the script used the gradients of {list_names(misused)}, which its replica had discarded"
+            )
+        return "; ".join(filter(None, reasons))

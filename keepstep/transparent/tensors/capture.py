@@ -1,0 +1,186 @@
+"""This package's share of a snapshot: the pages, the digests that identify replicas, and the problems."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.trainer.state.shard import shard_identity
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.tensors import findings, memory, pages
+from keepstep.transparent.tensors.holdings import Holdings
+from keepstep.transparent.tensors.layout import Layout, Values
+from keepstep.transparent.tensors.memory import Reading
+from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of, updated_by
+from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.slots import Entry
+
+
+@dataclass(slots=True)
+class Capture:
+    """The optimizers at one commit point. `digests` is empty until the capture is complete."""
+
+    ordinal: int
+    values: Values
+    layout: Layout
+    gradient_samples: Reading
+    digests: dict[str, int] = field(default_factory=dict)
+
+
+class Capturer:
+    """Runs the captures of one worker.
+
+    Attributes:
+        active: Whether the heap is being captured.
+        layout: The storages at the last survey.
+        states: The names of the optimizers' `state` objects at the last survey, by id.
+        stepping: The ids of the parameters that this commit point's update changes.
+    """
+
+    def __init__(self, holdings: Holdings, commit_points: CommitPoints, peers: Peers) -> None:
+        self.active = False
+        self.states: dict[int, Any] = {}
+        self.stepping: set[int] = set()
+        self._holdings = holdings
+        self._commit_points = commit_points
+        self._peers = peers
+        self.layout: Layout | None = None
+        self._addresses: list[int] = []
+        self._updates_in_place = True
+        self._facts = b""
+        self._announced: tuple[dict[str, int], list[tuple[Entry, str]]] = ({}, [])
+        self._differences: tuple[Problem, ...] = ()  # found by the last comparison with a replica
+
+    def survey(self, *, updated: bool = False) -> tuple[Values, Layout]:
+        """Return the optimizers' current values and storages."""
+        values, layout = Values(self._commit_points.alive()), self.layout
+        if layout is None or not layout.covers(values):
+            self.layout = Layout(values)
+            self._holdings.slots.forget(self.layout.by_storage)
+        assert self.layout is not None
+        self.states = values.states
+        if updated:
+            self._updates_in_place = self.layout.addresses == self._addresses
+        self._addresses = self.layout.addresses
+        return values, self.layout
+
+    def release(self) -> bool:
+        """Call before an update. Returns whether the layout is kept.
+
+        It is not if updates replace their tensors: it would keep the old ones alive next to the new ones.
+        """
+        if not self._updates_in_place:
+            self.layout = None
+        return self._updates_in_place
+
+    def begin(self, optimizer: Optimizer) -> Capture:
+        holdings = self._holdings
+        ordinal, first = self._commit_points.note_step(optimizer)
+        self.stepping = updated_by(optimizer)
+        if first:
+            holdings.retention.check_closely()
+        if not self._peers.structure:
+            self._peers.structure = shard_identity(
+                {str(at): one for at, one in enumerate(parameters_of(optimizer))}
+            )
+        values, layout = self.survey()
+        holdings.slots.begin()
+        self.active = True
+        return Capture(ordinal, values, layout, holdings.gradients.before_capture(layout.parameters))
+
+    def abandon(self) -> None:
+        """End a capture without pages."""
+        self.active = False
+        self._holdings.slots.end()
+        self._holdings.gradients.end_capture()
+
+    def finish(self, capture: Capture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
+        holdings, peers = self._holdings, self._peers
+        peers.poll()
+        self._compare()
+        due = peers.is_due()
+        with holdings.lock:
+            try:
+                slots, layout = holdings.slots, capture.layout
+                gradients = holdings.gradients.for_snapshot(self.stepping, self._slot_of)
+                samples = memory.sample(layout.views)
+                review = holdings.retention.start_review(layout, samples)
+                memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
+                holdings.retention.review(review)
+                digests = layout.digests(samples.values) | holdings.gradients.digests(self.stepping)
+                compared = slots.comparable() if due else []
+                slot_pages = slots.finish_reading(compared)
+            finally:
+                self.abandon()
+            self._facts = pages.to_page(self._describe(), self._facts)
+        capture.digests = digests
+        if due:
+            self._announced = (digests, [(entry, entry.fingerprint) for entry in compared])
+            needed = sorted(holdings.gradients.needed)
+            peers.announce(
+                {"digests": digests, "contents": [one.fingerprint for one in compared], "needed": needed}
+            )
+        header = pages.to_page(
+            {
+                "stepping": capture.ordinal,
+                "digests": digests,
+                "gradients": gradients,
+                "next_slot": slots.next_slot,
+            }
+        )
+        return (header, self._facts, *slot_pages), self._problems(capture)
+
+    def _slot_of(self, tensor: Tensor, include: bool) -> int | None:
+        slots, storage = self._holdings.slots, tensor.untyped_storage()
+        entry = slots.reached(storage)
+        if entry is None and include and storage.nbytes():
+            entry = slots.reach(storage, tensor)
+        return None if entry is None else entry.slot
+
+    def _describe(self) -> dict[str, Any]:
+        holdings = self._holdings
+        return {
+            "optimizers": self._commit_points.describe(),
+            "volatile": sorted(holdings.retention.volatile),
+            "needed": sorted(holdings.gradients.needed),
+            "carried": sorted(holdings.gradients.carried),
+        }
+
+    def resume(self, facts: dict[str, Any]) -> None:
+        """Take on what the worker of a snapshot had learned."""
+        holdings = self._holdings
+        holdings.retention.volatile.update(facts["volatile"])
+        holdings.gradients.needed.update(facts["needed"])
+        holdings.gradients.carried.update(facts["carried"])
+        self.layout = None
+
+    def _compare(self) -> None:
+        """Compare the previous snapshot with a replica's, if both were announced."""
+        collected = self._peers.collect()
+        if collected is None:
+            return
+        (rank, theirs), (digests, entries) = collected, self._announced
+        found: list[Problem] = []
+        differing = {key for key, value in digests.items() if theirs["digests"].get(key, value) != value}
+        if differing - {"update", "waiting"}:
+            found.append(findings.diverged("parameters or optimizer state", rank))
+        elif "update" in differing:
+            found.append(findings.diverged("gradients", rank))
+        contents = set(theirs["contents"])
+        with self._holdings.lock:
+            self._holdings.gradients.needed.update(theirs["needed"])
+            lost = self._holdings.slots.note_comparison([(one, name in contents) for one, name in entries])
+        if lost:
+            found.append(findings.unshared(lost, rank))
+        self._differences, self._announced = tuple(found), ({}, [])
+
+    def _problems(self, capture: Capture) -> tuple[Problem, ...]:
+        found = [findings.unsupported(path, name) for path, name in capture.layout.unsupported[:1]]
+        found += [findings.unsupported("state", name) for name in capture.values.unsupported[:1]]
+        own = self._peers.own
+        if own is not None and len(own["ranks"]) == 1:
+            found.append(findings.alone(own["split_by"]))
+        return (*found, *self._differences)

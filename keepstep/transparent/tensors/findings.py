@@ -1,0 +1,50 @@
+"""The problems that this package reports."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from keepstep.core.replicas.comparison import list_names
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.tensors.slots import INLINE_BYTES, Entry
+
+
+class NoReplica(Problem):
+    """No other rank holds this state. The snapshot can still be restored from this worker, as in a migration."""
+
+    __slots__ = ()
+
+
+def alone(split_by: Sequence[str]) -> NoReplica:
+    detail = f" ({list_names(split_by)} differs)" if split_by else ""
+    return NoReplica(
+        "optimizer",
+        f"no other rank holds the same parameters and optimizer state{detail}",
+        "Run at least two data-parallel replicas, for example with DDP or HSDP instead of full sharding or ZeRO.",
+    )
+
+
+def diverged(what: str, rank: int) -> NoReplica:
+    return NoReplica(
+        "optimizer",
+        f"its {what} differ from those of rank {rank}, which was its replica",
+        "Reduce all gradients before the update, and give parameters that differ by rank an optimizer of their own.",
+    )
+
+
+def unshared(entries: Sequence[Entry], rank: int) -> NoReplica:
+    size_mb = sum(entry.size_bytes for entry in entries) / 1e6
+    return NoReplica(
+        list_names([entry.label for entry in entries]),
+        f"{size_mb:.0f} MB of changing tensors differ from those of rank {rank} and exceed the "
+        f"{INLINE_BYTES >> 20} MiB that a snapshot holds",
+        "Keep them equal on all ranks, or delete them before optimizer.step() if they are no longer needed.",
+    )
+
+
+def unsupported(path: str, type_name: str) -> Problem:
+    return Problem(
+        f"optimizer {path}",
+        f"a {type_name} cannot be copied from a replica",
+        "Use an optimizer whose parameters and state are dense tensors or DTensors.",
+    )

@@ -1,0 +1,322 @@
+"""Make the gradients that outlive an update available to a replacement, without keeping those that are dead.
+
+Nearly all scripts discard their gradients after the update. To notice the others, each large gradient is
+*watched*: it gets a subclass whose first use copies it. A replacement gets watched zeros for the gradients that
+its replica has discarded, so it notices if it needs one after all.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+import zlib
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage
+from torch.distributed.tensor import DTensor
+from torch.utils import _foreach_utils
+from torch.utils._pytree import tree_leaves
+
+from keepstep.trainer.replicas.checksums import as_bytes
+from keepstep.trainer.state.tensors import dtype_named, in_memory_order
+from keepstep.transparent.tensors import memory, retention
+from keepstep.transparent.tensors.layout import distribute, has_storage, local_of, placement_of
+from keepstep.transparent.tensors.memory import Geometry
+
+_METADATA = frozenset(
+    """
+    _backward_hooks _base _is_view _is_zerotensor _version detach_ device dim dtype element_size get_device
+    grad grad_dtype grad_fn is_complex is_conj is_contiguous is_cpu is_cuda is_floating_point is_inference is_leaf
+    is_meta is_mkldnn is_neg is_nested is_quantized is_sparse itemsize layout names nbytes ndim numel
+    requires_grad requires_grad_ retains_grad shape size storage_offset stride
+    """.split()  # noqa: SIM905
+)
+_CLEARING = frozenset({"zero_", "_foreach_zero_"})
+
+_watchers: weakref.WeakValueDictionary[int, _Gradient] = weakref.WeakValueDictionary()  # by the tensor's id
+
+
+@torch._disable_dynamo
+def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    name = getattr(func, "__name__", "")
+    if name in ("__get__", "__set__"):
+        name = getattr(func.__self__, "__name__", "")
+    if name in _METADATA:
+        with torch._C.DisableTorchFunctionSubclass():
+            return func(*args, **(kwargs or {}))
+    for value in tree_leaves((args, kwargs)):
+        if _unwatch(value) and (kept := _watchers.pop(id(value), None)) is not None:
+            kept.owner.note_use(kept, read=name not in _CLEARING)
+    with torch._C.DisableTorchFunctionSubclass():
+        return func(*args, **(kwargs or {}))
+
+
+@functools.cache
+def _watched_class(base: type) -> type:
+    watched = type(base.__name__, (base,), {"__slots__": (), "__torch_function__": classmethod(_intercept)})
+    _bases[watched] = base
+    # Gradient clipping chooses its kernels, and so its rounding, by the exact class.
+    _foreach_utils._foreach_supported_types.append(watched)
+    return watched
+
+
+_bases: dict[type, type] = {}
+
+
+def _unwatch(value: Any) -> bool:
+    base = _bases.get(type(value))
+    if base is not None:
+        value.__class__ = base
+    return base is not None
+
+
+def _dense(gradient: Tensor) -> Tensor | None:
+    """Return the local elements in memory order, or None if they are not one block of memory."""
+    local = local_of(gradient)
+    if type(local) is Tensor and local.layout is torch.strided and local.is_contiguous():
+        return local
+    if not has_storage(local):
+        return None
+    local = in_memory_order(local.detach())
+    return local if local.is_contiguous() else None
+
+
+def _version(gradient: Tensor) -> int:
+    with torch._C.DisableTorchFunctionSubclass():
+        return gradient._version + (local_of(gradient)._version if isinstance(gradient, DTensor) else 0)
+
+
+@dataclass(slots=True, weakref_slot=True)
+class _Gradient:
+    """A gradient after the update."""
+
+    owner: Gradients
+    name: str
+    parameter: Tensor
+    reference: weakref.ref[Tensor]
+    dtype: torch.dtype
+    version: int = 0
+    copy: Tensor | None = None
+    watched: bool = False
+    missing: bool = False  # zeros stand in for it
+
+
+class Gradients:
+    """The gradients of the commit-point optimizers' parameters, by the parameters' names.
+
+    Attributes:
+        needed: Names of the gradients that the script uses after an update. They are always copied.
+        carried: Names of those that it uses after another optimizer's update. They may not be reduced yet, so
+            they go into the snapshot.
+    """
+
+    def __init__(self, lock: threading.RLock, on_copied: Callable[[], None]) -> None:
+        self.needed: set[str] = set()
+        self.carried: set[str] = set()
+        self._misused: list[str] = []
+        self.storages: dict[int, UntypedStorage] = {}  # during a capture
+        self._lock = lock
+        self._on_copied = on_copied
+        self._kept: dict[str, _Gradient] = {}
+        self._stepped: Collection[int] = ()  # ids of the parameters of the last update
+        self._current: dict[str, tuple[Tensor, Tensor, Tensor]] = {}  # parameter, gradient, its dense part
+        self._in_snapshot: Collection[str] = ()
+        self._samples = memory.sample(())
+
+    # ---- at a commit point ----------------------------------------------------------------------
+
+    def before_capture(self, parameters: Mapping[str, Tensor]) -> memory.Reading:
+        """Stop watching, and sample the current gradients."""
+        self._stop_watching()
+        self._current, self.storages = {}, {}
+        for name, parameter in parameters.items():
+            if (gradient := parameter.grad) is not None and (dense := _dense(gradient)) is not None:
+                self._current[name] = (parameter, gradient, dense)
+                storage = dense.untyped_storage()
+                self.storages[id(storage)] = storage
+        self._samples = memory.sample([dense for _, _, dense in self._current.values()])
+        return self._samples
+
+    def _stop_watching(self) -> None:
+        for kept in self._kept.values():
+            gradient = kept.reference()
+            if not kept.watched or gradient is None or not _unwatch(gradient):
+                continue
+            _watchers.pop(id(gradient), None)
+            if kept.parameter.grad is gradient and _version(gradient) != kept.version:
+                self._learn(kept)  # autograd has added to it
+
+    def take_misused(self) -> list[str]:
+        """Return the names of the missing gradients that this replacement has used."""
+        self._stop_watching()
+        found, self._misused = self._misused, []
+        return found
+
+    def stand_ins(self, stepping: Collection[int]) -> list[str]:
+        """Return the names of the missing gradients that the coming update would use as they are."""
+        return [
+            name
+            for name, kept in self._kept.items()
+            if kept.missing and kept.watched and id(kept.parameter) in stepping
+            if (gradient := kept.reference()) is not None and kept.parameter.grad is gradient
+        ]
+
+    def _learn(self, kept: _Gradient) -> None:
+        (self.needed if id(kept.parameter) in self._stepped else self.carried).add(kept.name)
+        if kept.missing:
+            self._misused.append(kept.name)
+
+    def for_snapshot(
+        self, stepping: Collection[int], slot_of: Callable[[Tensor, bool], int | None]
+    ) -> list[list[Any]]:
+        """Describe the gradients whose bytes are in the snapshot.
+
+        `slot_of` returns the slot of a tensor's storage, if the heap has reached it or the flag is set.
+        """
+        small = sum(dense.nbytes for _, _, dense in self._current.values()) <= retention.ALWAYS_COPIED_BYTES
+        described = []
+        for name, (parameter, gradient, dense) in self._current.items():
+            slot = slot_of(dense, id(parameter) not in stepping and (small or name in self.carried))
+            if slot is not None:
+                described.append(
+                    [name, slot, dense.device.type, Geometry.of(local_of(gradient)), placement_of(gradient)]
+                )
+        self._in_snapshot = {row[0] for row in described}
+        return described
+
+    def digests(self, stepping: Collection[int]) -> dict[str, int]:
+        """Reduce the samples to a number for the gradients of the coming update, and one for the others."""
+        parts: dict[str, list[Any]] = {"update": [], "waiting": []}
+        for (name, (parameter, _, _)), value in zip(self._current.items(), self._samples.values, strict=True):
+            if id(parameter) in stepping:
+                parts["update"].append(value)
+            elif name not in self._in_snapshot:
+                parts["waiting"].append(value)
+        return {key: zlib.crc32(b"".join(values)) for key, values in parts.items()}
+
+    def end_capture(self) -> None:
+        self._current, self.storages = {}, {}
+
+    def release(self) -> None:
+        self._kept = {}
+
+    def retain(
+        self, parameters: Mapping[str, Tensor], stepped: Collection[int], missing: Collection[str] = ()
+    ) -> None:
+        """Copy or watch the gradients, right after an update."""
+        self._stepped, self._kept = stepped, {}
+        found = [
+            (name, one, gradient) for name, one in parameters.items() if (gradient := one.grad) is not None
+        ]
+        size_bytes = sum(local_of(gradient).nbytes for _, _, gradient in found if not gradient.is_sparse)
+        small = size_bytes <= retention.ALWAYS_COPIED_BYTES
+        for name, parameter, gradient in found:
+            kept = _Gradient(
+                self, name, parameter, weakref.ref(gradient), gradient.dtype, missing=name in missing
+            )
+            self._kept[name] = kept
+            if name in self._in_snapshot and id(parameter) not in stepped:
+                continue
+            if (small or name in self.needed) and not kept.missing:
+                kept.copy = _copy(gradient)
+            if kept.copy is None and name not in self._in_snapshot and type(gradient) in (Tensor, DTensor):
+                self._watch(kept, gradient)
+
+    def _watch(self, kept: _Gradient, gradient: Tensor) -> None:
+        if gradient._base is not None:
+            # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
+            kept.parameter.grad = gradient = gradient.detach()
+            kept.reference = weakref.ref(gradient)
+        kept.version, kept.watched = _version(gradient), True
+        _watchers[id(gradient)] = kept
+        gradient.__class__ = _watched_class(type(gradient))
+
+    def note_use(self, kept: _Gradient, *, read: bool) -> None:
+        """Handle the script's first use of a watched gradient, before it happens."""
+        with self._lock:
+            gradient = kept.reference()
+            assert gradient is not None
+            accumulated = _version(gradient) != kept.version
+            if read or accumulated:
+                self._learn(kept)
+            if read and not accumulated and not kept.missing:
+                kept.copy = _copy(gradient)
+                self._on_copied()
+            kept.watched = accumulated
+
+    # ---- as a source ----------------------------------------------------------------------------
+
+    def pieces(self) -> tuple[dict[str, str], dict[str, Tensor], list[str], Callable[[], bool]]:
+        """Return what can be served.
+
+        Returns:
+            The dtype of every gradient, the bytes of the available ones, the names of those that autograd has
+            added to, and a function that tells whether the bytes are still valid.
+        """
+        found, overwritten = {}, []
+        live: list[tuple[Tensor, _Gradient]] = []
+        for name, kept in self._kept.items():
+            gradient = kept.reference()
+            if kept.copy is not None:
+                found[name] = kept.copy
+            elif kept.watched and gradient is not None and not kept.missing:
+                with torch._C.DisableTorchFunctionSubclass():
+                    if _version(gradient) != kept.version:
+                        overwritten.append(name)
+                    elif (dense := _dense(gradient)) is not None:
+                        found[name] = as_bytes(dense.detach())
+                        live.append((gradient, kept))
+        dtypes = {name: str(kept.dtype) for name, kept in self._kept.items()}
+
+        def valid() -> bool:
+            # Not `watched`, which would miss a write through `.data` after the copy that its use has made.
+            return all(
+                kept.copy is None and kept.watched and _version(one) == kept.version for one, kept in live
+            )
+
+        return dtypes, found, overwritten, valid
+
+    # ---- as a replacement -----------------------------------------------------------------------
+
+    def place(
+        self,
+        parameters: Mapping[str, Tensor],
+        dtypes: Mapping[str, str],
+        in_snapshot: Mapping[str, tuple[UntypedStorage, Geometry, Any]],
+    ) -> dict[str, Tensor]:
+        """Give each parameter the gradient that it had, and return the bytes of the dense ones.
+
+        Gradients that are not in the snapshot are zeroed.
+        """
+        self._in_snapshot = set(in_snapshot)
+        found = {}
+        for name, parameter in parameters.items():
+            gradient = parameter.grad
+            _unwatch(gradient)
+            if name in in_snapshot:
+                storage, geometry, placement = in_snapshot[name]
+                local = None if gradient is None or gradient.is_sparse else local_of(gradient)
+                if local is None or local.untyped_storage() is not storage or Geometry.of(local) != geometry:
+                    gradient = distribute(geometry.view(storage), placement, [parameter])
+            elif name not in dtypes:
+                gradient = None
+            elif gradient is None or str(gradient.dtype) != dtypes[name]:
+                gradient = torch.zeros_like(parameter, dtype=dtype_named(dtypes[name]), requires_grad=False)
+            else:
+                local_of(gradient).detach().zero_()  # in place: DDP rounds differently outside its buckets
+            parameter.grad = gradient
+            if gradient is not None and (dense := _dense(gradient)) is not None:
+                found[name] = as_bytes(dense.detach())
+        return found
+
+
+def _copy(gradient: Tensor) -> Tensor | None:
+    dense = _dense(gradient)
+    if dense is None:
+        return None
+    data = as_bytes(dense.detach())
+    return memory.allocate_copy(data).copy_(data)

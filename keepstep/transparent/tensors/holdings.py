@@ -1,0 +1,140 @@
+"""Everything that a worker can give to a replacement between two updates."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.state import serialization
+from keepstep.transparent.tensors.gradients import Gradients
+from keepstep.transparent.tensors.layout import Layout, Values
+from keepstep.transparent.tensors.memory import DeviceOrder
+from keepstep.transparent.tensors.retention import Retention
+from keepstep.transparent.tensors.slots import Slots
+from keepstep.transparent.tensors.trees import Encoder, UnsupportedValueError
+
+GRADIENT, HELD = "gradient:", "content:"  # prefixes of the names of pieces that are not regions
+
+
+@dataclass(slots=True)
+class Update:
+    """The Python side of the last update.
+
+    Attributes:
+        digests: Of the optimizers' tensors and the gradients before it, which are equal on replicas.
+        generators: The state before and after it of each global random number generator that it used.
+        encoded: The changes to each optimizer. Encoding waits until a replacement asks for it.
+    """
+
+    digests: dict[str, int]
+    generators: dict[str, Any] = field(default_factory=dict)
+    before: dict[tuple[int, int], dict[str, Any]] = field(default_factory=dict)
+    after: Values | None = None
+    encoded: list[Any] | None = None
+
+    def changes(self, layout: Layout) -> list[Any]:
+        if self.encoded is None:
+            assert self.after is not None
+            self.encoded = [
+                (owner, _encode(tree, self.before.get(owner, {}), layout))
+                for owner, tree in self.after.trees.items()
+            ]
+        return self.encoded
+
+
+def _encode(tree: dict[str, Any], before: dict[str, Any], layout: Layout) -> dict[str, Any] | str:
+    """Return one optimizer's changes, or the type of a value that cannot be sent."""
+    encoder = Encoder(tree["params"], layout.describe)
+    try:
+        return {
+            "params": [layout.describe(parameter) for parameter in tree["params"]],
+            "state": encoder.whole(tree["state"])[3],
+            "groups": encoder.changes(tree["groups"], before.get("groups", {})),
+            "attributes": encoder.changes(tree["attributes"], before.get("attributes", {})),
+        }
+    except UnsupportedValueError as error:
+        return str(error)
+
+
+def used_generators(before: dict[str, Any]) -> dict[str, Any]:
+    """Return the states, then and now, of the global generators that have moved since `rng.capture`."""
+    now = rng.capture()
+    return {name: (old, now[name]) for name, old in before.items() if not is_same_state(old, now[name])}
+
+
+def is_same_state(one: Any, other: Any) -> bool:
+    """Compare two states of a generator."""
+    if isinstance(one, Tensor):
+        return torch.equal(one, other)
+    if isinstance(one, tuple) and isinstance(one[0], str):  # numpy's default generator
+        return one[2:] == other[2:] and one[1].tobytes() == other[1].tobytes()
+    if isinstance(one, tuple):
+        return one == other
+    return serialization.to_bytes(one) == serialization.to_bytes(other)
+
+
+@dataclass(frozen=True, slots=True)
+class Offering:
+    """The pieces that a source serves, by name, and their description.
+
+    `is_valid` tells whether the script has left the pieces alone since.
+    """
+
+    pieces: dict[str, Tensor]
+    values: dict[str, Any]
+    is_valid: Callable[[], bool]
+
+
+class Holdings:
+    """The parts of a worker's tensor state that the training thread writes and a transfer reads.
+
+    Attributes:
+        lock: Guards all parts.
+        update: None during an update and before the first one.
+    """
+
+    def __init__(self) -> None:
+        self.lock = threading.RLock()
+        self.order = DeviceOrder()
+        self.retention = Retention()
+        self.gradients = Gradients(self.lock, self.order.mark)
+        self.slots = Slots()
+        self.update: Update | None = None
+
+    def retain(
+        self, update: Update, layout: Layout, stepped: Collection[int], missing: Collection[str] = ()
+    ) -> None:
+        """Become a source for the state right after `update`."""
+        self.retention.retain(layout)
+        self.gradients.retain(layout.parameters, stepped, missing)
+        self.order.mark()
+        self.update = update
+
+    def offering(self) -> Offering | None:
+        """Return what can be served now. Hold the lock."""
+        update, retention, layout = self.update, self.retention, self.retention.layout
+        if update is None or layout is None:
+            return None
+        pieces, live = retention.pieces()
+        dtypes, gradients, overwritten, gradients_valid = self.gradients.pieces()
+        pieces |= {GRADIENT + name: data for name, data in gradients.items()}
+        pieces |= {HELD + name: data for name, data in self.slots.pieces().items()}
+        values = {
+            "digests": update.digests,
+            "generators": update.generators,
+            "optimizers": update.changes(layout),
+            "regions": [region.name for region in layout.regions],
+            "samples": retention.expected_samples(),
+            "volatile": sorted(retention.volatile),
+            "gradients": dtypes,
+            "overwritten": overwritten,
+        }
+        return Offering(
+            pieces, values, lambda: len(retention.intact(live)) == len(live) and gradients_valid()
+        )

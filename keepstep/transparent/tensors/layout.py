@@ -1,0 +1,263 @@
+"""Name the storages of the commit-point optimizers, so that a replica and a replacement agree on them."""
+
+from __future__ import annotations
+
+import enum
+import operator
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, UntypedStorage
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
+from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+from torch.optim import Optimizer
+
+from keepstep.trainer.state.tensors import versions
+from keepstep.trainer.state.value_format import Segment
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.tensors.memory import Geometry, allocate, fits, view_of
+from keepstep.transparent.tensors.optimizers import family_of
+from keepstep.transparent.tensors.trees import Copier, tensors_in
+
+
+class Role(enum.Enum):
+    PARAMETER = "params"
+    STATE = "state"
+    GROUP = "groups"  # such as a learning rate that is a tensor
+    ATTRIBUTE = "attributes"
+
+
+@dataclass(slots=True, eq=False)
+class Region:
+    """One storage. `name` is the path of its first tensor, and `ordinal` identifies that tensor's optimizer."""
+
+    name: str
+    role: Role
+    ordinal: int
+    storage: UntypedStorage
+    data: Tensor
+    tensor: Tensor
+
+    @property
+    def description(self) -> tuple[str, str, int, str]:
+        return ("replica", self.name, self.data.numel(), self.data.device.type)
+
+
+def local_of(tensor: Tensor) -> Tensor:
+    """Return the tensor that holds this rank's bytes."""
+    if isinstance(tensor, DTensor):
+        tensor = tensor._local_tensor
+        if hasattr(tensor, "elem"):  # the result of an asynchronous collective; a view waits for it
+            tensor = tensor.view_as(tensor)
+    return tensor
+
+
+def has_storage(tensor: Tensor) -> bool:
+    """Return whether a tensor's elements are simply the bytes of its storage."""
+    return (
+        tensor.layout is torch.strided
+        and type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__
+        and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested)
+        and not isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin)
+    )
+
+
+class Values:
+    """A copy of the Python values of some optimizers, which shares their tensors.
+
+    Attributes:
+        trees: One copy per optimizer, by ordinal and position in the family.
+    """
+
+    def __init__(self, optimizers: Mapping[int, Optimizer]) -> None:
+        copier = Copier()
+        self.trees: dict[tuple[int, int], dict[str, Any]] = {}
+        self.states: dict[int, Any] = {}  # id of an optimizer's state -> its name for the heap
+        for ordinal, optimizer in optimizers.items():
+            for position, member in enumerate(family_of(optimizer)):
+                self.trees[ordinal, position] = copier.optimizer(member)
+                self.states.setdefault(id(member.state), ("state", ordinal, position))
+        self.tensors = copier.tensors
+        self.unsupported = copier.unsupported
+
+
+class Layout:
+    """The storages of the tensors in `Values`. It stays valid while they are only written in place."""
+
+    def __init__(self, values: Values) -> None:
+        self.regions: list[Region] = []
+        self.by_storage: dict[int, Region] = {}
+        self.parameters: dict[str, Tensor] = {}
+        self.unsupported: list[tuple[str, str]] = []  # path and type
+        self._owners = list(values.trees)
+        self._tensors = values.tensors
+        self._descriptions: dict[int, Any] = {}
+        self._counters: list[Tensor] = []  # tensors whose version counters cover the regions
+        self._counted: list[Region] = []
+        self._locals: list[Tensor] = []
+        self._distributed: list[tuple[Any, Tensor]] = []
+        for (ordinal, position), tree in values.trees.items():
+            self._add_optimizer(f"{ordinal}.{position}" if position else str(ordinal), ordinal, tree)
+        self.views = [region.data for region in self.regions]
+        self._storages = [region.storage for region in self.regions]
+        self._sizes = [data.numel() for data in self.views]
+        self.addresses = list(map(Tensor.data_ptr, self._locals))
+        self.parameter_ids = set(map(id, self.parameters.values()))
+        self.total_bytes = sum(self._sizes)
+
+    def _add_optimizer(self, prefix: str, ordinal: int, tree: dict[str, Any]) -> None:
+        indices = {id(parameter): str(index) for index, parameter in enumerate(tree["params"])}
+
+        def label(key: Any) -> str:
+            return indices.get(key if type(key) is int else id(key)) or str(key)[:80]
+
+        for role in Role:
+            for path, tensor in tensors_in(tree[role.value], f"{prefix}/{role.value}", label):
+                if id(tensor) not in self._descriptions:
+                    self._add_tensor(path, role, ordinal, tensor)
+
+    def _add_tensor(self, path: str, role: Role, ordinal: int, tensor: Tensor) -> None:
+        local = local_of(tensor)
+        if not has_storage(local):
+            self._descriptions[id(tensor)] = None
+            self.unsupported.append((path, f"{type(local).__name__} ({local.layout})"))
+            return
+        storage = local.untyped_storage()
+        region = self.by_storage.get(id(storage))
+        if region is None:
+            region = Region(path, role, ordinal, storage, view_of(storage), tensor)
+            self.by_storage[id(storage)] = region
+            self.regions.append(region)
+        if role is Role.PARAMETER:
+            self.parameters[path] = tensor
+        self._descriptions[id(tensor)] = (region.description, tuple(Geometry.of(local)), placement_of(tensor))
+        self._locals.append(local)
+        self._counters.append(local)
+        self._counted.append(region)
+        if isinstance(tensor, DTensor):
+            self._distributed.append((tensor, tensor._local_tensor))
+
+    def covers(self, values: Values) -> bool:
+        """Return whether `values` has the same tensors, in the same memory."""
+        return (
+            len(values.tensors) == len(self._tensors)
+            and list(values.trees) == self._owners
+            and all(map(operator.is_, values.tensors, self._tensors))
+            and all(tensor._local_tensor is local for tensor, local in self._distributed)
+            and list(map(Tensor.data_ptr, self._locals)) == self.addresses
+            and not self.resized()
+        )
+
+    def resized(self) -> bool:
+        """Return whether the script has resized a storage. Its region must then not be read."""
+        return list(map(UntypedStorage.nbytes, self._storages)) != self._sizes
+
+    def describe(self, tensor: Tensor) -> Any:
+        """Return what `Binder.bind` needs to place a tensor."""
+        return self._descriptions[id(tensor)]
+
+    def versions(self) -> list[int]:
+        counters = versions(self._counters, plain=True)
+        return counters + [tensor._version for tensor, _ in self._distributed]
+
+    def written_since(self, earlier: Sequence[int]) -> set[Region]:
+        """Return the regions whose version counters have moved. Writes through `.data` move none."""
+        now = self.versions()
+        if now == earlier:
+            return set()
+        wrapped = [self.by_storage[id(local.untyped_storage())] for _, local in self._distributed]
+        counted = zip(self._counted + wrapped, now, earlier, strict=True)
+        return {region for region, new, old in counted if new != old}
+
+    def digests(self, samples: Sequence[Segment]) -> dict[str, int]:
+        """Reduce the regions' samples to one number per optimizer, which is equal on replicas."""
+        parts: dict[int, list[Segment]] = {}
+        for region, value in zip(self.regions, samples, strict=True):
+            parts.setdefault(region.ordinal, []).append(value)
+        return {str(ordinal): zlib.crc32(b"".join(values)) for ordinal, values in parts.items()}
+
+
+def placement_of(tensor: Tensor) -> Any:
+    """Return the global shape, strides and placements of a DTensor, or None."""
+    if not isinstance(tensor, DTensor):
+        return None
+    return (tuple(tensor.shape), tensor.stride(), tuple(map(repr, tensor.placements)))
+
+
+def distribute(local: Tensor, placement: Any, parameters: Sequence[Tensor]) -> Tensor:
+    """Invert `placement_of`, on the mesh of one of `parameters`. Raises RestoreError."""
+    if placement is None:
+        return local
+    shape, stride, names = placement
+    distributed = [
+        one for one in parameters if isinstance(one, DTensor) and len(one.placements) == len(names)
+    ]
+    if not distributed:
+        raise RestoreError("the replica's optimizer holds a DTensor on a mesh that no parameter uses")
+    like = next((one for one in distributed if one.shape == shape), distributed[0])
+    options = (Replicate(), Partial(), *map(Shard, range(len(shape))), *like.placements)
+    known = {repr(option): option for option in options}
+    if not known.keys() >= set(names):
+        raise RestoreError(f"the replica's optimizer holds a DTensor with the placements {names}")
+    meta = TensorMeta(torch.Size(shape), tuple(stride), local.dtype)
+    spec = DTensorSpec(like.device_mesh, tuple(known[name] for name in names), tensor_meta=meta)
+    return DTensor(local, spec, requires_grad=False)
+
+
+class Binder:
+    """Chooses, in a replacement, the storage into which each of the replica's regions is received."""
+
+    def __init__(self) -> None:
+        self.storages: dict[str, UntypedStorage] = {}  # by the region's name
+        self.descriptions: dict[int, Any] = {}  # by the storage's id
+        self._claimed: dict[int, UntypedStorage] = {}
+
+    def claim(self, existing: UntypedStorage | None, size_bytes: int, device_type: str) -> UntypedStorage:
+        """Return `existing` if it fits and has no other use yet, otherwise a new storage."""
+        if existing is None or id(existing) in self._claimed or not fits(existing, size_bytes, device_type):
+            existing = allocate(size_bytes, device_type)
+        self._claimed[id(existing)] = existing
+        return existing
+
+    def storage(self, description: Any, existing: UntypedStorage | None) -> UntypedStorage:
+        _, name, size_bytes, device_type = description
+        storage = self.storages.get(name)
+        if storage is None or not fits(storage, size_bytes, device_type):
+            storage = self.storages[name] = self.claim(existing, size_bytes, device_type)
+            self.descriptions[id(storage)] = tuple(description)
+        return storage
+
+    def bind(
+        self,
+        description: Any,
+        existing: Tensor | None,
+        parameters: Sequence[Tensor],
+        *,
+        in_place: bool = False,
+    ) -> Tensor:
+        """Return the tensor that `Layout.describe` described. Raises RestoreError.
+
+        That is `existing` if it has the right geometry, or if `in_place` says that it is a parameter.
+        """
+        if description is None:
+            raise RestoreError("the replica's optimizer holds a tensor that is not plain memory")
+        region, fields, placement = description
+        geometry = Geometry(*fields)
+        own = None
+        if existing is not None and placement_of(existing) == placement:
+            local = local_of(existing)
+            if has_storage(local) and Geometry.of(local) == geometry:
+                own = local.untyped_storage()
+        storage = self.storage(region, own)
+        if existing is not None and storage is own:
+            return existing
+        view = geometry.view(storage)
+        if existing is None or not in_place:
+            return distribute(view, placement, parameters)
+        if placement is not None or existing.shape != view.shape:
+            raise RestoreError(f"parameter {region[1]} has another shape or sharding on the replica")
+        existing.data = view
+        return existing

@@ -1,0 +1,215 @@
+"""Read, sample, checksum and copy the memory of storages, on any device.
+
+Everything here works on flat uint8 tensors. Samples and checksums are equal on every device.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import hashlib
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, UntypedStorage
+
+from keepstep.trainer.replicas.checksums import checksums
+from keepstep.trainer.state.tensor_bytes import device_bytes
+from keepstep.trainer.state.tensors import dtype_named
+from keepstep.trainer.state.value_format import Segment
+
+CHUNK_BYTES = 2 << 20  # the unit of checksums
+SAMPLE_BYTES = 24
+_WHOLE_BYTES = 64  # the sample of a smaller tensor is the tensor
+_CHUNKS_PER_CALL = 1024  # bounds the scratch memory of a checksum
+_DEVICE_RESERVE = 0.1  # share of a GPU's memory that copies leave free
+
+_Memory = ctypes.c_ubyte * (1 << 46)  # one type for all sizes, because creating a ctypes type is slow
+
+
+class Geometry(NamedTuple):
+    """How a tensor views its storage."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    stride: tuple[int, ...]
+    offset: int
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Geometry:
+        return cls(str(tensor.dtype), tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()))
+
+    def view(self, storage: UntypedStorage) -> Tensor:
+        empty = torch.empty(0, dtype=dtype_named(self.dtype), device=storage.device)
+        return empty.set_(storage, self.offset, self.shape, self.stride)
+
+
+def view_of(storage: UntypedStorage) -> Tensor:
+    """Return a storage's bytes. Writes through the result are invisible to autograd."""
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage)
+
+
+def allocate(size_bytes: int, device_type: str) -> UntypedStorage:
+    """Return a zeroed storage on this worker's device of that type."""
+    return torch.zeros(size_bytes, dtype=torch.uint8, device=device_type).untyped_storage()
+
+
+def fits(storage: UntypedStorage, size_bytes: int, device_type: str) -> bool:
+    return storage.nbytes() == size_bytes and storage.device.type == device_type
+
+
+def allocate_copy(data: Tensor) -> Tensor:
+    """Return room for a copy: on the same device, unless that is a GPU that is nearly full."""
+    if data.is_cuda and data.nbytes > CHUNK_BYTES:
+        free_bytes, total_bytes = torch.cuda.mem_get_info(data.device)
+        if free_bytes - data.nbytes < _DEVICE_RESERVE * total_bytes:
+            return torch.empty_like(data, device="cpu")
+    try:
+        return torch.empty_like(data)
+    except torch.OutOfMemoryError:
+        return torch.empty_like(data, device="cpu")
+
+
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    if targets:
+        torch._foreach_copy_(list(targets), list(sources))
+
+
+def host_memory(address: int, size_bytes: int) -> memoryview:
+    """Return a view of host memory. The caller keeps the memory alive."""
+    return memoryview(_Memory.from_address(address))[:size_bytes] if size_bytes else memoryview(b"")
+
+
+def write(storage: UntypedStorage, content: bytes) -> None:
+    """Give a storage these bytes. Host memory that already has them is not written: it may be read-only."""
+    if not content:
+        return
+    if storage.device.type != "cpu":
+        view_of(storage).copy_(torch.frombuffer(bytearray(content), dtype=torch.uint8))
+    elif not content.startswith(host_memory(storage.data_ptr(), len(content))):
+        ctypes.memmove(storage.data_ptr(), content, len(content))
+
+
+class Reading:
+    """The bytes of some tensors. Those on a device are packed there at once, and reach the host in `fetch`."""
+
+    def __init__(self, views: Sequence[Tensor], *, sampled: bool) -> None:
+        self._values: list[Segment] = []
+        self._pending: list[tuple[Tensor, list[tuple[int, int]]]] = []
+        on_device: dict[torch.device, list[tuple[int, Tensor]]] = {}
+        append = self._values.append
+        for index, data in enumerate(views):
+            size = data.nbytes
+            stride = (size // SAMPLE_BYTES) | 1 if sampled and size > _WHOLE_BYTES else 1
+            if not size:
+                append(b"")
+            elif data.is_cpu:
+                memory = memoryview(_Memory.from_address(data.data_ptr()))[:size:stride]
+                append(memory.tobytes() if sampled else memory)
+            else:
+                append(b"")
+                flat = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
+                on_device.setdefault(data.device, []).append((index, flat[::stride]))
+        for parts in on_device.values():
+            packed = torch.cat([part for _, part in parts])
+            self._pending.append((packed, [(index, part.numel()) for index, part in parts]))
+
+    @property
+    def values(self) -> list[Segment]:
+        """The bytes of each tensor. Unless sampled, those of a CPU tensor are its own memory."""
+        if self._pending:
+            fetch([self])
+        return self._values
+
+
+def sample(views: Sequence[Tensor]) -> Reading:
+    """Read about SAMPLE_BYTES evenly spaced bytes of each dense tensor.
+
+    The spacing is odd, so a sample covers every byte position within an element.
+    """
+    return Reading(views, sampled=True)
+
+
+def fetch(readings: Iterable[Reading]) -> None:
+    """Complete several readings with one copy to the host per device."""
+    by_device: dict[torch.device, list[tuple[Reading, Tensor, list[tuple[int, int]]]]] = {}
+    readings = list(readings)
+    for reading in readings:
+        for packed, places in reading._pending:
+            by_device.setdefault(packed.device, []).append((reading, packed, places))
+    for waiting in by_device.values():
+        fetched = device_bytes([packed for _, packed, _ in waiting])
+        for (reading, _, places), data in zip(waiting, fetched, strict=True):
+            offset = 0
+            for index, size in places:
+                reading._values[index] = bytes(data[offset : offset + size])
+                offset += size
+    for reading in readings:
+        reading._pending = []
+
+
+def chunks_of(data: Tensor) -> tuple[Tensor, ...]:
+    return (data,) if data.numel() <= CHUNK_BYTES else data.split(CHUNK_BYTES)
+
+
+def sums_of(views: Sequence[Tensor]) -> list[int]:
+    """Return one checksum per tensor."""
+    found: list[int] = []
+    for start in range(0, len(views), _CHUNKS_PER_CALL):
+        batch = {str(index): data for index, data in enumerate(views[start : start + _CHUNKS_PER_CALL])}
+        sums = checksums(batch)
+        found += [sums[name] for name in batch]
+    return found
+
+
+def chunk_sums(views: Sequence[Tensor]) -> list[tuple[int, ...]]:
+    """Return the checksums of each tensor's chunks."""
+    chunks = [chunks_of(data) for data in views]
+    sums = iter(sums_of([chunk for parts in chunks for chunk in parts]))
+    return [tuple(next(sums) for _ in parts) for parts in chunks]
+
+
+def fingerprint(size_bytes: int, sums: Sequence[int]) -> str:
+    """Return a name for the content that has these chunk checksums."""
+    packed = struct.pack(f"<{len(sums) + 1}q", size_bytes, *sums)
+    return hashlib.blake2b(packed, digest_size=12).hexdigest()
+
+
+def fingerprints(views: Sequence[Tensor]) -> list[str]:
+    return [fingerprint(data.numel(), sums) for data, sums in zip(views, chunk_sums(views), strict=True)]
+
+
+class DeviceOrder:
+    """Lets another thread read GPU memory without waiting for what the script has queued since `mark`.
+
+    The script's stream may be waiting for a collective that cannot end before the transfer does.
+    """
+
+    def __init__(self) -> None:
+        self._marked: tuple[int, torch.cuda.Event] | None = None
+
+    def mark(self) -> None:
+        """Order later reads after the work that this thread has queued."""
+        if torch.cuda.is_initialized():
+            stream = torch.cuda.current_stream()
+            self._marked = (stream.device.index, stream.record_event())
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        if self._marked is None:
+            yield
+            return
+        device, event = self._marked
+        torch.cuda.set_device(device)  # a new thread would create a context on GPU 0
+        stream = _side_stream(device)
+        stream.wait_event(event)
+        with torch.cuda.stream(stream):
+            yield
+
+
+@functools.cache
+def _side_stream(device: int) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device, priority=-1)

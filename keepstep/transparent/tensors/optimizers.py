@@ -1,0 +1,229 @@
+"""Track the process's optimizers, and decide which of them are commit points.
+
+An optimizer has two numbers. Its *key* is its creation order, which is equal in a rank and its replacement. Its
+*ordinal* is the order of its first commit point, which is equal on all ranks, even if some have optimizers of
+their own.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import sys
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
+
+_MAX_NESTED = 4096  # items of one attribute that are searched for inner optimizers
+_SETTLE_STEPS = 2  # a snapshot keeps the objects of the previous commit point alive
+
+
+class _Created:
+    """The key of each optimizer in this process."""
+
+    def __init__(self) -> None:
+        self.keys: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self.count = 0
+
+    def key(self, optimizer: Optimizer) -> int:
+        if optimizer not in self.keys:
+            self.keys[optimizer] = self.count
+            self.count += 1
+        return self.keys[optimizer]
+
+
+_created = _Created()
+
+
+@functools.cache
+def track_optimizers() -> None:
+    """Start numbering new optimizers and tracking DDP wrappers."""
+    track_ddp_wrappers()
+    original = Optimizer.__init__
+
+    @functools.wraps(original)
+    def __init__(self: Optimizer, *args: Any, **kwargs: Any) -> None:  # noqa: N807
+        original(self, *args, **kwargs)
+        _created.key(self)
+
+    Optimizer.__init__ = __init__  # type: ignore[method-assign]
+
+
+def key_of(optimizer: Optimizer) -> int:
+    return _created.key(optimizer)
+
+
+def parameters_of(optimizer: Optimizer) -> list[Tensor]:
+    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def family_of(optimizer: Optimizer) -> list[Optimizer]:
+    """Return an optimizer, followed by those that it holds in its attributes and may step."""
+    family = [optimizer]
+    for member in family:
+        if type(member).__module__.startswith("torch.optim."):
+            continue
+        for value in vars(member).values():
+            items: Any = (value,)
+            if type(value) in (list, tuple, dict) and len(value) <= _MAX_NESTED:
+                items = value.values() if type(value) is dict else value
+            for item in items:
+                if isinstance(item, Optimizer) and not any(item is known for known in family):
+                    family.append(item)
+    return family
+
+
+def updated_by(optimizer: Optimizer) -> set[int]:
+    """Return the ids of the parameters that a step of `optimizer` may change."""
+    return {id(parameter) for member in family_of(optimizer) for parameter in parameters_of(member)}
+
+
+def _wrapped_parameters() -> Iterator[tuple[str, Tensor]]:
+    """Yield the parameters that DDP or FSDP2 keeps equal across replicas, with their names."""
+    for wrapper in with_wrappers():
+        ddp: Any = wrapper
+        if isinstance(wrapper, FSDPModule):
+            yield from ddp.named_parameters()
+        elif isinstance(getattr(wrapper, "module", None), nn.Module):
+            named = ddp.module.named_parameters()
+            yield from ((name, one) for name, one in named if name not in ddp.parameters_to_ignore)
+
+
+def wrapped_names() -> dict[int, str]:
+    """Return the names of the wrapped parameters, by id."""
+    names: dict[int, str] = {}
+    for name, parameter in _wrapped_parameters():
+        names.setdefault(id(parameter), name)
+    return names
+
+
+def _is_distributed(parameter: Tensor) -> bool:
+    legacy = sys.modules.get("torch.distributed.fsdp._flat_param")
+    return (
+        isinstance(parameter, DTensor)
+        or hasattr(parameter, "_st_info")  # tensor parallelism inside DDP
+        or hasattr(parameter, "_fsdp_flattened")
+        or (legacy is not None and isinstance(parameter, legacy.FlatParameter))
+    )
+
+
+class CommitPoints:
+    """The optimizers whose steps are commit points. They are referenced weakly."""
+
+    def __init__(self) -> None:
+        self._decided: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._stepped: dict[int, weakref.ref[Optimizer]] = {}  # by ordinal
+        self._count = 0
+        self._distributed = False  # whether the script uses wrappers or DTensors
+        self._collect_in = -1
+        self.on_freed: Callable[[], None] = lambda: None
+
+    def includes(self, optimizer: Optimizer) -> bool:
+        decided = self._decided.get(optimizer)
+        if decided is None:
+            decided = self._decided[optimizer] = self._decide(optimizer)
+        return decided
+
+    def _decide(self, optimizer: Optimizer) -> bool:
+        parameters = [one for member in family_of(optimizer) for one in parameters_of(member)]
+        known = set(wrapped_names())
+        if any(_is_distributed(one) or id(one) in known for one in parameters):
+            self._distributed = True
+            return True
+        trained = {id(one) for other in self.alive().values() for one in parameters_of(other)}
+        if any(id(one) in trained for one in parameters):
+            return True
+        if not known and not self._distributed:
+            return True  # the script reduces its gradients itself
+        # Master weights: separate parameters that mirror those of the wrapped model.
+        shapes = [one.shape for _, one in _wrapped_parameters() if one.requires_grad]
+        return not trained and sorted(shapes) == sorted(one.shape for one in parameters)
+
+    def note_step(self, optimizer: Optimizer) -> tuple[int, bool]:
+        """Return the ordinal of the optimizer at this commit point, and whether it is its first."""
+        self._collect_in -= 1
+        for ordinal, reference in self._stepped.items():
+            if reference() is optimizer:
+                if self._collect_in == 0:
+                    self._collect(optimizer)
+                return ordinal, False
+        self._add(self._count, optimizer)
+        self._count += 1
+        self._collect(optimizer)
+        self._collect_in = _SETTLE_STEPS
+        return self._count - 1, True
+
+    def _add(self, ordinal: int, optimizer: Optimizer) -> None:
+        self._decided[optimizer] = True
+        self._stepped[ordinal] = weakref.ref(optimizer, lambda _: self.on_freed())
+
+    def _collect(self, stepping: Optimizer) -> None:
+        """Free discarded optimizers now, so that all ranks stop counting their parameters at the same step."""
+        own = set(map(id, parameters_of(stepping)))
+        if any(id(one) not in own for other in self.alive().values() for one in parameters_of(other)):
+            gc.collect()
+
+    def alive(self) -> dict[int, Optimizer]:
+        """Return the optimizers that have had a commit point, by ordinal, newest first."""
+        found = {}
+        for ordinal in sorted(self._stepped, reverse=True):
+            if (optimizer := self._stepped[ordinal]()) is None:
+                del self._stepped[ordinal]
+            else:
+                found[ordinal] = optimizer
+        return found
+
+    def describe(self) -> dict[str, Any]:
+        """Return what `adopt` needs, as JSON values."""
+        alive = [[ordinal, key_of(one), type(one).__qualname__] for ordinal, one in self.alive().items()]
+        return {"alive": alive, "created": _created.count, "count": self._count, "wrapped": self._distributed}
+
+    def adopt(
+        self, described: dict[str, Any], states: dict[int, Any], stepping: dict[int, Optimizer]
+    ) -> None:
+        """Take on another process's numbering, after the heap is restored.
+
+        Args:
+            states: The `state` that the heap has given to each optimizer, by ordinal.
+            stepping: The optimizer at this commit point, by ordinal.
+        """
+        self._stepped = {}
+        self._count, self._distributed = described["count"], described["wrapped"]
+        for ordinal, key, class_name in described["alive"]:
+            optimizer = stepping.get(ordinal)
+            if optimizer is None and ordinal in states:
+                optimizer = _holder(states[ordinal], class_name, list(_created.keys))
+                optimizer = optimizer or _holder(states[ordinal], class_name, _all_optimizers())
+            if optimizer is not None:
+                _created.keys[optimizer] = key
+                self._add(ordinal, optimizer)
+
+
+def continue_numbering(described: dict[str, Any]) -> None:
+    """Give the next new optimizer the key that it would get in the process that `described` itself."""
+    _created.count = described["created"]
+
+
+def with_key(key: int) -> Optimizer | None:
+    return next((optimizer for optimizer, its in list(_created.keys.items()) if its == key), None)
+
+
+def _holder(state: Any, class_name: str, candidates: Sequence[Optimizer]) -> Optimizer | None:
+    matching = (one for one in candidates if type(one).__qualname__ == class_name)
+    return next((one for one in matching if getattr(one, "state", None) is state), None)
+
+
+def _all_optimizers() -> list[Optimizer]:
+    """Return all optimizers, including those that a restore has built without their constructor."""
+    classes: list[type] = [Optimizer]
+    for known in classes:
+        classes += known.__subclasses__()
+    return [one for one in gc.get_referrers(*classes) if issubclass(type(one), Optimizer)]

@@ -1,0 +1,153 @@
+"""Find out which ranks are replicas, and compare each snapshot's needs with one of them now and then.
+
+The script declares nothing, so the sets come from checksums of the optimizers' tensors after the second update.
+All exchanges go through the generation's store and never wait for another rank.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from keepstep.core.replicas.comparison import Entry, Kind, Table, decode_all, derive_sets, encode
+from keepstep.errors import ProtectionError
+from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.layout import Layout, Region
+
+if TYPE_CHECKING:
+    from keepstep.trainer.distributed.store import AgentStore
+    from keepstep.trainer.runtime.session import Session
+
+CONTRIBUTE_STEP = 1
+_CONTRIBUTE_INTERVAL = 4  # if a failure has interrupted the first attempt
+_COMPARE_STEP, _COMPARE_INTERVAL = 3, 7  # odd, so that optimizers that step in turn are all covered
+_SETS = "tensors/sets"
+
+
+def table_of(regions: Sequence[Region]) -> Table:
+    """Return the regions' checksums, for a comparison between ranks."""
+    sums = memory.sums_of([region.data for region in regions])
+    pairs = zip(regions, sums, strict=True)
+    return {region.name: Entry(value, region.data.numel(), Kind.SYNCHRONIZED) for region, value in pairs}
+
+
+class Peers:
+    """The replica sets, as far as this worker knows them.
+
+    Attributes:
+        structure: Identifies this rank's shard by shapes and mesh coordinates, once it has had a commit point.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self.structure = ""
+        self._session = session
+        self._encoded = b""
+        self._sets: list[dict[str, Any]] = []  # each with "shard", "ranks" and "split_by"
+        self._own: tuple[int | None, dict[str, Any] | None] = (None, None)
+        self._contributed = False
+        self._published: tuple[AgentStore, int] | None = None
+
+    @property
+    def own(self) -> dict[str, Any] | None:
+        """This rank's set, or None while the sets are unknown."""
+        rank = self._session.rank
+        if self._own[0] != rank or self._own[1] is None:
+            self._own = (rank, next((one for one in self._sets if rank in one["ranks"]), None))
+        return self._own[1]
+
+    def shard(self) -> str:
+        own = self.own
+        return self.structure if own is None else own["shard"]
+
+    def _store(self) -> AgentStore | None:
+        session = self._session
+        return session.store if session.live and not session.groups.solo else None
+
+    # ---- replica sets ---------------------------------------------------------------------------
+
+    def contribute(self, layout: Layout) -> None:
+        """Publish checksums after an update, if it is time. The last rank to do so derives the sets."""
+        session, store = self._session, self._store()
+        step = session.machine.step_count
+        if self._sets or store is None or step % _CONTRIBUTE_INTERVAL != CONTRIBUTE_STEP:
+            return
+        self._contributed = True
+        try:
+            store.set(
+                f"tensors/table/{step}/{session.rank}",
+                self.structure.encode() + b" " + encode(table_of(layout.regions)),
+            )
+            if store.add(f"tensors/arrived/{step}", 1) == session.world_size:
+                store.set(_SETS, _derive(store.gather(f"tensors/table/{step}/", session.world_size, 0)))
+        except (ProtectionError, TimeoutError):
+            pass  # a recovery has begun
+
+    def poll(self) -> None:
+        """Learn the sets if they have been derived."""
+        if self._contributed and not self._sets and (store := self._store()) is not None:
+            try:
+                self.adopt(store)
+            except (ProtectionError, TimeoutError):
+                pass
+
+    def publish(self, store: AgentStore) -> None:
+        if self._encoded:
+            store.set(_SETS, self._encoded)
+
+    def adopt(self, store: AgentStore) -> None:
+        if not self._sets and store.check([_SETS]):
+            self._encoded = store.get(_SETS)
+            self._sets = json.loads(self._encoded)
+
+    # ---- comparison with the next replica -------------------------------------------------------
+
+    def _neighbor(self) -> int | None:
+        ranks = [] if self.own is None else self.own["ranks"]
+        return ranks[(ranks.index(self._session.rank) + 1) % len(ranks)] if len(ranks) > 1 else None
+
+    def is_due(self) -> bool:
+        """Return whether to `announce` at this commit point."""
+        due = self._session.machine.step_count % _COMPARE_INTERVAL == _COMPARE_STEP
+        return due and self._store() is not None and self._neighbor() is not None
+
+    def announce(self, summary: dict[str, Any]) -> None:
+        """Publish a summary of this snapshot. The commit barrier makes it visible to the other ranks."""
+        store, step = self._store(), self._session.machine.step_count
+        if store is None:
+            return
+        try:
+            store.set(f"tensors/summary/{self._session.rank}", json.dumps({**summary, "step": step}))
+            self._published = (store, step)
+        except (ProtectionError, TimeoutError):
+            pass
+
+    def collect(self) -> tuple[int, dict[str, Any]] | None:
+        """Return a replica's rank and summary, one commit point after `announce`."""
+        if self._published is None or self._published[1] == self._session.machine.step_count:
+            return None
+        (store, step), self._published, neighbor = self._published, None, self._neighbor()
+        key = f"tensors/summary/{neighbor}"
+        try:
+            if neighbor is None or store is not self._store() or not store.check([key]):
+                return None
+            summary = json.loads(store.get(key))
+        except (ProtectionError, TimeoutError):
+            return None
+        return (neighbor, summary) if summary["step"] == step else None
+
+
+def _derive(contributions: tuple[bytes, ...]) -> bytes:
+    by_structure: dict[str, dict[int, bytes]] = {}
+    for rank, contribution in enumerate(contributions):
+        structure, _, table = contribution.partition(b" ")
+        by_structure.setdefault(structure.decode(), {})[rank] = table
+    sets = []
+    for structure, tables in by_structure.items():
+        found = derive_sets(decode_all(tables), 0)
+        for one in found:
+            split = hashlib.blake2b(f"{structure} {one.ranks}".encode(), digest_size=16).hexdigest()
+            shard = structure if len(found) == 1 else split
+            sets.append({"shard": shard, "ranks": one.ranks, "split_by": one.split_by[:3]})
+    return json.dumps(sets).encode()

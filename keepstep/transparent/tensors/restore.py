@@ -1,0 +1,272 @@
+"""A replacement's side: find a storage for each one in a snapshot, and fill in what must come from a replica."""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor, UntypedStorage
+from torch.optim import Optimizer
+
+from keepstep.core.replicas.comparison import list_names
+from keepstep.trainer.rank_state import rng
+from keepstep.transfer import Manifest
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.tensors import memory, optimizers, pages
+from keepstep.transparent.tensors.download import Connection
+from keepstep.transparent.tensors.gradients import Gradients
+from keepstep.transparent.tensors.holdings import GRADIENT, HELD, Update, is_same_state
+from keepstep.transparent.tensors.layout import Binder, Layout, Values
+from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.slots import Entry, Slots
+from keepstep.transparent.tensors.trees import Merger
+
+
+@dataclass(slots=True)
+class Copied:
+    """The result of `Restore.copy_from`.
+
+    Attributes:
+        unguarded: Names of the regions that came from the source's live memory.
+        missing: Names of the gradients for which zeros stand in.
+        torn: The regions do not match their samples, so the copy must be repeated.
+    """
+
+    update: Update
+    layout: Layout
+    size_bytes: int
+    unguarded: list[str]
+    missing: list[str]
+    volatile: list[str]
+    torn: bool
+    inexact: list[str] = field(default_factory=list)
+
+
+class Restore:
+    """One restore of a snapshot. With `final` False, only the contents in the snapshot itself are restored."""
+
+    def __init__(self, record: pages.Record, optimizer: Optimizer, previous: Slots, *, final: bool) -> None:
+        self.record = record
+        self.final = final
+        self.optimizer = optimizer
+        self.slots = Slots()
+        self.slots.resume(record.header["next_slot"])
+        self.binder = Binder()
+        self.states: dict[tuple[Any, ...], Any] = {}  # by name
+        self._by_slot: dict[int, UntypedStorage] = {}
+        self._wanted: dict[int, Entry] = {}  # by slot: contents that are still missing
+        self._own = previous.storages() if final else []
+        self._own_sums: dict[int, tuple[int, ...]] = {}  # by the storage's id
+
+    # ---- while the heap is restored -------------------------------------------------------------
+
+    def resolve(self, name: Sequence[Any]) -> Any:
+        """Return the `state` of an optimizer. It is filled when the tensors arrive."""
+        _, ordinal, position = key = tuple(name)
+        if key not in self.states:
+            keys = {alive[0]: alive[1] for alive in self.record.facts["optimizers"]["alive"]}
+            stepping = ordinal == self.record.header["stepping"]
+            root = self.optimizer if stepping else optimizers.with_key(keys.get(ordinal, -1))
+            family = [] if root is None else optimizers.family_of(root)
+            self.states[key] = family[position].state if position < len(family) else defaultdict(dict)
+        return self.states[key]
+
+    def materialize(self, description: Sequence[Any], existing: UntypedStorage | None) -> UntypedStorage:
+        match description:
+            case ("bytes", content):
+                storage = self.binder.claim(existing, len(content), "cpu")
+                memory.write(storage, content)
+                return storage
+            case ("empty", size_bytes, device_type):
+                return self.binder.claim(existing, size_bytes, device_type)
+            case ("replica", *_):
+                return self.binder.storage(description, existing)
+            case ("slot", slot, _, device_type):
+                return self._slot(slot, device_type, existing)
+        raise RestoreError(f"unknown description of a storage: {description!r:.80}")
+
+    def _slot(self, slot: int, device_type: str, existing: UntypedStorage | None) -> UntypedStorage:
+        if slot in self._by_slot:
+            return self._by_slot[slot]
+        row = self.record.rows.get(slot)
+        if row is None:
+            raise RestoreError(f"the snapshot has no content for storage {slot}")
+        storage = self._by_slot[slot] = self.binder.claim(existing, row.size_bytes, device_type)
+        entry = self.slots.adopt(storage, row)
+        if row.content is not None:
+            self._own_sums.pop(id(storage), None)
+            memory.write(storage, b"".join(row.content))
+        elif self.final and not (storage is existing and self._matches(storage, entry)):
+            self._wanted[slot] = entry
+        return storage
+
+    def _matches(self, storage: UntypedStorage, entry: Entry) -> bool:
+        if id(storage) not in self._own_sums:
+            [self._own_sums[id(storage)]] = memory.chunk_sums([memory.view_of(storage)])
+        sums = self._own_sums[id(storage)]
+        if memory.fingerprint(entry.size_bytes, sums) != entry.fingerprint:
+            return False
+        entry.sums = sums
+        return True
+
+    # ---- afterwards -----------------------------------------------------------------------------
+
+    def _fill_from_own(self) -> None:
+        """Copy constants that the warm-up has built in other places than the heap has looked in."""
+        busy = {id(self._by_slot[slot]) for slot in self._wanted}
+        by_size: dict[int, list[UntypedStorage]] = {}
+        for storage in self._own:
+            if id(storage) not in busy:
+                by_size.setdefault(storage.nbytes(), []).append(storage)
+        for slot, entry in list(self._wanted.items()):
+            for storage in by_size.get(entry.size_bytes, ()):
+                if self._matches(storage, entry):
+                    memory.view_of(self._by_slot[slot]).copy_(memory.view_of(storage))
+                    del self._wanted[slot]
+                    break
+        self._own = []
+
+    def copy_from(
+        self,
+        connection: Connection,
+        key: str,
+        limit_s: float,
+        alive: Mapping[int, Optimizer],
+        gradients: Gradients,
+    ) -> tuple[Copied, int]:
+        """Apply the source's update. Returns the result and the offer's serial number. May be repeated.
+
+        Raises:
+            RestoreError: If this source cannot provide the state.
+            TransferError: If the transfer failed.
+        """
+        in_snapshot = {
+            name: (self._slot(slot, device_type, None), _geometry(geometry), _tuples(placement))
+            for name, slot, device_type, geometry, placement in self.record.header["gradients"]
+        }
+        self._fill_from_own()
+        manifest, values = connection.manifest(key, limit_s)
+        self._check_replica(values, alive)
+        self._merge(values["optimizers"], alive)
+        layout = Layout(Values(alive))
+        # Names of gradients are those of the parameters, which depend on the optimizers that are alive.
+        placed = gradients.place(layout.parameters, values["gradients"], in_snapshot)
+        offered = {spec.name for spec in manifest.tensors}
+        same_waiting = values["digests"]["waiting"] == self.record.header["digests"]["waiting"]
+        stepped = optimizers.updated_by(self.optimizer)
+        usable = {
+            name
+            for name in placed
+            if GRADIENT + name in offered
+            and (id(layout.parameters[name]) in stepped or (same_waiting and name not in in_snapshot))
+        }
+        missing = [name for name in values["gradients"] if name not in usable and name not in in_snapshot]
+        regions = self._regions(values["regions"], offered)
+        targets = regions | {GRADIENT + name: placed[name] for name in usable}
+        size_bytes = connection.download(key, manifest, targets | self._contents(manifest))
+        self._check_contents()
+        expected = {name: value for name, value in values["samples"].items() if name in regions}
+        torn = memory.sample([regions[name] for name in expected]).values != list(expected.values())
+        update = Update(values["digests"], values["generators"], encoded=values["optimizers"])
+        copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
+        if unfilled := sorted(self.binder.storages.keys() - regions.keys()):
+            copied.inexact.append(
+                f"the update discarded {list_names(unfilled)}, which the script still holds"
+            )
+        return copied, values["serial"]
+
+    def _check_replica(self, values: Mapping[str, Any], alive: Mapping[int, Optimizer]) -> None:
+        own, theirs = self.record.header["digests"], values["digests"]
+        for ordinal, optimizer in alive.items():
+            if own.get(str(ordinal)) != theirs.get(str(ordinal)):
+                raise RestoreError(
+                    f"the parameters or state of its {type(optimizer).__name__} differ from those of the other "
+                    "ranks, so it has no replica"
+                )
+        if own["update"] != theirs["update"]:
+            raise RestoreError("its gradients differ from those of the other ranks, so it has no replica")
+        if overwritten := values["overwritten"]:
+            raise RestoreError(
+                f"the script did not clear the gradients of {list_names(overwritten)} in this step, "
+                "and the replica has already added to them"
+            )
+
+    def _merge(self, changes: Sequence[Any], alive: Mapping[int, Optimizer]) -> None:
+        for (ordinal, position), encoded in changes:
+            family = optimizers.family_of(alive[ordinal]) if ordinal in alive else []
+            if position >= len(family):
+                continue  # the script no longer holds it
+            member = family[position]
+            if isinstance(encoded, str):
+                raise RestoreError(f"the update of {type(member).__name__} has stored a {encoded}")
+            parameters = optimizers.parameters_of(member)
+            if len(parameters) != len(encoded["params"]):
+                raise RestoreError(f"the replica's {type(member).__name__} has another number of parameters")
+            for description, parameter in zip(encoded["params"], parameters, strict=True):
+                self.binder.bind(description, parameter, parameters, in_place=True)
+            merger = Merger(parameters, functools.partial(self.binder.bind, parameters=parameters))
+            merger.fill(member.state, encoded["state"])
+            for part, existing in (("groups", member.param_groups), ("attributes", vars(member))):
+                if encoded[part] is not None:
+                    merger.merge(encoded[part], existing)
+
+    def _regions(self, names: Sequence[str], offered: set[str]) -> dict[str, Tensor]:
+        wanted = [name for name in names if name in self.binder.storages]
+        if lost := [name for name in wanted if name not in offered]:
+            raise RestoreError(
+                f"the replica's script has overwritten the optimizer's {list_names(lost)} since the last update"
+            )
+        return {name: memory.view_of(self.binder.storages[name]) for name in wanted}
+
+    def _contents(self, manifest: Manifest) -> dict[str, Tensor]:
+        targets = {
+            HELD + one.fingerprint: memory.view_of(self._by_slot[slot]) for slot, one in self._wanted.items()
+        }
+        offered = {spec.name for spec in manifest.tensors}
+        if lost := [one.label for one in self._wanted.values() if HELD + one.fingerprint not in offered]:
+            raise RestoreError(
+                f"{list_names(lost)} is too large for a snapshot, differs between ranks, and was not built again "
+                "by the script. Build it deterministically, for example from a seed that depends on the rank"
+            )
+        return targets
+
+    def _check_contents(self) -> None:
+        received = {entry.fingerprint: self._by_slot[slot] for slot, entry in self._wanted.items()}
+        views = {name: memory.view_of(storage) for name, storage in received.items()}
+        sums = dict(zip(views, memory.chunk_sums(list(views.values())), strict=True))
+        for slot, entry in list(self._wanted.items()):
+            if memory.fingerprint(entry.size_bytes, sums[entry.fingerprint]) != entry.fingerprint:
+                raise RestoreError(
+                    f"the replica's script has overwritten {entry.label} since the last update"
+                )
+            if self._by_slot[slot] is not received[entry.fingerprint]:
+                memory.view_of(self._by_slot[slot]).copy_(views[entry.fingerprint])
+            entry.sums = sums[entry.fingerprint]
+            del self._wanted[slot]
+
+
+def advance_generators(used: Mapping[str, Any]) -> str:
+    """Draw from the global generators what the update drew. Returns "" or why that is impossible."""
+    if not used:
+        return ""
+    own = rng.capture()
+    same = {name for name, (before, _) in used.items() if name in own and is_same_state(own[name], before)}
+    rng.restore(own | {name: used[name][1] for name in same})
+    differing = sorted(used.keys() - same)
+    return (
+        f"the update draws from {list_names(differing)}, whose state differs between ranks"
+        if differing
+        else ""
+    )
+
+
+def _geometry(fields: Sequence[Any]) -> Geometry:
+    return Geometry(*_tuples(fields))
+
+
+def _tuples(value: Any) -> Any:
+    """Turn JSON's lists back into tuples."""
+    return tuple(map(_tuples, value)) if isinstance(value, list) else value

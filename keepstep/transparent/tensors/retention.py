@@ -1,0 +1,217 @@
+"""Keep the optimizers' tensors available as they were right after the last update.
+
+Most scripts do not write them between updates, so the live memory is served, under a cheap guard: version
+counters and a sample. Copies are kept of small models, and of the tensors that the script has been seen to write.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from keepstep.trainer.replicas.checksums import as_bytes
+from keepstep.trainer.state.tensors import in_memory_order
+from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage
+from keepstep.transparent.tensors.memory import Reading
+
+ALWAYS_COPIED_BYTES = 4 << 20  # copying this much at every step costs under a millisecond
+_PROBE_BYTES = 512 << 10  # compared in full at each step, in rotation
+_FULL_CHECK_STEPS = 2  # after an optimizer's first commit point
+_MAX_FULL_CHECKS = 8
+
+
+class Retention:
+    """The regions after the last update. The caller serializes all calls.
+
+    Attributes:
+        volatile: Names of the regions that the script writes between updates.
+    """
+
+    def __init__(self) -> None:
+        self.volatile: set[str] = set()
+        self.layout: Layout | None = None
+        self._versions: list[int] = []
+        self._samples = memory.sample(())
+        self._copies: dict[str, Tensor] = {}
+        self._buffers: dict[str, Tensor] = {}  # the copies that are made at every step
+        self._plan: tuple[Layout, int, list[Region]] | None = None
+        self._sums: dict[Region, int] = {}
+        self._full_checks_due, self._full_checks_left = 0, _MAX_FULL_CHECKS
+        self._probe: tuple[Region, Tensor, Tensor] | None = None
+        self._cursor = (0, 0)  # region and offset of the next probe
+
+    def check_closely(self) -> None:
+        """Compare the parameters in full during the next steps."""
+        self._full_checks_due = _FULL_CHECK_STEPS
+
+    def release(self, *, keep_layout: bool) -> None:
+        """Drop what only the previous update needed."""
+        self.layout, self._copies, self._sums, self._probe = None, {}, {}, None
+        if not keep_layout:
+            self._plan = None
+
+    def retain(self, layout: Layout) -> None:
+        """Call right after an update."""
+        self.layout, self._versions = layout, layout.versions()
+        copied = self._regions_to_copy(layout)
+        self._copies = dict(self._buffers)
+        memory.copy_all(list(self._buffers.values()), [region.data for region in copied])
+        self._samples = memory.sample(layout.views)
+        self._sums, self._probe = {}, None
+        if len(copied) == len(layout.regions):
+            return
+        if self._full_checks_due and self._full_checks_left:
+            self._full_checks_due -= 1
+            self._full_checks_left -= 1
+            watched = [one for one in self._live(layout) if one.role is not Role.STATE]
+            self._sums = dict(zip(watched, memory.sums_of([one.data for one in watched]), strict=True))
+        self._start_probe(layout)
+
+    def _regions_to_copy(self, layout: Layout) -> list[Region]:
+        if self._plan is not None and self._plan[:2] == (layout, len(self.volatile)):
+            return self._plan[2]
+        room, chosen = ALWAYS_COPIED_BYTES, set()
+        for role in (Role.GROUP, Role.ATTRIBUTE, Role.PARAMETER, Role.STATE):
+            size = sum(region.data.numel() for region in layout.regions if region.role is role)
+            if size <= room:
+                room -= size
+                chosen.add(role)
+        copied = [one for one in layout.regions if one.role in chosen or one.name in self.volatile]
+        old, self._buffers = self._buffers, {}
+        for region in copied:
+            buffer = old.pop(region.name, None)
+            reusable = buffer is not None and buffer.shape == region.data.shape
+            self._buffers[region.name] = (
+                buffer if buffer is not None and reusable else memory.allocate_copy(region.data)
+            )
+        self._plan = (layout, len(self.volatile), copied)
+        return copied
+
+    def _live(self, layout: Layout) -> list[Region]:
+        return [region for region in layout.regions if region.name not in self._copies]
+
+    def _start_probe(self, layout: Layout) -> None:
+        """Copy the next piece of a live parameter, to find sparse writes through `.data` such as clamping."""
+        index, offset = self._cursor
+        for _ in range(len(layout.regions) + 1):
+            region = layout.regions[index % len(layout.regions)]
+            if (
+                region.role is not Role.STATE
+                and region.name not in self._copies
+                and offset < region.data.numel()
+            ):
+                piece = region.data[offset : offset + _PROBE_BYTES]
+                self._probe, self._cursor = (region, piece, piece.clone()), (index, offset + _PROBE_BYTES)
+                return
+            index, offset = index + 1, 0
+
+    # ---- at the next commit point ---------------------------------------------------------------
+
+    def start_review(self, layout: Layout, samples: Reading) -> list[Reading]:
+        """Start the readings for `review`. `samples` are those of the current `layout`."""
+        old = self.layout
+        if old is None or old.resized():
+            return []
+        probed: list[Tensor] = []
+        if self._probe is not None:
+            _, piece, copy = self._probe
+            probed = [(piece != copy).any()] if piece.is_cuda else [piece, copy]
+        now = samples if old is layout else memory.sample(old.views)
+        return [self._samples, now, Reading(probed, sampled=False)]
+
+    def review(self, readings: list[Reading]) -> None:
+        """Learn which regions the script has written since the update."""
+        layout = self.layout
+        if layout is None or not readings:
+            return
+        before, now, probed = (reading.values for reading in readings)
+        written = layout.written_since(self._versions)
+        if before != now:
+            written.update(
+                one for one, old, new in zip(layout.regions, before, now, strict=True) if old != new
+            )
+        # What was copied just in time, as in load_state_dict(), will be again.
+        self.volatile.update(
+            one.name for one in written if one.name not in self._copies.keys() - self._buffers.keys()
+        )
+        sums = memory.sums_of([region.data for region in self._sums])
+        sparse = {one for (one, old), new in zip(self._sums.items(), sums, strict=True) if old != new}
+        if self._probe is not None:
+            differs = (
+                bytes(probed[0]) != b"\0" if len(probed) == 1 else not bytes(probed[0]).startswith(probed[1])
+            )
+            sparse.update([self._probe[0]] * differs)
+        self._sums, self._probe = {}, None
+        if any(region.name not in self._copies for region in sparse - written):
+            self.distrust()
+
+    def distrust(self) -> None:
+        """Copy all parameters from now on. A write that the guard misses may hit any of them next time."""
+        if self.layout is not None:
+            self.volatile.update(one.name for one in self.layout.regions if one.role is not Role.STATE)
+
+    # ---- during the segment ---------------------------------------------------------------------
+
+    def intact(self, regions: Collection[Region]) -> set[Region]:
+        """Return those of `regions` that the guard finds unchanged."""
+        layout = self.layout
+        if layout is None or not regions:
+            return set()
+        whole = [one for one in regions if one.storage.nbytes() == one.data.numel()]
+        expected = dict(zip(layout.regions, self._samples.values, strict=True))
+        now = memory.sample([region.data for region in whole]).values
+        same = {region for region, value in zip(whole, now, strict=True) if value == expected[region]}
+        return same - layout.written_since(self._versions)
+
+    def preserve(self, storages: Iterable[int] | None) -> None:
+        """Copy regions to the host before the script writes them. `storages` are ids; None means all."""
+        layout = self.layout
+        if layout is None:
+            return
+        found = layout.regions if storages is None else filter(None, map(layout.by_storage.get, storages))
+        for region in self.intact({one for one in found if one.name not in self._copies}):
+            self._copies[region.name] = region.data.to("cpu", copy=True)
+
+    def pieces(self) -> tuple[dict[str, Tensor], list[Region]]:
+        """Return the bytes of the regions that are still available, and the regions that are served live."""
+        layout = self.layout
+        assert layout is not None
+        live = self._live(layout)
+        intact = self.intact(live)
+        found = dict(self._copies) | {region.name: region.data for region in intact}
+        if written := [region for region in live if region not in intact]:
+            found |= self._search(layout, written)
+        return found, list(intact)
+
+    def expected_samples(self) -> dict[str, Any]:
+        """Return the samples of the regions that have no copy, against which a replacement checks its own."""
+        assert self.layout is not None
+        pairs = zip(self.layout.regions, self._samples.values, strict=True)
+        return {region.name: value for region, value in pairs if region.name not in self._copies}
+
+    def _search(self, layout: Layout, regions: list[Region]) -> dict[str, Tensor]:
+        """Look for the script's own backups, as when it has swapped in averaged weights for an evaluation."""
+        sizes = {region.data.numel() for region in regions}
+        candidates = []
+        # Unlike get_objects(), this cannot pick up a tuple that the training thread is still building.
+        for tensor in gc.get_referrers(Tensor, nn.Parameter):
+            if type(tensor) in (Tensor, nn.Parameter) and has_storage(tensor) and tensor.nbytes in sizes:
+                dense, storage = in_memory_order(tensor.detach()), tensor.untyped_storage()
+                complete = dense.storage_offset() * dense.element_size() + dense.nbytes <= storage.nbytes()
+                if dense.is_contiguous() and complete and id(storage) not in layout.by_storage:
+                    candidates.append(as_bytes(dense))
+        by_sample: dict[tuple[int, Any], list[Tensor]] = {}
+        for data, value in zip(candidates, memory.sample(candidates).values, strict=True):
+            by_sample.setdefault((data.numel(), value), []).append(data)
+        expected, found = self.expected_samples(), {}
+        with torch.no_grad():
+            for region in regions:
+                matches = by_sample.get((region.data.numel(), expected[region.name]), [])
+                if len(matches) == 1 or len(set(memory.sums_of(matches))) == 1:
+                    found[region.name] = matches[0]
+        return found

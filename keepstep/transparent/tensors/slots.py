@@ -1,0 +1,351 @@
+"""The storages that the script holds outside its commit-point optimizers: batches, buffers, frozen weights.
+
+The heap refers to each by a *slot* number. The snapshot has either its content (inline) or a fingerprint. For a
+fingerprint, a replacement uses its own storage if that matches, and otherwise a replica's.
+"""
+
+from __future__ import annotations
+
+import enum
+import weakref
+from collections import deque
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from torch import Tensor, UntypedStorage
+
+from keepstep.trainer.state.tensors import version
+from keepstep.trainer.state.value_format import Segment
+from keepstep.transparent.tensors import memory, pages
+from keepstep.transparent.tensors.memory import Reading
+from keepstep.transparent.tensors.pages import PAGE_BYTES, Row
+
+INLINE_BYTES = 64 << 20  # of storages that a replacement could not get otherwise
+SPARE_INLINE_BYTES = 4 << 20  # of those that it probably could
+_MAX_CONSTANT_BYTES = 1 << 20  # a larger constant is never inline
+_YOUNG_CAPTURES = 2  # a new storage is read in full this often, before the guard is trusted
+_GROUP_SLOTS = 64
+
+
+class Flag(enum.IntFlag):
+    INITIAL = 1  # unchanged since the first commit point, so a replacement probably builds it too
+    CHANGING = 2  # written in place at least once
+    UNVERSIONED = 4  # written without moving a version counter: read in full at every step
+    SHARED = 8  # a replica was seen to hold the same content
+
+
+@dataclass(slots=True, eq=False)
+class Entry:
+    """What is known about one storage."""
+
+    slot: int
+    reference: weakref.ref[UntypedStorage]
+    size_bytes: int
+    device_type: str
+    flags: int
+    label: str = ""
+    age: int = 0  # captures that have read it
+    version: int | None = None
+    sample: Segment = b""
+    content: tuple[bytes, ...] | None = None
+    sums: tuple[int, ...] = ()
+    fingerprint: str = ""  # of the current content, if known
+
+    @property
+    def description(self) -> tuple[str, int, int, str]:
+        return ("slot", self.slot, self.size_bytes, self.device_type)
+
+    def row(self) -> Row:
+        fingerprint = self.fingerprint if self.content is None else ""
+        return Row(self.slot, self.size_bytes, self.flags, fingerprint, self.content)
+
+
+@dataclass(slots=True)
+class Held:
+    """A storage that a replacement may ask for, as it was at the last commit point."""
+
+    entry: Entry
+    sample: Segment
+    data: Tensor | None  # a copy, or the storage itself; None if it is only referenced weakly
+    copied: bool
+
+
+class Slots:
+    """The table of slots. Entries last as long as their storages."""
+
+    def __init__(self) -> None:
+        self.next_slot = 0
+        self.held: dict[str, Held] = {}  # by fingerprint
+        self._first_capture = True
+        self._entries: dict[int, Entry] = {}  # by the storage's id
+        self._dead: deque[tuple[int, weakref.ref[UntypedStorage]]] = deque()
+        self._groups: dict[int, dict[int, Entry]] = {}
+        self._pages: dict[int, list[bytes]] = {}
+        self._dirty: set[int] = set()
+        self._reached: dict[Entry, tuple[Tensor, int]] = {}  # in this capture: bytes and version
+        self._inline: list[Entry] = []
+        self._guarded: list[Entry] = []
+        self._readings: list[Reading] = []
+        self._turn = 0
+
+    # ---- capture --------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        self._reached = {}
+
+    def find(self, storage: UntypedStorage) -> Entry | None:
+        entry = self._entries.get(id(storage))
+        current = entry is not None and entry.reference() is storage and entry.size_bytes == storage.nbytes()
+        return entry if current else None
+
+    def reached(self, storage: UntypedStorage) -> Entry | None:
+        """Return the storage's entry if this capture has reached it."""
+        entry = self._entries.get(id(storage))
+        return entry if entry in self._reached else None
+
+    def reach(self, storage: UntypedStorage, tensor: Tensor) -> Entry:
+        """Include a storage in this capture."""
+        entry = self.find(storage)
+        if entry is None:
+            entry = self.add(storage, self.next_slot, Flag.INITIAL if self._first_capture else 0)
+            entry.label = (
+                f"a {str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
+            )
+            self.next_slot += 1
+        self._reached[entry] = (memory.view_of(storage), version(tensor))
+        return entry
+
+    def add(self, storage: UntypedStorage, slot: int, flags: int) -> Entry:
+        key, dead = id(storage), self._dead
+        if key in self._entries:
+            self._remove(key)
+        reference = weakref.ref(storage, lambda reference: dead.append((key, reference)))
+        entry = self._entries[key] = Entry(slot, reference, storage.nbytes(), storage.device.type, int(flags))
+        self._groups.setdefault(slot // _GROUP_SLOTS, {})[slot] = entry
+        self._dirty.add(slot // _GROUP_SLOTS)
+        return entry
+
+    def _remove(self, key: int) -> None:
+        slot = self._entries.pop(key).slot
+        del self._groups[slot // _GROUP_SLOTS][slot]
+        self._dirty.add(slot // _GROUP_SLOTS)
+
+    def forget(self, storages: Iterable[int]) -> None:
+        """Drop the entries of storages, by id, that now belong to an optimizer."""
+        for key in self._entries.keys() & storages:
+            self._remove(key)
+
+    def start_reading(self) -> list[Reading]:
+        """Choose what is inline, and start the readings for `finish_reading`."""
+        while self._dead:
+            key, reference = self._dead.popleft()
+            if key in self._entries and self._entries[key].reference is reference:
+                self._remove(key)
+        self._first_capture = False
+        self._place()
+        self._readings = [
+            Reading([self._reached[entry][0] for entry in self._inline], sampled=False),
+            memory.sample([self._reached[entry][0] for entry in self._guarded]),
+        ]
+        return self._readings
+
+    def _place(self) -> None:
+        self._inline, self._guarded = [], []
+        room = {False: INLINE_BYTES, True: SPARE_INLINE_BYTES}
+        initial, obtainable = int(Flag.INITIAL), int(Flag.INITIAL | Flag.SHARED)
+        for entry in self._entries.values() if len(self._entries) > len(self._reached) else ():
+            if entry.content is not None and entry not in self._reached:
+                room[bool(entry.flags & obtainable)] -= entry.size_bytes
+        for entry in sorted(self._reached, key=lambda entry: (entry.size_bytes, entry.slot)):
+            spare = bool(entry.flags & obtainable)
+            limit = min(room[spare], _MAX_CONSTANT_BYTES) if entry.flags & initial else room[spare]
+            if entry.size_bytes <= max(limit, pages.PACKED_BYTES):
+                room[spare] -= entry.size_bytes
+                self._inline.append(entry)
+            else:
+                self._guarded.append(entry)
+
+    def finish_reading(self, compared: Iterable[Entry]) -> list[bytes]:
+        """Return the pages of all slots. The entries in `compared` get a fingerprint even if they are inline."""
+        contents, samples = (reading.values for reading in self._readings)
+        for entry, data in zip(self._inline, contents, strict=True):
+            self._store(entry, data)
+        suspects = []
+        for entry, value in zip(self._guarded, samples, strict=True):
+            young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
+            moved = value != entry.sample or entry.version not in (self._reached[entry][1], None)
+            if young or moved or entry.flags & Flag.UNVERSIONED:
+                suspects.append(entry)
+            entry.sample = value
+        suspects += self._probe(set(suspects))
+        suspects += [entry for entry in compared if not entry.fingerprint]
+        self._fingerprint(list(dict.fromkeys(suspects)))
+        for entry, (_, now) in self._reached.items():
+            entry.age, entry.version = entry.age + 1, now
+        self._readings = []
+        return self._encode()
+
+    def _store(self, entry: Entry, data: Segment) -> None:
+        """Update an inline entry's content, and keep the pages that are unchanged."""
+        old, view = entry.content, memoryview(data)
+        pieces = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)] or [view]
+        if old is None:
+            entry.content = tuple(map(bytes, pieces))
+        else:
+            # startswith() uses memcmp; == on a memoryview compares one element at a time.
+            same = [page.startswith(piece) for page, piece in zip(old, pieces, strict=True)]
+            if all(same):
+                return
+            entry.content = tuple(
+                page if kept else bytes(piece) for page, piece, kept in zip(old, pieces, same, strict=True)
+            )
+            self._note_change(entry)
+        entry.sums, entry.fingerprint = (), ""
+        self._dirty.add(entry.slot // _GROUP_SLOTS)
+
+    def _note_change(self, entry: Entry) -> None:
+        flags = entry.flags if entry.flags & Flag.CHANGING else int(Flag.CHANGING)
+        entry.flags = flags | (int(Flag.UNVERSIONED) if self._reached[entry][1] == entry.version else 0)
+
+    def _probe(self, read_anyway: Collection[Entry]) -> list[Entry]:
+        """Check one chunk, in rotation, for a write that the guard has missed. Returns its entry if it changed."""
+        trusted = [entry for entry in self._guarded if entry not in read_anyway]
+        if not trusted:
+            return []
+        self._turn += 1
+        lap, index = divmod(self._turn, len(trusted))
+        entry = trusted[index]
+        chunk = lap % len(entry.sums)
+        data = self._reached[entry][0][chunk * memory.CHUNK_BYTES : (chunk + 1) * memory.CHUNK_BYTES]
+        return [] if memory.sums_of([data]) == [entry.sums[chunk]] else [entry]
+
+    def _fingerprint(self, entries: list[Entry]) -> None:
+        guarded = set(self._guarded) if entries else set()
+        for entry, sums in zip(
+            entries, memory.chunk_sums([self._reached[one][0] for one in entries]), strict=True
+        ):
+            fingerprint = memory.fingerprint(entry.size_bytes, sums)
+            if entry.fingerprint and fingerprint != entry.fingerprint:
+                self._note_change(entry)
+            if entry in guarded and (entry.content is not None or fingerprint != entry.fingerprint):
+                entry.content = None
+                self._dirty.add(entry.slot // _GROUP_SLOTS)
+            entry.sums, entry.fingerprint = sums, fingerprint
+
+    def _encode(self) -> list[bytes]:
+        for index in self._dirty:
+            group = self._groups.get(index)
+            if group:
+                rows = [group[slot].row() for slot in sorted(group) if group[slot].age]
+                self._pages[index] = pages.encode_group(rows, self._pages.get(index, ()))
+            else:
+                self._groups.pop(index, None)
+                self._pages.pop(index, None)
+        self._dirty = set()
+        return [page for index in sorted(self._pages) for page in self._pages[index]]
+
+    def end(self) -> None:
+        """Let go of the captured storages."""
+        self._reached, self._inline, self._guarded = {}, [], []
+
+    # ---- comparison with a replica --------------------------------------------------------------
+
+    def comparable(self) -> list[Entry]:
+        """Return the entries of this capture for which it matters whether a replica holds the same."""
+        lasting = [one for one in self._inline if one.age and not one.flags & Flag.INITIAL]
+        outside = [one for one in self._guarded if not one.flags & Flag.INITIAL]
+        if sum(entry.size_bytes for entry in lasting) <= SPARE_INLINE_BYTES and not outside:
+            return []
+        return [entry for entry in lasting if entry.size_bytes > pages.PACKED_BYTES] + outside
+
+    def note_comparison(self, results: Iterable[tuple[Entry, bool]]) -> list[Entry]:
+        """Note which entries a replica held too. Returns those that it did not, and that cannot be inline."""
+        private = []
+        for entry, shared in results:
+            entry.flags = entry.flags | int(Flag.SHARED) if shared else entry.flags & ~int(Flag.SHARED)
+            self._dirty.add(entry.slot // _GROUP_SLOTS)
+            if not shared:
+                private.append(entry)
+        if sum(entry.size_bytes for entry in private) <= INLINE_BYTES:
+            return []
+        return [entry for entry in private if entry.content is None]
+
+    # ---- as a source ----------------------------------------------------------------------------
+
+    def hold(self) -> None:
+        """Keep the fingerprinted storages available as they are now. Call before the script continues."""
+        old, self.held = self.held, {}
+        buffers = {one.entry: one.data for one in old.values() if one.copied}
+        targets, sources = [], []
+        for entry in self._entries.values():
+            storage = entry.reference()
+            if entry.content is not None or not entry.fingerprint or storage is None:
+                continue
+            known = old.get(entry.fingerprint)
+            settled = entry.age > _YOUNG_CAPTURES and not entry.flags & Flag.CHANGING
+            if entry.fingerprint in self.held:
+                continue
+            if known is not None and known.entry is entry and (known.copied != settled or known.data is None):
+                self.held[entry.fingerprint] = known
+            elif entry.flags & Flag.INITIAL:
+                self.held[entry.fingerprint] = Held(entry, entry.sample, None, False)
+            elif settled:
+                self.held[entry.fingerprint] = Held(entry, entry.sample, memory.view_of(storage), False)
+            else:
+                data, buffer = memory.view_of(storage), buffers.get(entry)
+                targets.append(memory.allocate_copy(data) if buffer is None else buffer)
+                sources.append(data)
+                self.held[entry.fingerprint] = Held(entry, entry.sample, targets[-1], True)
+        memory.copy_all(targets, sources)
+
+    def pieces(self) -> dict[str, Tensor]:
+        """Return the bytes of the held storages by fingerprint. The receiver checks them against it."""
+        found = {}
+        for fingerprint, held in self.held.items():
+            storage = held.entry.reference()
+            if held.copied and held.data is not None:
+                found[fingerprint] = held.data
+            elif storage is not None and storage.nbytes() == held.entry.size_bytes:
+                found[fingerprint] = memory.view_of(storage)
+        return found
+
+    def missed_writes(self) -> list[str]:
+        """Check the held constants in full, and name those that changed without the guard noticing."""
+        pieces = self.pieces()
+        names = [name for name in pieces if not self.held[name].copied]
+        views = [pieces[name] for name in names]
+        missed = []
+        for name, value, now in zip(
+            names, memory.sample(views).values, memory.fingerprints(views), strict=True
+        ):
+            entry = self.held[name].entry
+            if now != name and value == self.held[name].sample and entry.fingerprint == name:
+                entry.flags |= int(Flag.UNVERSIONED)
+                missed.append(entry.label)
+        return missed
+
+    # ---- as a replacement -----------------------------------------------------------------------
+
+    def storages(self) -> list[UntypedStorage]:
+        return [storage for entry in self._entries.values() if (storage := entry.reference()) is not None]
+
+    def adopt(self, storage: UntypedStorage, row: Row) -> Entry:
+        """Enter a restored storage under the slot that it had in the snapshot."""
+        entry = self.add(storage, row.slot, row.flags)
+        entry.content, entry.fingerprint, entry.age = row.content, row.fingerprint, _YOUNG_CAPTURES
+        entry.label = f"a tensor of {row.size_bytes} bytes"
+        return entry
+
+    def resume(self, next_slot: int) -> None:
+        self.next_slot, self._first_capture = next_slot, False
+
+    def settle(self) -> None:
+        """Sample the restored storages, once all contents have arrived."""
+        found = [
+            (one, storage)
+            for one in self._entries.values()
+            if one.sums and (storage := one.reference()) is not None
+        ]
+        samples = memory.sample([memory.view_of(storage) for _, storage in found]).values
+        for (entry, _), value in zip(found, samples, strict=True):
+            entry.sample = value

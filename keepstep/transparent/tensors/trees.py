@@ -1,0 +1,316 @@
+"""Copy the Python values of an optimizer, encode what an update changed, and apply that in a replacement.
+
+A copy shares its tensors with the optimizer. The encoding is made of tuples that start with a tag, and it holds
+only values that `keepstep.trainer.state.serialization` supports.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from keepstep.trainer.state import generators, serialization
+from keepstep.transparent.problems import RestoreError
+
+_ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
+_MAPPINGS = (dict, OrderedDict, defaultdict)
+_SEQUENCES = (list, tuple, deque)
+_FACTORIES = {factory.__name__: factory for factory in (dict, list, int, float, set)}
+_SKIPPED = ("state", "param_groups", "defaults")
+_MAX_DEPTH = 8
+_MAX_ITEMS = 1 << 16  # a longer container is data, not optimizer state
+_ABSENT = object()
+
+
+class UnsupportedValueError(Exception):
+    """A value in an optimizer cannot be sent to a replacement."""
+
+
+@dataclass(slots=True)
+class Node:
+    """A copy of a container, or of an object's attributes. Plain dicts are copied as dicts."""
+
+    kind: type
+    items: Any  # a dict or a list
+    option: Any = None  # a defaultdict's factory, or a deque's length limit
+
+
+@dataclass(slots=True)
+class Frozen:
+    """The serialized state of a mutable leaf: a random number generator, a set or an array."""
+
+    tag: str
+    data: bytes
+
+
+class Copier:
+    """Copies optimizers, and collects the tensors that it meets."""
+
+    def __init__(self) -> None:
+        self.tensors: list[Tensor] = []
+        self.unsupported: list[str] = []  # types in the optimizers' state
+        self._package = ""
+        self._in_state = False
+        self._entered: set[int] = set()
+
+    def optimizer(self, optimizer: Optimizer) -> dict[str, Any]:
+        self._package = type(optimizer).__module__.partition(".")[0]
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        self.tensors += parameters
+        self._in_state = True
+        state = self._mapping(optimizer.state, 0)
+        self._in_state = False
+        groups = {
+            index: self._mapping({key: value for key, value in group.items() if key != "params"}, 1)
+            for index, group in enumerate(optimizer.param_groups)
+        }
+        attributes = {
+            name: value
+            for name, value in vars(optimizer).items()
+            if name not in _SKIPPED and not name.startswith("_optimizer_")  # hooks
+        }
+        return {
+            "params": parameters,
+            "state": state,
+            "groups": groups,
+            "attributes": self._mapping(attributes, 0),
+        }
+
+    def _mapping(self, mapping: Any, depth: int) -> dict[Any, Any]:
+        copied = dict(mapping)
+        for key, value in copied.items():
+            kind = type(value)
+            if kind is Tensor:
+                self.tensors.append(value)
+            elif kind not in _ATOMS:
+                copied[key] = self._copy(value, depth + 1)
+        return copied
+
+    def _copy(self, value: Any, depth: int) -> Any:
+        kind = type(value)
+        if kind in _ATOMS:
+            return value
+        if isinstance(value, Tensor):
+            self.tensors.append(value)
+            return value
+        if depth <= _MAX_DEPTH:
+            if kind is dict and len(value) <= _MAX_ITEMS:
+                return self._mapping(value, depth)
+            if kind in _MAPPINGS and len(value) <= _MAX_ITEMS:
+                return Node(kind, self._mapping(value, depth), getattr(value, "default_factory", None))
+            if kind in _SEQUENCES and len(value) <= _MAX_ITEMS:
+                items = [self._copy(item, depth + 1) for item in value]
+                return Node(kind, items, getattr(value, "maxlen", None))
+            if (frozen := _freeze(value)) is not None:
+                return frozen
+            if self._is_helper(value):
+                self._entered.add(id(value))
+                return Node(kind, self._mapping(vars(value), depth))
+        if self._in_state:
+            self.unsupported.append(kind.__qualname__)
+        return value
+
+    def _is_helper(self, value: Any) -> bool:
+        """Return whether an object is part of the optimizer, such as a preconditioner, and not just known to it."""
+        kind = type(value)
+        package = kind.__module__.partition(".")[0]
+        return (
+            (self._in_state or package == self._package != "torch")
+            and kind.__new__ is object.__new__
+            and hasattr(value, "__dict__")
+            and not isinstance(value, (nn.Module, Optimizer))
+            and id(value) not in self._entered
+        )
+
+
+def _freeze(value: Any) -> Frozen | None:
+    try:
+        if type(value) in (set, frozenset):
+            plain = _ATOMS.issuperset(map(type, value))
+            return Frozen("value", serialization.to_comparable(value)) if plain else None
+        if generators.is_generator(value):
+            return Frozen("generator", serialization.to_bytes(generators.state_of(value)))
+        if type(value).__module__ == "numpy":
+            return Frozen("value", serialization.to_bytes(value))
+    except serialization.UnpackableError:
+        pass
+    return None
+
+
+def tensors_in(copied: Any, path: str, label: Callable[[Any], str]) -> Iterator[tuple[str, Tensor]]:
+    """Yield the tensors of a copy with their paths. `label` turns a key into a part of a path."""
+    if isinstance(copied, Tensor):
+        yield path, copied
+    elif type(copied) is Node:
+        yield from tensors_in(copied.items, path, label)
+    elif type(copied) in (dict, list):
+        for key, item in copied.items() if type(copied) is dict else enumerate(copied):
+            if type(item) not in _ATOMS:
+                yield from tensors_in(item, f"{path}/{label(key)}", label)
+
+
+class Encoder:
+    """Encodes the copies of one optimizer. `describe` returns a plain description of a tensor."""
+
+    def __init__(self, parameters: Sequence[Tensor], describe: Callable[[Tensor], Any]) -> None:
+        self._indices = {id(parameter): index for index, parameter in enumerate(parameters)}
+        self._describe = describe
+
+    def changes(self, after: Any, before: Any) -> Any:
+        """Encode all tensors, and the other values that differ from `before`. Returns None if there are none.
+
+        Values that the update did not change may differ between ranks, so they must come from the snapshot.
+        """
+        old, new = _items(before), _items(after)
+        same_shape = old is not None and new is not None and _kind(before) is _kind(after)
+        if same_shape and type(new) is list:
+            same_shape = len(old) == len(new)
+            old, new = dict(enumerate(old)), dict(enumerate(new))
+        if not same_shape:
+            return None if _is_same(after, before) else self.whole(after)
+        changed = [(key, self.changes(item, old.get(key, _ABSENT))) for key, item in new.items()]
+        patch = [(self._key(key), item) for key, item in changed if item is not None]
+        removed = [self._key(key) for key in old if key not in new]
+        if not patch and not removed:
+            return None
+        return self.whole(after) if _kind(after) is tuple else ("patch", patch, removed)
+
+    def whole(self, copied: Any) -> Any:
+        """Encode a copy. Raises UnsupportedValueError."""
+        kind = _kind(copied)
+        if isinstance(copied, Tensor):
+            return ("tensor", self._describe(copied))
+        if kind is Frozen:
+            return (copied.tag, copied.data)
+        if kind in (torch.dtype, torch.device, torch.Size):
+            return (kind.__name__, tuple(copied) if kind is torch.Size else str(copied))
+        if kind in _ATOMS:
+            return ("atom", copied)
+        items = _items(copied)
+        if items is None:
+            raise UnsupportedValueError(kind.__qualname__)
+        if type(items) is list:
+            return ("sequence", kind.__name__, copied.option, [self.whole(item) for item in items])
+        pairs = [(self._key(key), self.whole(item)) for key, item in items.items()]
+        if kind not in _MAPPINGS:
+            return ("object", kind.__module__, kind.__qualname__, pairs)
+        factory = getattr(getattr(copied, "option", None), "__name__", None)
+        return ("mapping", kind.__name__, factory, pairs)
+
+    def _key(self, key: Any) -> Any:
+        if isinstance(key, Tensor) and id(key) in self._indices:
+            return ("parameter", self._indices[id(key)])
+        if type(key) is int and key in self._indices:
+            return ("address", self._indices[key])
+        if type(key) not in _ATOMS and not (type(key) is tuple and _ATOMS.issuperset(map(type, key))):
+            raise UnsupportedValueError(f"{type(key).__qualname__} as a key")
+        return ("atom", key)
+
+
+def _items(copied: Any) -> Any:
+    return copied if type(copied) is dict else copied.items if type(copied) is Node else None
+
+
+def _kind(copied: Any) -> type:
+    return copied.kind if type(copied) is Node else type(copied)
+
+
+def _is_same(after: Any, before: Any) -> bool:
+    if isinstance(after, Tensor) or type(after) is not type(before):
+        return False
+    return after is before or ((type(after) in _ATOMS or type(after) is Frozen) and after == before)
+
+
+class Merger:
+    """Applies encoded values to one optimizer, in place where possible.
+
+    `bind` returns the tensor for a description, given the tensor that is in its place now, if any.
+    """
+
+    def __init__(self, parameters: Sequence[Tensor], bind: Callable[[Any, Tensor | None], Tensor]) -> None:
+        self._parameters = parameters
+        self._bind = bind
+
+    def merge(self, encoded: Any, existing: Any) -> Any:
+        """Return the value for `encoded`. Raises RestoreError."""
+        match encoded:
+            case ("tensor", description):
+                return self._bind(description, existing if isinstance(existing, Tensor) else None)
+            case ("atom", value):
+                return value
+            case ("value", data):
+                return serialization.from_bytes(data)
+            case ("generator", data) if generators.is_generator(existing):
+                generators.set_state_of(existing, serialization.from_bytes(data))
+                return existing
+            case ("dtype", name):
+                return getattr(torch, name.removeprefix("torch."))
+            case ("device", name):
+                return torch.empty(0, device=torch.device(name).type).device
+            case ("Size", sizes):
+                return torch.Size(sizes)
+            case ("patch", patch, removed) if existing is not None:
+                self._patch(existing, patch, removed)
+                return existing
+            case ("sequence", kind, limit, items):
+                return self._sequence(kind, limit, items, existing)
+            case ("mapping", kind, factory, pairs):
+                if type(existing).__name__ != kind:
+                    classes: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict}
+                    existing = classes[kind]() if kind in classes else defaultdict(_FACTORIES.get(factory))
+                self.fill(existing, pairs)
+                return existing
+            case ("object", module, name, pairs):
+                found = _find_class(module, name)
+                existing = existing if type(existing) is found else object.__new__(found)
+                self.fill(vars(existing), pairs)
+                return existing
+        raise RestoreError(f"the replica's optimizer holds a {encoded[0]} that has no counterpart here")
+
+    def fill(self, mapping: Any, pairs: Sequence[tuple[Any, Any]]) -> None:
+        """Give a mapping exactly these items, in this order."""
+        items = [(self._key(key), item) for key, item in pairs]
+        merged = [(key, self.merge(item, mapping.get(key))) for key, item in items]
+        mapping.clear()
+        mapping.update(merged)
+
+    def _patch(self, existing: Any, patch: Sequence[tuple[Any, Any]], removed: Sequence[Any]) -> None:
+        target: Any = existing if isinstance(existing, (dict, list, deque)) else vars(existing)
+        for encoded_key, item in patch:
+            key = self._key(encoded_key)
+            target[key] = self.merge(item, target.get(key) if isinstance(target, dict) else target[key])
+        for key in removed:
+            target.pop(self._key(key), None)
+
+    def _sequence(self, kind: str, limit: int | None, items: Sequence[Any], existing: Any) -> Any:
+        old = list(existing) if type(existing).__name__ == kind else []
+        merged = [self.merge(item, old[at] if at < len(old) else None) for at, item in enumerate(items)]
+        if kind == "tuple":
+            return tuple(merged)
+        if type(existing).__name__ != kind:
+            return merged if kind == "list" else deque(merged, limit)
+        existing.clear()
+        existing.extend(merged)
+        return existing
+
+    def _key(self, encoded: Any) -> Any:
+        tag, value = encoded
+        if tag == "atom":
+            return value
+        return self._parameters[value] if tag == "parameter" else id(self._parameters[value])
+
+
+def _find_class(module: str, name: str) -> type:
+    found: Any = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    if not isinstance(found, type):
+        raise RestoreError(f"the replica's optimizer holds a {module}.{name}, which is not defined here")
+    return found

@@ -1,0 +1,266 @@
+"""Ranks that share one process and have a real `TensorState`, for tests of transparent mode's tensors.
+
+A rank's script is an object, and its heap is the tensors of its model and of its dict `held`. Transfers use
+loopback TCP. The ranks compute equal gradients, so they need no collectives.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from keepstep.core.timeouts import RULES
+from keepstep.core.types import Generation, Lineage, RecoveryPlan
+from keepstep.core.worker.events import ReceiveState, ServeState
+from keepstep.transparent import tensors
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.tensors import optimizers
+from keepstep.transparent.tensors.memory import Geometry
+
+SMALL, LARGE = 8, 1100  # widths of a model that is always copied, and of one that is served live
+
+
+class Store(dict):
+    """The part of `AgentStore` that `TensorState` uses."""
+
+    def set(self, key: str, value: bytes | str) -> None:
+        self[key] = value.encode() if isinstance(value, str) else value
+
+    def get_within(self, key: str, timeout_s: float) -> bytes:
+        return self[key]
+
+    def check(self, keys: list[str]) -> bool:
+        return all(key in self for key in keys)
+
+    def add(self, key: str, amount: int) -> int:
+        self[key] = self.get(key, 0) + amount
+        return self[key]
+
+    def gather(self, prefix: str, count: int, timeout_s: float) -> tuple[bytes, ...]:
+        return tuple(self[f"{prefix}{rank}"] for rank in range(count))
+
+
+def _session(rank: int, store: Store) -> Any:
+    welcome = SimpleNamespace(advertise="127.0.0.1", timeouts=dict.fromkeys(RULES, 30.0))
+    sent: list[Any] = []
+    inexact: list[str] = []
+    return SimpleNamespace(
+        worker=rank,
+        rank=rank,
+        world_size=2,
+        store=store,
+        live=True,
+        warming_up=False,
+        released=False,
+        generation_number=1,
+        copying=threading.Event(),
+        identity=SimpleNamespace(token="token"),
+        link=SimpleNamespace(welcome=welcome, send=sent.append, sent=sent),
+        groups=SimpleNamespace(solo=False, observing=False),
+        machine=SimpleNamespace(
+            step_count=0, generation=Generation(number=1, ranks=(0, 1)), next_generation=None
+        ),
+        protected=SimpleNamespace(inexact=inexact, mark_inexact=lambda reason, once: inexact.append(reason)),
+    )
+
+
+class Script:
+    """A training script. Subclasses override `build`, `before` and `after`, the code around an update."""
+
+    def __init__(self, rank: int, width: int, device: str) -> None:
+        self.rank, self.width, self.device = rank, width, device
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(width, width), nn.Linear(width, 2)).to(device)
+        self.held: dict[str, Tensor] = {}
+        self.optimizers = self.build()
+
+    def build(self) -> list[torch.optim.Optimizer]:
+        return [torch.optim.AdamW(self.model.parameters(), lr=0.01)]
+
+    def backward(self, step: int) -> None:
+        batch = torch.linspace(-1, step + 1, self.width).to(self.device)
+        self.model(batch).square().sum().backward()
+
+    def before(self, step: int) -> None:
+        self.backward(step)
+
+    def after(self, step: int) -> None:
+        self.model.zero_grad()
+
+    def optimizer(self, step: int) -> torch.optim.Optimizer:
+        return self.optimizers[step % len(self.optimizers)]
+
+    def heap(self) -> dict[str, Tensor]:
+        return dict(self.model.named_parameters()) | self.held
+
+    def state(self) -> Any:
+        return self.heap(), [optimizer.state_dict()["state"] for optimizer in self.optimizers]
+
+
+@dataclass
+class Snapshot:
+    step: int
+    heap: dict[str, tuple[Any, Geometry]]
+    states: list[Any]  # the name of each optimizer's state
+    queues: list[dict[str, deque]]  # each optimizer's attributes of that type
+    pages: tuple[bytes, ...]
+    problems: tuple[Problem, ...]
+
+
+class Rank:
+    """A script and its `TensorState`."""
+
+    def __init__(self, script: Callable[[], Script], rank: int, store: Store) -> None:
+        tensors.install()
+        self._created = optimizers._Created()
+        self.session = _session(rank, store)
+        self.tensors = tensors.TensorState(self.session)
+        with self.running():
+            self.script = script()
+        self.snapshot: Snapshot
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Number optimizers as if this rank had the process to itself."""
+        shared, optimizers._created = optimizers._created, self._created
+        try:
+            yield
+        finally:
+            optimizers._created = shared
+
+    @property
+    def step(self) -> int:
+        return self.session.machine.step_count
+
+    def capture(self) -> Snapshot:
+        state, script = self.tensors, self.script
+        with self.running():
+            state.before_capture(script.optimizer(self.step))
+            heap = {
+                name: (state.describe(tensor.untyped_storage(), tensor), Geometry.of(tensor))
+                for name, tensor in script.heap().items()
+            }
+            names = [state.named().get(id(optimizer.state)) for optimizer in script.optimizers]
+            queues = [
+                {name: value.copy() for name, value in vars(optimizer).items() if isinstance(value, deque)}
+                for optimizer in script.optimizers
+            ]
+            self.snapshot = Snapshot(self.step, heap, names, queues, *state.after_capture())
+        return self.snapshot
+
+    def update(self) -> None:
+        optimizer = self.script.optimizer(self.step)
+        self.tensors.before_update(optimizer)
+        optimizer.step()
+        self.tensors.after_update(optimizer)
+        self.session.machine.step_count += 1
+
+    def segment(self) -> None:
+        """Run the code between two commit points."""
+        if self.step:
+            self.script.after(self.step - 1)
+        self.script.before(self.step)
+
+    def restore(self, snapshot: Snapshot) -> None:
+        state, script = self.tensors, self.script
+        with self.running():
+            state.begin_restore(snapshot.pages, script.optimizer(snapshot.step), final=True)
+            own = script.heap()
+            script.held.clear()
+            for name, (description, geometry) in snapshot.heap.items():
+                existing = own[name].untyped_storage() if name in own else None
+                storage = state.materialize(description, existing)
+                if isinstance(own.get(name), nn.Parameter):
+                    assert storage is existing
+                else:
+                    script.held[name] = geometry.view(storage)
+            for name, queues, optimizer in zip(
+                snapshot.states, snapshot.queues, script.optimizers, strict=True
+            ):
+                vars(optimizer).update(queues)
+                if name is not None:
+                    optimizer.state = state.resolve(name)
+            for name, tensor in script.heap().items():
+                assert state.describe(tensor.untyped_storage(), tensor) == snapshot.heap[name][0]
+
+
+class Job:
+    """Two ranks. Rank 1 is the one that fails: `lost` keeps running, as the baseline of its replacement."""
+
+    def __init__(self, script: type[Script], width: int = SMALL, device: str = "cpu") -> None:
+        self._store = Store()
+        self._make = lambda rank: Rank(lambda: script(rank, width, device), rank, self._store)
+        self.survivor, self.lost = self.ranks = [self._make(0), self._make(1)]
+        self._plan = RecoveryPlan(target=0, lineage=Lineage(), courses={}, checkpoint=None, reason="")
+
+    def train(self, steps: int) -> None:
+        """Run until right after update `steps` - 1."""
+        while self.lost.step < steps:
+            for rank in self.ranks:
+                rank.segment()
+                rank.capture()
+            for rank in self.ranks:
+                rank.update()
+
+    def warm_up(self) -> Rank:
+        """Return a replacement that has restored the lost rank's last snapshot."""
+        replacement = self._make(1)
+        replacement.session.warming_up = True
+        replacement.segment()
+        replacement.capture()
+        replacement.restore(self.lost.snapshot)
+        replacement.session.warming_up = False
+        return replacement
+
+    def offer(self, source: Rank | None = None) -> None:
+        (source or self.survivor).tensors.offer(ServeState(targets=(1,), recovery_plan=self._plan))
+
+    def receive(self, replacement: Rank, source: int = 0) -> Any:
+        with replacement.running():
+            result = replacement.tensors.receive(ReceiveState(sources=(source,), recovery_plan=self._plan))
+        replacement.session.machine.step_count = self.lost.step
+        return result
+
+    def replace(self) -> Rank:
+        """Let the survivor run on to its next commit point, and then restore a replacement from it."""
+        self.survivor.segment()
+        self.offer()
+        replacement = self.warm_up()
+        assert self.receive(replacement).bit_exact
+        return replacement
+
+    def verify(self, replacement: Rank) -> str:
+        """Run the replacement's segment, and return the verdict at the next commit point."""
+        replacement.segment()
+        assert self.survivor.tensors.verify_recovery() == ""
+        return replacement.tensors.verify_recovery()
+
+    def assert_continues(self, replacement: Rank) -> None:
+        """Check that the replacement, after `replace`, does what the lost rank would have done."""
+        assert self.verify(replacement) == ""
+        self.lost.segment()
+        for _ in range(2):
+            for rank in (self.lost, replacement):
+                rank.capture()
+            assert not self.lost.tensors.differences(self.lost.snapshot.pages, replacement.snapshot.pages)
+            for rank in (self.lost, replacement):
+                rank.update()
+                rank.segment()
+        torch.testing.assert_close(replacement.script.state(), self.lost.script.state(), rtol=0, atol=0)
+        assert not replacement.session.link.sent
+
+
+def assert_recovers(script: type[Script], width: int, device: str = "cpu", steps: int = 3) -> Job:
+    job = Job(script, width, device)
+    job.train(steps)
+    assert not job.lost.snapshot.problems
+    job.assert_continues(job.replace())
+    return job
