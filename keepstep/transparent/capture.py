@@ -15,7 +15,7 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, Route, SavedState, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
-from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.tensors import NoReplica, TensorState
 
 MAX_WAYPOINTS = 64
 
@@ -132,7 +132,8 @@ class RouteTracker:
             )
         elif new_site or captured.native_count > route.native_count:
             route = self._with_waypoint(captured, new_site=new_site)
-        self._route, self._previous = route, None if captured.problems else state
+        restorable = all(isinstance(problem, NoReplica) for problem in captured.problems)
+        self._route, self._previous = route, state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
         return Record(state, route), captured.problems + ((unreachable,) if unreachable else ())
 

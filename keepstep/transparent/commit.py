@@ -23,9 +23,11 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.tensors import NoReplica
 from keepstep.wire.shared_memory import Phase
 
 RECORD_CHECK = "record"
+REPLICA_CHECK = "replica"  # a rank that fails only this one can still be migrated
 MAX_LISTED = 3
 
 MISALIGNED = (
@@ -187,8 +189,12 @@ class Commits:
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None
-        if problems:
-            session.checks.failed(RECORD_CHECK, _listed(problems), step)
+        if unreplicated := [problem for problem in problems if isinstance(problem, NoReplica)]:
+            session.checks.failed(REPLICA_CHECK, _listed(unreplicated), step)
+        else:
+            session.checks.held(REPLICA_CHECK)
+        if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
+            session.checks.failed(RECORD_CHECK, _listed(others), step)
             return None
         return record
 
