@@ -35,6 +35,7 @@ from keepstep.core.actions import Announce, KillWorker, Probe, StandBy, StartWor
 from keepstep.core.events import (
     ComputeTimed,
     HealthSeen,
+    ModeChosen,
     NodeProgressed,
     ProbeAnswered,
     RecoveryPlanned,
@@ -192,6 +193,7 @@ class SimulatedAgent:
                     self._pace = message
                 case StartWorker():
                     self.live_workers[message.worker] = message.slot
+                    await self._send(ModeChosen(worker=message.worker, mode="model-aware"))
                     await self._send(WorkerIdle(worker=message.worker, readiness="warm"))
                 case Ask():  # diagnostics for an incident
                     if message.request:

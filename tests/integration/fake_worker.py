@@ -18,6 +18,7 @@ from typing import Any
 
 from keepstep.core.actions import Announce, Release, StandBy
 from keepstep.core.events import (
+    ModeChosen,
     RecoveryPlanned,
     Resumed,
     ScriptFailed,
@@ -108,6 +109,7 @@ class FakeWorker:
     def run(self) -> None:
         if self.options.reject:
             self.send(UsageRejected(worker=WORKER, message=self.options.reject))
+        self.send(ModeChosen(worker=WORKER, mode="model-aware"))
         self.send(WorkerIdle(worker=WORKER, readiness="warm"))
         while self.rank is None:
             self.handle(self.receive())

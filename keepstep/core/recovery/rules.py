@@ -336,6 +336,8 @@ def _refill(state: JobState, now_s: float) -> None:
     if state.refill_at_s is None or now_s < state.refill_at_s or state.incident is not None:
         return
     state.refill_at_s = None
+    if config.transparent and not state.members.launch.mode and not state.setup_over:
+        return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
     if state.start_failures >= config.start_failure_limit:
         state.log(
             f"the last {state.start_failures} spares died while starting: no more will be started", "warning"

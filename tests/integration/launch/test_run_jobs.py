@@ -248,7 +248,7 @@ def test_usage_error_prints_one_line_and_exits_with_2(launch: Callable[..., Fake
 def test_script_without_init_gets_a_warning(launch: Callable[..., FakeWorkerJob]) -> None:
     job = launch("--nproc-per-node", "2", str(FAKE), "--steps", "10", "--skip-init")
     assert job.end() == 0
-    assert "runs unprotected" in job.output and "without calling keepstep.init()" in job.output
+    assert "runs unprotected" in job.output and "neither init_process_group nor keepstep.init()" in job.output
     assert_cleaned_up(job)
 
 

@@ -57,6 +57,7 @@ def test_ranks_that_start_without_a_rank_get_spares_after_they_choose_the_mode()
         job.send(AgentJoined(node=node, slots=1))
     for worker in (0, 1):
         job.send(WorkerIdle(worker=worker, readiness=BEFORE_INIT))
+    job.send(AgentJoined(node="d", slots=1))
     job.advance_time(60)
     assert starts(job) == [(0, "rank"), (0, "rank")]
     job.send(ModeChosen(worker=0, mode="transparent"))
