@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import _io
 import json
 import os
 import struct
+
+from keepstep.transparent.sandbox.originals import files
 
 _SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".tar", ".safetensors", ".pkl", ".pickle", ".npz", ".json")
 _ZIP_START, _ZIP_END, _ZIP_END_BYTES = b"PK\x03\x04", b"PK\x05\x06", 22
@@ -16,13 +17,13 @@ def is_checkpoint(path: str) -> bool:
     """Whether a regular file has the name or the format of a checkpoint. Raises OSError."""
     if path.endswith(_SUFFIXES):
         return True
-    with _io.open(path, "rb") as file:
+    with files.open(path, "rb") as file:
         return file.read(4) == _ZIP_START
 
 
 def is_complete(path: str) -> bool:
     """Whether a checkpoint ends as its format requires. An unknown format passes. Raises OSError."""
-    with _io.open(path, "rb") as file:
+    with files.open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         start = file.read(8)
         file.seek(max(0, size - _ZIP_END_BYTES))

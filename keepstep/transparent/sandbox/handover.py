@@ -4,26 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import mmap
 import os
-import posix
 import stat
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
 
-from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox import paths
+from keepstep.transparent.sandbox.memory_maps import Map
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import Entry
 from keepstep.transparent.sandbox.view import View
 
-_MAP_FIXED = 0x10
 _KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O_PATH
-
-
-class _Map(NamedTuple):
-    path: str
-    address: int
-    length: int
-    offset: int
 
 
 class Handover:
@@ -57,13 +48,13 @@ class Handover:
                 if written or (stat.S_ISDIR(found.st_mode) and not flags & os.O_PATH):
                     yield descriptor, entry.path, found
 
-    def _find_maps(self) -> Iterator[_Map]:
+    def _find_maps(self) -> Iterator[Map]:
         with open("/proc/self/maps", "rb") as file:
             lines = [os.fsdecode(line).rstrip("\n").split(maxsplit=5) for line in file if b" rw-s " in line]
         for addresses, _, offset, _, _, *name in lines:
             if name and (entry := self._sandboxed(name[0])) is not None and self._view.has_written(entry):
                 start, end = (int(address, 16) for address in addresses.split("-"))
-                yield _Map(entry.path, start, end - start, int(offset, 16))
+                yield Map(entry.path, start, end - start, int(offset, 16))
 
     def keep(self, folders: Iterable[str]) -> None:
         """Copy directories of the sandbox to the real file system, while it is active."""
@@ -72,7 +63,7 @@ class Handover:
                 self._copy_out(self._view.find(folder))
 
     def _copy_out(self, entry: Entry) -> None:
-        real = self._view.overlay.real(entry.path) if self._view.overlay else entry.path
+        real = self._view.real(entry.path)
         mode = posix.lstat(entry.location).st_mode
         if stat.S_ISDIR(mode):
             paths.make_directories(real)
@@ -101,7 +92,7 @@ class Handover:
                 warnings.append(f"what the script writes to {path} is lost: {error}")
         for mapping in self._maps:
             with contextlib.suppress(OSError):  # the map keeps working on the sandbox's file
-                _remap(mapping)
+                mapping.share()
         return warnings
 
 
@@ -117,10 +108,3 @@ def _reopen(descriptor: int, path: str, found: os.stat_result, *, create: bool) 
         os.dup2(real, descriptor, inheritable=os.get_inheritable(descriptor))
     finally:
         os.close(real)
-
-
-def _remap(mapping: _Map) -> None:
-    with open(mapping.path, "r+b") as file:
-        if os.fstat(file.fileno()).st_size > mapping.offset + mapping.length - mmap.PAGESIZE:
-            access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
-            kernel.call("mmap", mapping.address, mapping.length, access, flags, file.fileno(), mapping.offset)

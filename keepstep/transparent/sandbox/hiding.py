@@ -10,13 +10,13 @@ import collections
 import contextlib
 import itertools
 import os
-import posix
 import re
 import stat
 from collections.abc import Callable
 
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.history import History, path_key
+from keepstep.transparent.sandbox.originals import posix
 
 # Larger files from before the first commit point count as prepared data.
 SMALL_BYTES = 1 << 20
@@ -31,14 +31,17 @@ class Hiding:
     Args:
         history: The start of the job.
         is_exempt: Tells the paths that are shared with the job.
+        real: Names a file outside the overlays, whose mount points have new timestamps.
         scratch: A directory for copies of checkpoints.
     """
 
-    def __init__(self, history: History, is_exempt: Callable[[str], bool], scratch: str) -> None:
+    def __init__(
+        self, history: History, is_exempt: Callable[[str], bool], real: Callable[[str], str], scratch: str
+    ) -> None:
         self.history = history
         self.rank: int | None = None
         self.enabled = True
-        self._is_exempt = is_exempt
+        self._is_exempt, self._real = is_exempt, real
         self._scratch = scratch
         self._start_directory = posix.getcwd()
         self._uncovered: set[str] = set()
@@ -51,7 +54,7 @@ class Hiding:
         started_ns = self.history.started_ns
         if not self.enabled or found.st_ctime_ns < started_ns or _NEVER_HIDDEN.search(path):
             return None
-        born_ns = kernel.birth_time_ns(path) or _oldest_change_ns(path, found)
+        born_ns = kernel.birth_time_ns(self._real(path)) or _oldest_change_ns(self._real(path))
         if born_ns < started_ns or path_key(path) in self.history.preceding:
             return None
         return None if self._is_exempt(path) or paths.within(self._start_directory, path) else born_ns
@@ -86,7 +89,7 @@ class Hiding:
     def _is_output(self, folder: str, *, or_small: bool) -> bool:
         """Whether a directory has changed since the first commit point, or is cheap for rank 0 to fill again."""
         assert self.history.first_commit_ns is not None
-        pending, entries, size_bytes = collections.deque([folder]), 0, 0
+        pending, entries, size_bytes = collections.deque([self._real(folder)]), 0, 0
         while pending:
             for path, found in _first_entries(pending.popleft()):
                 if found.st_mtime_ns >= self.history.first_commit_ns and not _NEVER_HIDDEN.search(path):
@@ -167,7 +170,9 @@ def _first_entries(folder: str) -> list[tuple[str, os.stat_result]]:
     return []
 
 
-def _oldest_change_ns(path: str, found: os.stat_result) -> int:
+def _oldest_change_ns(path: str) -> int:
     """Estimate the time of creation, on a file system that does not record it."""
+    if (found := paths.status(path)) is None:
+        return 0
     entries = _first_entries(path) if stat.S_ISDIR(found.st_mode) else []
     return min([found.st_mtime_ns, *(entry.st_mtime_ns for _, entry in entries)])

@@ -14,6 +14,7 @@ from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
 from keepstep.transparent.sandbox.history import History, Recorder
+from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.view import View
@@ -31,11 +32,12 @@ class _Sandbox:
         self.view = View(places, None if obstacle else overlay.Overlay(places), history)
         self.history_loaded = False
         self.before_leaving: list[Callable[[], None]] = []
-        self._patches = Patches()
+        self._patches = Patches(self._follow_parent)
         self._files = FileApi(self.view, self._patches)
         self._children = Children(self.view, self._patches, _log) if obstacle else None
         self._patches.spread()
         native.install(self.view, self._patches)
+        self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = True  # the import system does not use the patched functions
         _log(f"sandbox: path redirection ({obstacle})" if obstacle else "sandbox: overlay mounts")
@@ -45,6 +47,11 @@ class _Sandbox:
         if self.view.overlay is not None:
             self.view.overlay.refresh()
 
+    def _follow_parent(self) -> None:
+        """In a forked child, after its parent has left: relative paths must reach the real files too."""
+        with contextlib.suppress(OSError):
+            os.chdir(self.view.shadow.visible_path(os.getcwd()))
+
     def leave(self) -> list[str]:
         view = self.view
         for callback in self.before_leaving:
@@ -53,13 +60,12 @@ class _Sandbox:
         kernel.libc.fflush(None)
         handover = Handover(view)
         handover.keep(self._files.temporary_directories)
+        if view.overlay is not None:  # before the patches go, which sends forked children to the real files
+            view.overlay.leave(in_use=_has_children())
         self._patches.remove()
         sys.dont_write_bytecode = not self._wrote_bytecode
         if self._children is not None:
             self._children.close()
-        children = _children()
-        if view.overlay is not None:
-            view.overlay.leave(in_use=bool(children))
         history = view.hiding.history
         moved = history.host not in ("", socket.gethostname())
         if moved:  # the rank's directories may have been on its local disk
@@ -67,6 +73,7 @@ class _Sandbox:
                 with contextlib.suppress(OSError):
                     os.makedirs(folder, exist_ok=True)
         warnings = handover.finish(create=moved)
+        self._private_maps.share()
         view.places.release()
         return warnings
 
@@ -79,17 +86,12 @@ def _log(message: str) -> None:
     print(f"keepstep: {message}", file=sys.stderr, flush=True)
 
 
-def _children() -> list[str]:
-    """Return the process IDs of this process's children."""
-    found = []
-    for thread in os.listdir("/proc/self/task"):
-        try:
-            with open(f"/proc/self/task/{thread}/children", encoding="ascii") as file:
-                found += file.read().split()
-        except FileNotFoundError:
-            if thread == str(os.getpid()):  # the kernel does not list them
-                return ["unknown"]
-    return found
+def _has_children() -> bool:
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True
 
 
 def enter() -> None:

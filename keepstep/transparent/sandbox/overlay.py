@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import contextlib
 import os
-import posix
 import re
 import stat
 import sys
 from collections.abc import Iterable
 
 from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.places import Places
 
 # An overlay would cut the connection to devices and to the sockets of system services.
@@ -235,8 +235,16 @@ class Overlay:
                     self._populate(folder)
 
     def leave(self, *, in_use: bool) -> None:
-        """Return to the real root directory. `in_use` keeps the view for child processes that are in it."""
+        """Return to the real root directory.
+
+        Args:
+            in_use: Keeps the view for child processes, and makes its absolute paths lead to the real files.
+        """
         with kernel.privileged():
+            for name in posix.listdir("/") if in_use else ():
+                if f"/{name}" not in _BOUND and paths.is_directory(f"/{name}"):
+                    with contextlib.suppress(OSError):
+                        self._bind(f"/{name}")
             posix.fchdir(self._descriptors[0])
             posix.chroot(".")
             with contextlib.suppress(OSError):

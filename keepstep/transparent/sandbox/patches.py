@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import _io
 import functools
 import importlib.util
 import inspect
+import mmap
 import pkgutil
 import sys
 from collections.abc import Callable, Mapping
@@ -15,22 +17,19 @@ from typing import Any
 #: Called with the original function, followed by the caller's arguments.
 Handler = Callable[..., Any]
 
-# The sandbox itself and the import system call these.
-_UNPATCHED_MODULES = ("posix", "_io", "_frozen_importlib", "_frozen_importlib_external")
-
 
 class _Wrapper:
     """Stands for a built-in function or class. Unlike a Python function, it does not bind as a method."""
 
-    def __init__(self, original: Any, handler: Handler, public_name: str) -> None:
+    def __init__(self, original: Any, handler: Handler, patches: Patches, public_name: str) -> None:
         functools.update_wrapper(self, original, updated=())
         self._original, self._public_name = original, public_name
-        self.handler: Handler | None = handler
+        self._handler, self._patches = handler, patches
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if (handler := self.handler) is None:
+        if not self._patches.active:
             return self._original(*args, **kwargs)
-        return handler(self._original, *args, **kwargs)
+        return self._handler(self._original, *args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._original, name)
@@ -66,22 +65,38 @@ class _Wrapper:
 
 
 class Patches:
-    """A set of replacements. References to them that outlive `remove` call the originals."""
+    """A set of replacements. References to them that outlive `remove` call the originals.
 
-    def __init__(self) -> None:
-        self.active = True
+    Args:
+        removed_in_child: Makes `remove` apply to forked children too. Each calls it once it has noticed.
+    """
+
+    def __init__(self, removed_in_child: Callable[[], None] | None = None) -> None:
+        self._removed_in_child = removed_in_child
+        self._removed = bytearray(1) if removed_in_child is None else mmap.mmap(-1, 1)
         self._wrappers: list[_Wrapper] = []
         self._undo: list[Callable[[], object]] = []
 
+    @property
+    def active(self) -> bool:
+        """Whether the replacements are in force."""
+        if not self._removed[0]:
+            return True
+        callback, self._removed_in_child = self._removed_in_child, None
+        if callback is not None:
+            callback()
+        return False
+
     def function(self, module: ModuleType, name: str, handler: Handler) -> None:
         """Replace a function or class of a module."""
-        wrapper = _Wrapper(getattr(module, name), handler, f"{module.__name__}:{name}")
+        wrapper = _Wrapper(getattr(module, name), handler, self, f"{module.__name__}:{name}")
         self._wrappers.append(wrapper)
         setattr(module, name, wrapper)
 
     def spread(self) -> None:
-        """Also replace the functions in modules that have imported them by name."""
-        _rebind({id(wrapper._original): wrapper for wrapper in self._wrappers})
+        """Also replace the functions under their other names: a restore looks up `os.remove` in `posix`."""
+        functions = (wrapper for wrapper in self._wrappers if wrapper._original is not _io.FileIO)
+        _rebind({id(wrapper._original): wrapper for wrapper in functions})  # the import system needs FileIO
 
     def method(self, cls: type, name: str, handler: Handler) -> None:
         """Replace a method. Raises TypeError if the class is immutable."""
@@ -99,24 +114,23 @@ class Patches:
         """Call each callback with its module, now or as soon as the script has imported it."""
         finder = _ImportWatcher(self, dict(callbacks))
         sys.meta_path.insert(0, finder)
-        self._undo.append(lambda: finder in sys.meta_path and sys.meta_path.remove(finder))
+        self._undo.append(lambda: sys.meta_path.remove(finder) if finder in sys.meta_path else None)
         for name in callbacks:
             if (module := sys.modules.get(name)) is not None:
                 finder.imported(name, module)
 
     def remove(self) -> None:
         """Put the originals back."""
-        self.active = False
-        for wrapper in self._wrappers:
-            wrapper.handler = None
+        self._removed_in_child = None
+        self._removed[0] = 1
         _rebind({id(wrapper): wrapper._original for wrapper in self._wrappers})
         while self._undo:
             self._undo.pop()()
 
 
 def _rebind(replacements: Mapping[int, object]) -> None:
-    for name, module in list(sys.modules.items()):
-        if issubclass(type(module), ModuleType) and name not in _UNPATCHED_MODULES:
+    for module in list(sys.modules.values()):
+        if issubclass(type(module), ModuleType):
             namespace = ModuleType.__getattribute__(module, "__dict__")  # does not load a lazy module
             if not replacements.keys().isdisjoint(map(id, list(namespace.values()))):
                 namespace.update(

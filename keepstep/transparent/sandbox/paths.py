@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import posix
 import stat
 from collections.abc import Iterable
 
 from keepstep.transparent.sandbox import kernel
+from keepstep.transparent.sandbox.originals import posix
 
 # A copy must leave this much room, because the job may use the same disk.
 RESERVED_BYTES = 256 << 20

@@ -7,12 +7,12 @@ import fcntl
 import functools
 import getpass
 import os
-import posix
 import re
 import secrets
 import tempfile
 
 from keepstep.transparent.sandbox import paths
+from keepstep.transparent.sandbox.originals import posix
 
 # Libraries fill these under locks and name the entries after their contents. Sharing them saves the warm-up
 # from downloading and compiling again, and a replacement goes on using what it has loaded from them.

@@ -9,12 +9,12 @@ import contextlib
 import errno
 import hashlib
 import os
-import posix
 import stat
 import time
 from typing import NamedTuple
 
 from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.originals import posix
 
 _MARKER = ".keepstep-deleted-"
 # Starts the target of a link that stands for a renamed real file, which is too costly to copy.

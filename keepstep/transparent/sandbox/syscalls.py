@@ -6,10 +6,10 @@ import contextlib
 import ctypes
 import errno
 import os
-import posix
 from collections.abc import Callable, Iterator
 
 from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import Entry
 from keepstep.transparent.sandbox.view import View
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
-import posix
 import stat
 
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
 from keepstep.transparent.sandbox.history import History
+from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.overlay import Overlay
 from keepstep.transparent.sandbox.places import Places
 from keepstep.transparent.sandbox.shadow import Entry, Shadow
@@ -30,7 +30,7 @@ class View:
         self.shadow = Shadow(f"{places.data}/files")
         self._caches = places.caches()
         self._shared_caches = {folder for folder in self._caches if paths.is_directory(folder)}
-        self.hiding = Hiding(history, self._is_exempt, f"{places.data}/pinned")
+        self.hiding = Hiding(history, self._is_exempt, self.real, f"{places.data}/pinned")
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> Entry:
         """Resolve a path as the script gives it."""
@@ -39,6 +39,10 @@ class View:
         if not path.startswith("/"):
             path = f"{posix.getcwd() if dir_fd is None else posix.readlink(f'/proc/self/fd/{dir_fd}')}/{path}"
         return self.shadow.find(path, follow=follow)
+
+    def real(self, path: str) -> str:
+        """Return a name for the real `path` that native calls can use."""
+        return self.overlay.real(path) if self.overlay else path
 
     def _is_exempt(self, path: str) -> bool:
         return self.places.is_own(path) or paths.enclosing(path, self._caches) is not None
@@ -53,7 +57,7 @@ class View:
         if (cache := paths.enclosing(entry.path, self._caches)) is None:
             return False
         if cache not in self._shared_caches:
-            paths.make_directories(self.overlay.real(cache) if self.overlay else cache)
+            paths.make_directories(self.real(cache))
             if self.overlay:
                 self.overlay.share(cache)
             self._shared_caches.add(cache)

@@ -38,7 +38,7 @@ class LogFiles:
                     handler.baseFilename = path
                     if handler.stream is not None:
                         handler.stream.close()
-                        handler.stream = None  # type: ignore[assignment]
+                        handler.stream = None
             finally:
                 handler.release()
 

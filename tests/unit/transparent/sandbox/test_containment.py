@@ -50,6 +50,8 @@ with tempfile.NamedTemporaryFile("w", delete=False) as file:
 shutil.move(file.name, Path.home() / "settings")
 assert (Path.home() / "settings").read_text() == "replaced"
 
+sys.modules["posix"].remove(BASE / "tmp/shared")
+
 os.chdir("out/deep")
 Path("../relative").touch()
 assert os.getcwd() == f"{BASE}/work/out/deep" and os.path.exists(BASE / "work/out/relative")
@@ -141,6 +143,7 @@ def test_overlay_contains_unknown_native_code_on_other_mounts(site):
             import ctypes, os, shutil
             from keepstep.transparent import sandbox
             sandbox.enter()
+            assert os.path.isdir("/usr") and os.path.isdir("out")
             assert ctypes.CDLL(None).unlink(b"mounted/file") == 0
             assert ctypes.CDLL(None).unlink(b"out/checkpoint-1/model") == 0
             ctypes.CDLL(None).truncate(b"log.txt", 0)

@@ -1,5 +1,7 @@
 """After `leave`, what the warm-up still holds works on the real files."""
 
+import pytest
+
 
 def test_open_files_and_maps_continue_on_the_real_files(site):
     site.write({"log.txt": "job\n", "append.txt": "job\n", "map": "job-", "data": "data"})
@@ -84,3 +86,55 @@ def test_another_host_gets_the_directories_and_files_of_the_rank(site):
         print("after", file=log, flush=True)
     """)
     assert (site.work / "out/log").read_text() == "after\n"
+
+
+def test_large_array_is_mapped_without_a_copy(site):
+    site.run("""
+        import numpy
+        with open("data", "wb") as file:
+            file.truncate(100 << 20)
+        sandbox.enter()
+        array = numpy.memmap("data", offset=5000)
+        array[0] = 1
+        assert f"{BASE}/work/data" in Path("/proc/self/maps").read_text().split()
+        assert os.stat("data").st_blocks == 0
+        sandbox.leave()
+        array[1] = 2
+        assert list(numpy.fromfile("data", "uint8", count=2, offset=5000)) == [0, 2]
+    """)
+
+
+def test_children_of_the_warm_up_follow_to_the_real_files(site):
+    site.run("""
+        import multiprocessing
+        sandbox.enter()
+        pool = multiprocessing.get_context("fork").Pool(1)
+        pool.apply(Path("early").touch)
+        program = subprocess.Popen(["sh", "-c", "read line; touch $BASE/work/program"], stdin=subprocess.PIPE)
+        sandbox.leave()
+        pool.apply(Path("forked").touch)
+        program.communicate(b"\\n")
+    """)
+    assert sorted(site.files()) == ["forked", "program"]
+
+
+@pytest.mark.parametrize("site", ["overlay"], indirect=True)
+def test_later_mounts_of_the_host_appear(site):
+    site.run("""
+        from keepstep.transparent.sandbox import kernel
+        kernel.call("unshare", kernel.CLONE_NEWNS)
+        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)  # private: nothing reaches the machine
+        kernel.mount("none", "/", flags=1 << 20)  # shared, as on a host
+        (left, leaving), (mounted, mounting) = os.pipe(), os.pipe()
+        if os.fork() == 0:
+            sandbox.enter()
+            sandbox.leave()
+            os.write(leaving, b"x")
+            os.read(mounted, 1)
+            os._exit(not os.path.ismount(BASE / "other"))
+        os.close(leaving)
+        os.read(left, 1)
+        kernel.mount("tmpfs", str(BASE / "other"), "tmpfs")
+        os.write(mounting, b"x")
+        assert os.wait()[1] == 0
+    """)

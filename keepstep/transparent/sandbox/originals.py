@@ -1,0 +1,17 @@
+"""Python's file functions as they were before any patch, for the sandbox's own use."""
+
+from __future__ import annotations
+
+import io
+import sys
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+# Namespaces rather than modules, because patches spread to the globals of all modules.
+if TYPE_CHECKING:
+    import posix
+else:
+    posix = SimpleNamespace(**vars(sys.modules["posix"]))
+files = SimpleNamespace(open=io.open)
+
+__all__ = ["files", "posix"]
