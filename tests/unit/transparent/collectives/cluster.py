@@ -67,6 +67,7 @@ class Cluster:
         self._shards = shards
         self._threads = ThreadPoolExecutor(32, thread_name_prefix="keepstep-test")
         self._number = -1
+        self._retired: set[Rank] = set()
         self.ranks = [Rank(self._server, rank, len(shards), shard) for rank, shard in enumerate(shards)]
         self._connect()
         self.each(self._create_world)
@@ -122,10 +123,11 @@ class Cluster:
     def _disconnect(self) -> None:
         for rank in self.ranks:
             rank.session.groups.set_state(poisoned=True)
+            rank.session.fabric.is_replaced = True
         for rank in self.ranks:
             rank.collectives.disconnect()
             rank.session.store.close()
-        self._retired = [*getattr(self, "_retired", ()), *self.ranks]
+        self._retired.update(self.ranks)
 
     def close(self) -> None:
         self._disconnect()

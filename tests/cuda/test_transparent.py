@@ -1,0 +1,25 @@
+"""Unmodified scripts on NCCL recover bit for bit, and DDP's buckets still overlap with the backward pass."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
+from tests.transparent.harness import Job, Kill, check
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
+
+UNMODIFIED = Path(__file__).parent / "scripts" / "unmodified.py"
+
+
+def test_ddp_and_other_collectives(tmp_path: Path) -> None:
+    kills = [Kill(2, ranks=(2,), at="before backward"), Kill(6, ranks=(0,), at="communicated")]
+    check(tmp_path, Job(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120), kills)
+
+
+def test_hsdp_with_a_trimmed_log(tmp_path: Path) -> None:
+    job = Job("sharded.py", ["hsdp", "6", "cuda"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "0"}, timeout_s=120)
+    outcome = check(tmp_path, job, [Kill(2, ranks=(1,), at="reduced")])
+    assert [incident["restarted_in_place"] for incident in outcome.incidents] == [[0]]

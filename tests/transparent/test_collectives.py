@@ -1,0 +1,36 @@
+"""Collectives anywhere in a script are replayed, sharded models need one spare, and no healthy job is harmed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
+from tests.transparent.harness import Job, Kill, check
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+
+def test_collectives_anywhere_survive_kills(tmp_path: Path) -> None:
+    kills = [
+        Kill(1, ranks=(0,), at="decided"),  # DDP has yet to rebuild its buckets
+        Kill(4, ranks=(1,), at="messages"),
+        Kill(7, ranks=(0, 2), at="late group"),
+        Kill(10, ranks=(2,), at="reduced"),
+        Kill(13, ranks=(0,), at="destroyed"),
+    ]
+    check(tmp_path, Job("collectives.py", ["13"], ranks=3, spares=2, baseline="torchrun"), kills)
+
+
+@pytest.mark.parametrize("layout", ["hsdp", "tp"])
+def test_sharded_model_recovers_with_one_spare(tmp_path: Path, layout: str) -> None:
+    # The log is complete early in a step, and trimmed at its end.
+    job = Job("sharded.py", [layout, "8"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "24000"})
+    outcome = check(tmp_path, job, [Kill(2, ranks=(0,), at="evaluated"), Kill(5, ranks=(3,), at="reduced")])
+    assert [incident["restarted_in_place"] for incident in outcome.incidents] == [[], [2]]
+
+
+def test_uneven_steps_and_threads_run_as_under_torchrun(tmp_path: Path) -> None:
+    outcome = check(tmp_path, Job("uneven.py", spares=0, ignored=["saved/*"]))
+    assert "different numbers of times" in outcome.console
