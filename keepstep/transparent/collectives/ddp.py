@@ -140,7 +140,7 @@ def _accept_pending_works() -> None:
 
     def set_forward_pass_work_handle(reducer: Any, work: Any, static_world_size: bool) -> None:
         if isinstance(work, PendingWork | DoneWork):
-            work = torch._C._distributed_c10d._create_work_from_future(work.get_future())
+            work = torch._C._distributed_c10d._create_work_from_future(work.get_future())  # type: ignore[attr-defined]
         set_handle(reducer, work, static_world_size)
 
     def register_builtin_comm_hook(wrapper: Any, kind: Any) -> None:
@@ -149,5 +149,5 @@ def _accept_pending_works() -> None:
         else:
             register_builtin(wrapper, kind)
 
-    dist.Reducer._set_forward_pass_work_handle = set_forward_pass_work_handle  # type: ignore[method-assign, assignment]
+    dist.Reducer._set_forward_pass_work_handle = set_forward_pass_work_handle  # type: ignore[method-assign]
     DistributedDataParallel._register_builtin_comm_hook = register_builtin_comm_hook  # type: ignore[method-assign, assignment]

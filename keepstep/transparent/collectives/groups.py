@@ -68,12 +68,12 @@ class LoggedGroup(ForwardingGroup):
         calls, _ = self._batches.pop(threading.get_ident())
         return self.issue(self, calls, Mode.BATCH)
 
-    def barrier(self, opts: Any = None, *_: Any, **__: Any) -> Any:
+    def barrier(self, *arguments: Any, **options: Any) -> Any:
         """A gloo barrier without a timeout of its own, which would run during a recovery."""
         on_cpu = dist.BarrierOptions()
         on_cpu.device = torch.device("cpu")
         if self.spec.uses_nccl:
-            on_cpu.device_ids = getattr(opts, "device_ids", [])
+            on_cpu.device_ids = getattr(options.get("opts", *arguments[:1]), "device_ids", [])
             if torch.cuda.is_initialized():
                 torch.cuda.current_stream().synchronize()  # as NCCL's barrier does
         return self.collective("barrier", (on_cpu,), {})

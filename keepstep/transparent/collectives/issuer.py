@@ -90,7 +90,7 @@ class Issuer:
         """Return whether a peer may be late because of a failure."""
         return self.dispatcher is None or self._groups.poisoned or self.agreement is not None
 
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
+    @torch.compiler.disable
     def issue(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
         """Start one collective or a batch, and return its work."""
         if not calls:
@@ -262,7 +262,8 @@ def _channel_name(group: LoggedGroup, call: Call) -> str:
         tag = "cuda"  # NCCL ignores tags
     if own == other:
         tag = f"{tag}-{call.name}"
-    return channels.message_channel(key, *((own, other) if call.name == "send" else (other, own)), tag)
+    source, destination = (own, other) if call.name == "send" else (other, own)
+    return channels.message_channel(key, source, destination, tag)
 
 
 def _is_script_thread() -> bool:

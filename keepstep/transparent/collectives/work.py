@@ -21,7 +21,7 @@ _SIMPLE_HOOKS = "torch.distributed.algorithms.ddp_comm_hooks.default_hooks"
 _state_lock = threading.Lock()
 
 
-class PendingWork(dist.Work):  # type: ignore[misc, name-defined]
+class PendingWork(dist.Work):
     """Completes once the result is known to be valid, and has been copied to the script's tensors.
 
     Args:
