@@ -1,6 +1,427 @@
-"""All access to CPython's internals."""
+"""All access to CPython's private memory layout: frames, generators, containers and text files.
+
+The offsets are those of 64-bit CPython 3.11 to 3.13 with a GIL. Call `self_test` before anything else.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import dis
+import functools
+import gc
+import io
+import sys
+import sysconfig
+import types
+import weakref
+from array import array
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+_MINOR = sys.version_info[1]
+_WORD = 8
+_FRAME_DATA = 24  # PyFrameObject.f_frame
+_PREVIOUS, _GLOBALS = (48, 8) if _MINOR == 11 else (8, 24)  # _PyInterpreterFrame
+_INSTRUCTION, _STACK_TOP, _IS_ENTRY, _OWNER, _SLOTS = 56, 64, 68, 70, 72
+_OWNED_BY_C = 3
+_GENERATOR_EXCEPTION, _GENERATOR_STATE, _GENERATOR_FRAME = (48, 75, 80) if _MINOR == 11 else (40, 67, 72)
+_ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyTupleObject.ob_item, PyDictObject.ma_version_tag
+_REFERENT = 16  # PyWeakReference.wr_object
+_DECODER, _NEWLINE, _TELLING = 56, 64, 95  # textio
+_DECODED, _DECODED_USED = 120, 128
+
+_NO_SUCCESSOR = frozenset(
+    {"RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"}
+    | {"JUMP_FORWARD", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"}
+)
+_CALLS = frozenset({"CALL", "CALL_KW", "CALL_FUNCTION_EX"})
+
+#: Whether `gc.get_referents` omits the values of a dict that shares them with an instance.
+DICTS_HIDE_VALUES = _MINOR >= 13
+#: Stands for a slot that holds no object.
+EMPTY: Any = type("Empty", (), {"__slots__": ()})()
+
+_word = ctypes.c_size_t.from_address
+_object = ctypes.py_object
 
 
+@functools.cache
+def _api(name: str, result: Any, *arguments: Any) -> Any:
+    """Return a function of the interpreter, with a prototype that no other user of ctypes can change."""
+    return ctypes.PYFUNCTYPE(result, *arguments)((name, ctypes.pythonapi))
+
+
+def _read(address: int) -> Any:
+    return _object.from_address(address).value if _word(address).value else EMPTY
+
+
+def _write(address: int, value: object, *, initialized: bool = True) -> None:
+    old = _read(address) if initialized else EMPTY
+    if value is not EMPTY:
+        leak(value)
+    _word(address).value = 0 if value is EMPTY else id(value)
+    if old is not EMPTY:
+        _api("Py_DecRef", None, _object)(_object(old))
+
+
+# ---- objects ------------------------------------------------------------------------------------
+
+
+def leak(obj: object) -> None:
+    """Keep `obj` alive for ever, so that its finalizer does not even run at exit."""
+    _api("Py_IncRef", None, _object)(_object(obj))
+
+
+def objects_at(addresses: array[int]) -> list[Any]:
+    """Return the objects at `addresses`, all of which must be alive."""
+    return (_object * len(addresses)).from_buffer(addresses)[:]
+
+
+def instance_dict(obj: object) -> dict[str, Any]:
+    """Return the attribute dict of `obj`, even if its class overrides `__dict__` or `__getattribute__`."""
+    return _api("PyObject_GenericGetDict", _object, _object, ctypes.c_void_p)(_object(obj), None)
+
+
+def set_instance_dict(obj: object, attributes: dict[str, Any]) -> None:
+    function = _api("PyObject_GenericSetDict", ctypes.c_int, _object, _object, ctypes.c_void_p)
+    function(_object(obj), _object(attributes), None)
+
+
+def referent(reference: object) -> object:
+    """Return the target of a weak reference or proxy, or None."""
+    return _read(id(reference) + _REFERENT)
+
+
+def replace_field(obj: object, old: object, new: object) -> None:
+    """Make the C field of `obj` that refers to `old` refer to `new`."""
+    fields = range(id(obj) + 2 * _WORD, id(obj) + type(obj).__basicsize__, _WORD)
+    _write(next(field for field in fields if _word(field).value == id(old)), new)
+
+
+def read_cache(wrapper: object) -> tuple[Any, object, dict[Any, Any], list[Any]]:
+    """Return the function, keyword mark and dict of an `lru_cache`, and a bounded one's keys and results in turn."""
+    _, *links, cache, function, mark, _, _, _ = gc.get_referents(wrapper)
+    del links[2::3]  # the type of each link
+    return function, mark, cache, links
+
+
+def dict_version_address(dictionary: dict[Any, Any]) -> int:
+    """Return the address of a 64-bit number that changes whenever the dict does."""
+    return id(dictionary) + _DICT_VERSION
+
+
+def dict_version(dictionary: dict[Any, Any]) -> int:
+    return _word(id(dictionary) + _DICT_VERSION).value
+
+
+def item_addresses(items: list[Any]) -> bytes:
+    """Return the addresses of the items of a list that no other thread uses."""
+    return ctypes.string_at(_word(id(items) + _ITEMS).value, len(items) * _WORD) if items else b""
+
+
+def holds_items(address: int, items: list[Any]) -> bool:
+    """Return whether the pointers at `address` are those of `items`."""
+    compare = _api("memcmp", ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_size_t)
+    return not compare(address, _word(id(items) + _ITEMS).value, len(items) * _WORD)
+
+
+def same_items(sequence: Any, items: list[Any]) -> bool:
+    """Return whether a list or tuple holds the very objects of `items`, which no other thread uses."""
+    if issubclass(type(sequence), tuple):
+        return tuple.__len__(sequence) == len(items) and holds_items(id(sequence) + _ITEMS, items)
+    compare = _api("memcmp", ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_size_t)
+    theirs, ours, length = _word(id(sequence) + _ITEMS), _word(id(items) + _ITEMS), len(items)
+    size = ctypes.c_ssize_t.from_address(id(sequence) + 2 * _WORD)
+    # Threads switch only at calls and loops, so none can resize the list between these reads and the comparison.
+    return size.value == length and not compare(theirs.value, ours.value, length * _WORD)
+
+
+# ---- bytecode -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Flow:
+    """The instructions of a code object, and by index: the stack depth before each, and what may follow it."""
+
+    instructions: list[dis.Instruction]
+    depths: dict[int, int]
+    successors: dict[int, list[int]]
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """Where a frame waits for the frame above it.
+
+    Attributes:
+        index: The instruction, in `flow`.
+        variables: The names of the frame's first slots.
+        pending: The number of values after those that outlive the instruction: iterators, `__exit__` methods and
+            the operands of unfinished expressions. None if the instruction keeps state elsewhere.
+    """
+
+    flow: Flow
+    index: int
+    variables: tuple[str, ...]
+    pending: int | None
+
+    @property
+    def instruction(self) -> dis.Instruction:
+        return self.flow.instructions[self.index]
+
+
+def _flow(code: types.CodeType) -> Flow:
+    listing = dis.Bytecode(code)
+    instructions = list(listing)
+    handlers = listing.exception_entries  # type: ignore[attr-defined]
+    index = {instruction.offset: i for i, instruction in enumerate(instructions)}
+    flow, pending = Flow(instructions, {}, {}), [(0, 0)]
+    while pending:
+        i, depth = pending.pop()
+        if i in flow.depths:
+            continue
+        op = instructions[i]
+        exits = [(index[h.target], h.depth + 1 + h.lasti) for h in handlers if h.start <= op.offset < h.end]
+        if op.opcode in dis.hasjrel:
+            exits.append((index[op.argval], depth + dis.stack_effect(op.opcode, op.arg, jump=True)))
+        if op.opname not in _NO_SUCCESSOR:
+            sent = _MINOR < 13 and op.opname == "RETURN_GENERATOR"  # the first `send` pushes a value
+            exits.append((i + 1, depth + sent + dis.stack_effect(op.opcode, op.arg, jump=False)))
+        flow.depths[i], flow.successors[i] = depth, [target for target, _ in exits]
+        pending += exits
+    return flow
+
+
+def position(code: types.CodeType, offset: int) -> Position:
+    """Analyze a frame whose `f_lasti` is `offset`."""
+    flow = _flow(code)
+    index = max(i for i, op in enumerate(flow.instructions) if op.offset <= offset)
+    index += flow.instructions[index].opname == "PRECALL"  # once specialized, it makes the call itself
+    name = flow.instructions[index].opname
+    pending = (
+        flow.depths[index + 1] - 1 if name in _CALLS or name in ("FOR_ITER", "SEND", "IMPORT_NAME") else None
+    )
+    variables = (*dict.fromkeys(code.co_varnames + code.co_cellvars), *code.co_freevars)
+    return Position(flow, index, variables, pending)
+
+
+# ---- running frames -----------------------------------------------------------------------------
+
+
+def _frame_data(frame: types.FrameType) -> int:
+    return _word(id(frame) + _FRAME_DATA).value
+
+
+def read_slots(frame: types.FrameType, count: int, start: int = 0) -> list[Any]:
+    """Return slots of a running frame: its variables, and then its value stack."""
+    first = _frame_data(frame) + _SLOTS + _WORD * start
+    return [_read(first + _WORD * i) for i in range(count)]
+
+
+def write_slot(frame: types.FrameType, index: int, value: object) -> None:
+    _write(_frame_data(frame) + _SLOTS + _WORD * index, value)
+
+
+def native_call(
+    frame: types.FrameType, at: Position, callee: types.FrameType
+) -> tuple[object, object] | None:
+    """Return the callable and its first argument if `frame` has reached `callee` by a call through C.
+
+    The argument is EMPTY if it is not known.
+    """
+    data = _frame_data(callee)
+    if _MINOR == 11:
+        through_c = ctypes.c_bool.from_address(data + _IS_ENTRY).value
+    else:
+        through_c = ctypes.c_int8.from_address(_word(data + _PREVIOUS).value + _OWNER).value == _OWNED_BY_C
+    if not through_c or at.pending is None or at.instruction.opname not in _CALLS:
+        return None  # a call between Python frames has consumed these slots
+    start = len(at.variables) + at.pending
+    first, second = read_slots(frame, 2, start)
+    if first is not EMPTY and second is not EMPTY:
+        return first, second
+    has_argument = at.instruction.opname == "CALL" and at.instruction.arg
+    return second if first is EMPTY else first, read_slots(frame, 1, start + 2)[0] if has_argument else EMPTY
+
+
+# ---- generators ---------------------------------------------------------------------------------
+
+
+def _generator_state(generator: object) -> ctypes.c_int8:
+    return ctypes.c_int8.from_address(id(generator) + _GENERATOR_STATE)
+
+
+def generator_is_finished(generator: object) -> bool:
+    return _generator_state(generator).value > 0
+
+
+def read_generator(generator: Any) -> tuple[dict[str, Any], tuple[int, int], list[Any]]:
+    """Return the globals, position and values of a generator that is neither running nor finished."""
+    frame = id(generator) + _GENERATOR_FRAME
+    where = _generator_state(generator).value, _word(frame + _INSTRUCTION).value - id(generator.gi_code)
+    slots = range(
+        frame + _SLOTS, frame + _SLOTS + _WORD * ctypes.c_int.from_address(frame + _STACK_TOP).value, _WORD
+    )
+    return _read(frame + _GLOBALS), where, [_read(id(generator) + _GENERATOR_EXCEPTION), *map(_read, slots)]
+
+
+def blank_generator(code: types.CodeType, namespace: dict[str, Any]) -> Any:
+    """Return a generator of `code` for `write_generator`. None of its body runs."""
+    function = types.FunctionType(code, namespace, closure=tuple(types.CellType() for _ in code.co_freevars))
+    keywords = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
+    return function(*[None] * code.co_argcount, **dict.fromkeys(keywords))
+
+
+def write_generator(generator: Any, where: tuple[int, int], values: Sequence[object]) -> None:
+    """Give a result of `blank_generator` the state that `read_generator` returned."""
+    frame = id(generator) + _GENERATOR_FRAME
+    top = ctypes.c_int.from_address(frame + _STACK_TOP)
+    _write(id(generator) + _GENERATOR_EXCEPTION, values[0])
+    for i, value in enumerate(values[1:]):
+        _write(frame + _SLOTS + _WORD * i, value, initialized=i < top.value)
+    top.value = len(values) - 1
+    _word(frame + _INSTRUCTION).value = id(generator.gi_code) + where[1]
+    _generator_state(generator).value = where[0]
+
+
+# ---- text files ---------------------------------------------------------------------------------
+
+
+def text_newline(file: io.TextIOWrapper[Any]) -> str | None:
+    """Return the `newline` argument with which the file was opened."""
+    newline = _read(id(file) + _NEWLINE)
+    return None if newline is EMPTY else newline
+
+
+def read_ahead(file: io.TextIOWrapper[Any]) -> tuple[str, object]:
+    """Return the text that a readable file has decoded but not yet returned, and the state of its decoder.
+
+    With the position of its buffer, this replaces `tell()`, which fails while the file is iterated.
+    """
+    decoded = _read(id(file) + _DECODED)
+    unread = "" if decoded is EMPTY else decoded[_word(id(file) + _DECODED_USED).value :]
+    return unread, _read(id(file) + _DECODER).getstate()
+
+
+def set_read_ahead(file: io.TextIOWrapper[Any], unread: str, decoder_state: object) -> None:
+    _read(id(file) + _DECODER).setstate(decoder_state)
+    _write(id(file) + _DECODED, unread)
+    _word(id(file) + _DECODED_USED).value = 0
+    ctypes.c_bool.from_address(id(file) + _TELLING).value = False
+
+
+# ---- the self-test ------------------------------------------------------------------------------
+
+
+def unsupported_build() -> str:
+    """Return why the offsets do not apply to this interpreter, or "". Reads no memory."""
+    name, version = sys.implementation.name, sys.version_info
+    if name != "cpython" or version[:2] not in ((3, 11), (3, 12), (3, 13)):
+        return (
+            f"transparent mode needs CPython 3.11, 3.12 or 3.13, and this is {name} {version[0]}.{version[1]}"
+        )
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):
+        return "transparent mode does not support free-threaded builds of Python"
+    if sys.maxsize < 1 << 32:
+        return "transparent mode does not support 32-bit builds of Python"
+    if object.__basicsize__ != 2 * _WORD or hasattr(sys, "gettotalrefcount"):
+        return "transparent mode does not support debug builds of Python"
+    return ""
+
+
+@functools.cache
 def self_test() -> str:
     """Return why this interpreter's frames cannot be copied, or "" if they can."""
+    if reason := unsupported_build():
+        return reason
+    for check in (_check_containers, _check_generators, _check_frames, _check_text_files, _check_caches):
+        try:
+            passed = check()
+        except Exception as error:
+            return f"the self-test of this Python build has failed: {error!r}"
+        if not passed:
+            return f"this Python build has an unknown layout of {check.__name__.removeprefix('_check_')}"
     return ""
+
+
+# Each check compares addresses first, so that it follows no pointer of an unknown layout.
+
+
+def _check_containers() -> bool:
+    marker, dictionary = {1}, {"a": 0}
+    pair, reference, version = (marker, dictionary), weakref.ref(marker), dict_version(dictionary)
+    if _word(id(pair) + _ITEMS).value != id(marker) or _word(id(reference) + _REFERENT).value != id(marker):
+        return False
+    dictionary["a"] = 1
+    items = list(pair)
+    return (
+        dict_version(dictionary) != version and same_items(pair, items) and not same_items(items[::-1], items)
+    )
+
+
+def _sample_generator(first: int) -> Iterator[int]:
+    try:
+        raise KeyError(first)
+    except KeyError:
+        yield first
+        yield sys.exc_info()[1].args[0] + 1  # type: ignore[union-attr]
+
+
+def _check_generators() -> bool:
+    first = 1 << 40
+    original: Any = _sample_generator(first)
+    next(original)
+    frame = id(original) + _GENERATOR_FRAME
+    expected = {_SLOTS: id(first), _GLOBALS: id(globals())}
+    if any(_word(frame + offset).value != address for offset, address in expected.items()):
+        return False
+    if not 0 < ctypes.c_int.from_address(frame + _STACK_TOP).value < 8:
+        return False
+    if _word(id(original) + _GENERATOR_EXCEPTION).value not in map(id, gc.get_referents(original)):
+        return False
+    namespace, where, values = read_generator(original)
+    if where[0] >= 0 or not 0 < where[1] < sys.getsizeof(original.gi_code):
+        return False
+    clone = blank_generator(original.gi_code, namespace)
+    write_generator(clone, where, values)
+    return list(clone) == list(original) == [first + 1] and generator_is_finished(clone)
+
+
+def _check_frames() -> bool:
+    def caller(marker: object) -> object:
+        return marker, *[callee(marker), max([marker], key=callee)]
+
+    def callee(marker: object) -> bool:
+        frame, own = sys._getframe(1), sys._getframe()
+        if _word(_frame_data(frame) + _SLOTS).value != id(marker):
+            raise ValueError("the first variable of a frame is not in its first slot")
+        at = position(frame.f_code, frame.f_lasti)
+        calls.append(native_call(frame, at, own))
+        if len(calls) == 1:
+            write_slot(frame, len(at.variables), ["rewritten"])
+        return True
+
+    calls: list[tuple[object, object] | None] = []
+    result = caller(calls)
+    return result == ("rewritten", True, calls) and calls[1] is not None and calls[1][0] is max
+
+
+def _check_text_files() -> bool:
+    first, second = (io.TextIOWrapper(io.BytesIO(b"a\r\nb\r\n"), "utf-8", newline="\r\n") for _ in range(2))
+    next(first)
+    referents = set(map(id, gc.get_referents(first)))
+    if any(_word(id(first) + offset).value not in referents for offset in (_DECODER, _NEWLINE, _DECODED)):
+        return False
+    telling = [ctypes.c_bool.from_address(id(file) + _TELLING).value for file in (first, second)]
+    if telling != [False, True] or _word(id(first) + _DECODED_USED).value != 3:
+        return False
+    second.buffer.seek(first.buffer.tell())
+    set_read_ahead(second, *read_ahead(first))
+    return list(second) == ["b\r\n"] and text_newline(first) == "\r\n"
+
+
+def _check_caches() -> bool:
+    cached = functools.lru_cache(2)(str)
+    cached(1)
+    function, _, cache, entries = read_cache(cached)
+    return function is str and list(cache) == [1] and entries == [1, "1"]

@@ -1,11 +1,14 @@
 """Snapshots of a rank's Python stack and heap: capture, encoding, comparison and restore."""
 
+from keepstep.transparent.snapshot.comparison import Difference, compare, differences
 from keepstep.transparent.snapshot.heap import Heap
-from keepstep.transparent.snapshot.image import Image, Snapshot, decode, differences
+from keepstep.transparent.snapshot.image import Image, Snapshot, decode
+from keepstep.transparent.snapshot.modules import is_user_module
 from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
 from keepstep.transparent.snapshot.storages import StorageStore
 
 __all__ = [
+    "Difference",
     "Heap",
     "Image",
     "KeepOwn",
@@ -13,7 +16,9 @@ __all__ = [
     "Snapshot",
     "StorageStore",
     "UncopyableError",
+    "compare",
     "decode",
     "differences",
+    "is_user_module",
     "register_rule",
 ]

@@ -2,45 +2,288 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import functools
+import gc
+import sys
+from array import array
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from itertools import chain
 from types import FrameType
+from typing import Any
 
-from keepstep.transparent.snapshot.image import Image, Snapshot
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.snapshot import standard_rules
+from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
+from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
+from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode
+from keepstep.transparent.snapshot.kinds.base import Scope
+from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
+from keepstep.transparent.snapshot.pages import HEADER, pack
+from keepstep.transparent.snapshot.process import ProcessState
+from keepstep.transparent.snapshot.rules import rule_for
+from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.snapshot.walker import Walker
+
+standard_rules.register()
+
+_EXTRA = "<extra>"
+_MAX_WALKS = 8  # of one capture, which walks again after it has worked around a problem
+_MAX_REPORTED = 8
+_CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
+_NOT_COVERED = (None, "named", "local", "problem")
+
+
+@contextlib.contextmanager
+def _no_collection() -> Iterator[None]:
+    """Keep the collector from running finalizers, which could change what is being read."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class Heap:
-    """The script's state in this process. Use it on the training thread only."""
+    """The script's state in this process. Use it on the training thread only.
 
-    def __init__(self, storages: StorageStore) -> None:
-        self._storages = storages
+    Args:
+        isolated: Capture only `extra`, and treat the user's modules as libraries. The heap then works like a
+            `pickle` that can copy generators.
+
+    Attributes:
+        adopted: The library globals that are roots, as (module, name).
+        abandoned: Those that were adopted and can no longer be captured, with the reason.
+    """
+
+    def __init__(self, storages: StorageStore, *, isolated: bool = False) -> None:
+        self.adopted: set[tuple[str, str]] = set()
+        self.abandoned: dict[tuple[str, str], str] = {}
+        self._storages, self._isolated = storages, isolated
+        self._walker = Walker(storages, isolated=isolated)
+        self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
+        self._root, self._site, self._established = 0, "", 1
+        self._pages: tuple[bytes, ...] = ()
+        self._image: Image | None = None
+        self._found_late: deque[list[str]] = deque(maxlen=_CAPTURES_IN_DOUBT)
+
+    # ---- capture --------------------------------------------------------------------------------
 
     def capture(self, stack: Sequence[FrameType], extra: object) -> Snapshot:
-        """Capture `stack` (the `__main__` frame first; Keepstep's frames are skipped) and `extra`. Never raises."""
-        raise NotImplementedError
+        """Capture `stack`, `extra` and all that they or the user's modules lead to. Never raises.
+
+        Args:
+            stack: The frame of `__main__` first. Keepstep's own frames are skipped.
+        """
+        try:
+            with _no_collection():
+                walker, frames = self._walker, self._stack.script_frames(stack)
+                walker.number += 1
+                self._found_late.append(self._paths(walker.capture.bulk.check_some()))
+                self._walk(frames, extra, with_storages=True)
+                problems = [] if self._isolated else self._stack.problems(frames)
+                where = paths(self._root, walker.node, walker.problems)
+                problems += [Problem(path, *walker.problems[key]) for key, path in where.items()][
+                    :_MAX_REPORTED
+                ]
+                counts = Counter(walker.native.values())
+                native = frozenset(hash((name, i)) for name, count in counts.items() for i in range(count))
+                return Snapshot(self._pages, self._site, tuple(problems), native)
+        except Exception as error:
+            problem = Problem(
+                "the script", f"its capture has failed ({error!r})", "Report this to Keepstep's maintainers."
+            )
+            return Snapshot((), self._site, (problem,), frozenset())
 
     def mark_established(self) -> None:
         """Have the objects of the last capture restored in place."""
-
-    def obstacles(self, image: Image) -> list[str]:
-        """After a capture: return why `image` cannot be restored now."""
-        raise NotImplementedError
-
-    def restore(self, image: Image, stack: Sequence[FrameType]) -> object:
-        """After a capture at the same commit point: take on `image` and return its `extra`."""
-        raise NotImplementedError
-
-    def adopt(self, module: str, name: str) -> None:
-        """Make a library's global (`name`) or class attribute (`Class.name`) a root."""
-
-    def covers(self, obj: object) -> bool:
-        """Return whether the last capture holds the state of `obj`."""
-        raise NotImplementedError
-
-    def scan_all(self) -> list[str]:
-        """Return the paths of changes that captures have missed."""
-        raise NotImplementedError
+        self._established = self._walker.number
 
     def image(self) -> Image:
         """Return the last capture, decoded."""
-        raise NotImplementedError
+        if self._image is None:
+            self._image = decode(self._pages)
+        return self._image
+
+    def scan_all(self) -> list[str]:
+        """Check all data that is presumed constant. Return the paths of changes that recent captures have missed."""
+        with _no_collection():
+            missed = self._paths(self._walker.capture.bulk.check_all())
+        return [*chain.from_iterable(self._found_late), *missed]
+
+    def _paths(self, keys: list[int]) -> list[str]:
+        return list(paths(self._root, self._walker.node, keys).values()) if keys else []
+
+    def _walk(
+        self,
+        frames: Sequence[FrameType],
+        extra: object,
+        *,
+        with_storages: bool,
+        births: dict[int, int] | None = None,
+    ) -> object:
+        """Update the pages. All captured objects stay alive for as long as the result does."""
+        walker = self._walker
+        capture = walker.capture
+        capture.with_storages, capture.script_globals = with_storages, frames[0].f_globals if frames else None
+        if frames:
+            capture.unread = functools.partial(self._stack.without_unread, frames[0])
+        try:
+            for _ in range(_MAX_WALKS):
+                root = Scope("", self._roots(frames, extra))
+                self._root, alive = id(root), walker.walk(root, births)
+                if not (walker.problems and self._work_around_problems()):
+                    break
+        finally:
+            capture.unread, capture.bulk.in_setup = dict, False
+        self._site = self._stack.site(frames)
+        aliases = capture.bulk.aliases(walker.keys())
+        header = Header(self._root, self._site, walker.number, self._established, aliases)
+        data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
+        self._pages, self._image = (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values()), None
+        return alive
+
+    def _roots(self, frames: Sequence[FrameType], extra: object) -> dict[str, Any]:
+        if self._isolated:
+            return {_EXTRA: extra}
+        roots: dict[str, Any] = {
+            name: namespace_of(module) for name, module in self._modules.current().items()
+        }
+        if frames:
+            roots["__main__"] = frames[0].f_globals
+        roots |= self._stack.read(frames) | {_EXTRA: extra} | self._process.capture()
+        for module, name in sorted(self.adopted):
+            roots[f"{ADOPTED}{module}:{name}"] = _adopted_value(module, name)
+        return roots
+
+    def _work_around_problems(self) -> bool:
+        """Leave out what holds an uncopyable object, where that is allowed. Returns whether anything was."""
+        walker, changed = self._walker, False
+        for key, route in routes(self._root, walker.node, walker.problems).items():
+            holders = [holder for holder, _ in route]
+            if (label := route[0][1]).startswith(ADOPTED):
+                module, _, name = label.removeprefix(ADOPTED).partition(":")
+                self.adopted.discard((module, name))
+                self.abandoned[module, name], changed = walker.problems[key][0], True
+            elif unread := self._stack.unread.intersection(holders) - self._stack.disposable:
+                self._stack.disposable |= unread
+                changed = True
+            else:
+                for holder in reversed(cpython.objects_at(array("Q", holders))):
+                    rule = rule_for(type(holder))
+                    if rule is not None and not rule.applies(holder) and rule.take_over(holder):
+                        changed = True
+                        break
+        return changed
+
+    # ---- adoption -------------------------------------------------------------------------------
+
+    def adopt(self, module: str, name: str) -> None:
+        """Make a library's global (`name`) or class attribute (`Class.name`) a root. Snapshots carry the adoption."""
+        self.adopted.add((module, name))
+
+    def can_adopt(self, module: str, name: str) -> str:
+        """Return why a library's global cannot be captured, or ""."""
+        trial = Walker(self._storages, isolated=False)
+        trial.capture.with_storages, trial.capture.script_globals = False, self._walker.capture.script_globals
+        trial.known = self._walker.keys()
+        root = Scope("", {f"{ADOPTED}{module}:{name}": _adopted_value(module, name)})
+        with _no_collection():
+            trial.walk(root)
+        where = paths(id(root), trial.node, trial.problems)
+        return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), "")
+
+    def covers(self, obj: object) -> bool:
+        """Return whether the last capture holds the state of `obj`, and not just its name."""
+        return self._walker.kind_at(obj) not in _NOT_COVERED or is_user_module(obj)
+
+    # ---- restore --------------------------------------------------------------------------------
+
+    def obstacles(self, image: Image) -> list[str]:
+        """After a capture: return why `image` cannot be restored now."""
+        if image.site != self._site:
+            return ["the script is at another call of optimizer.step()"]
+        return Matching(image, self.image()).obstacles(adopted=False)
+
+    def restore(self, image: Image, stack: Sequence[FrameType]) -> object:
+        """Take on `image` at a commit point with the same site, and return its `extra`.
+
+        Raises:
+            RestoreError: If that is impossible, or the result differs from `image`. The process is then unusable.
+        """
+        try:
+            with _no_collection():
+                return self._restore(image, self._stack.script_frames(stack))
+        except RestoreError:
+            raise
+        except Exception as error:
+            raise RestoreError(f"the restore has failed: {error!r}") from error
+
+    def _restore(self, image: Image, frames: Sequence[FrameType]) -> object:
+        if image.site != self._stack.site(frames):
+            raise RestoreError("the script is at another call of optimizer.step()")
+        self._import_roots(image)
+        walker = self._walker
+        alive = self._walk(frames, None, with_storages=False)
+        matching = Matching(image, self.image())
+        if obstacles := matching.obstacles():
+            raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
+        builder = Builder(matching, self._storages, walker.capture.bulk, walker.capture.script_globals)
+        roots = builder.build().values
+        if not self._isolated:
+            self._stack.write(frames, roots)
+            self._process.restore(roots)
+            for module, name in adoptions(image):
+                _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
+        builder.retire_unused()
+        del alive
+
+        walker.number, self._established = image.header.number, image.header.established
+        births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
+        self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
+        if found := compare(image, self.image(), after_restore=True):
+            listed = "; ".join(
+                f"{one.path}: {one.left!r:.80} became {one.right!r:.80}" for one in found[:_MAX_REPORTED]
+            )
+            raise RestoreError(f"the restored state differs from the snapshot: {listed}")
+        return roots[_EXTRA]
+
+    def _import_roots(self, image: Image) -> None:
+        """Import the modules that the captured process had imported later, so that their objects can be matched."""
+        self.adopted.update(adoptions(image))
+        variables = [
+            node.name for node in image.table.values() if node.kind == "variables" and " " not in node.name
+        ]
+        for module in (*variables, *(module for module, _ in self.adopted)):
+            if module not in sys.modules:
+                load(module)
+
+
+def _adopted_value(module: str, name: str) -> object:
+    """Return an adopted global. Of a function it is the state that counts, so that is returned."""
+    value = find(module, name)
+    if type(value) is type(_adopted_value):
+        return value.__closure__, value.__defaults__, value.__kwdefaults__, value.__dict__, value
+    return (value,)
+
+
+def _set_adopted(module: str, name: str, captured: Any) -> None:
+    value = captured[-1]
+    path, _, attribute = name.rpartition(".")
+    owner = load(module, path)
+    if find(module, name) is value:
+        return
+    if not isinstance(owner, type):
+        namespace_of(owner).pop(attribute) if value is EMPTY else namespace_of(owner).update(
+            {attribute: value}
+        )
+    elif value is EMPTY:
+        type.__delattr__(owner, attribute)
+    else:
+        type.__setattr__(owner, attribute, value)

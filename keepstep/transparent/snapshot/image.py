@@ -4,8 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from keepstep.transparent.problems import Problem
+from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.snapshot.nodes import Node, Table, links
+from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, unpack
+
+DIGEST_BYTES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,17 +30,70 @@ class Snapshot:
     native: frozenset[int]
 
 
-class Image:
-    """A decoded snapshot."""
+class Header(NamedTuple):
+    """The first page of a snapshot.
 
+    Attributes:
+        root: The key of the node from which all others are reached.
+        number: Counts the captures, across replacements.
+        established: The last capture whose objects are restored in place.
+        aliases: (key, pool's key, index) for each node that is also an item of a pool.
+    """
+
+    root: int
     site: str
+    number: int
+    established: int
+    aliases: tuple[tuple[int, int, int], ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Image:
+    """A decoded snapshot. `data` has the pages of bulk data, by digest."""
+
+    header: Header
+    table: Table
+    data: dict[bytes, bytes]
+
+    @property
+    def site(self) -> str:
+        return self.header.site
 
 
 def decode(pages: Sequence[bytes]) -> Image:
-    """Decode authenticated pages."""
-    raise NotImplementedError
+    """Decode authenticated pages.
+
+    Raises:
+        RestoreError: If they are not a whole snapshot.
+    """
+    try:
+        header, encoded, data = None, {}, {}
+        for page in pages:
+            tag, body = page[:1], memoryview(page)[1:]
+            if tag == HEADER:
+                header = Header(*unpack(body))
+            elif tag == NODES:
+                encoded.update(unpack(body))
+            elif tag == DATA:
+                data[bytes(body[:DIGEST_BYTES])] = page
+        if header is None:
+            raise ValueError("it has no header")
+        return Image(header, _reachable(header.root, encoded), data)
+    except (EOFError, KeyError, TypeError, ValueError) as error:
+        raise RestoreError(f"the snapshot cannot be decoded: {error!r}") from error
 
 
-def differences(a: Image, b: Image) -> list[str]:
-    """Return the paths at which two images differ."""
-    raise NotImplementedError
+def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
+    table: Table = {}
+    pending = [root]
+    while pending:
+        key = pending.pop()
+        if key not in table:
+            table[key] = node = Node(*unpack(encoded[key]))
+            pending += links(node)
+    # A plain value gets a node if it has taken the address of an object in an otherwise unchanged container.
+    if plain := {key: node.meta for key, node in table.items() if node.kind == "plain"}:
+        table = {key: node for key, node in table.items() if key not in plain}
+        for node in table.values():
+            node.children[:] = [plain.get(c[0], c) if type(c) is list else c for c in node.children]
+    return table

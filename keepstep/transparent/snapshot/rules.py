@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 from keepstep.errors import KeepstepError
+from keepstep.transparent.snapshot.modules import type_name
 
 
 class UncopyableError(KeepstepError):
@@ -25,10 +27,21 @@ class Rule:
 
     #: Whether `capture` gives the same state for as long as the object lives. It is then called once.
     constant = False
+    #: Whether `create` needs `existing`. The object then counts as one that a restore cannot build.
+    needs_existing = False
+    #: Whether `restore` runs after that of the other rules, as it does for random number generators.
+    restores_last = False
 
     def applies(self, obj: Any) -> bool:
         """Return False to have this instance captured as if there were no rule."""
         return True
+
+    def take_over(self, obj: Any) -> bool:
+        """Called if `applies` was False and `obj` holds something that cannot be captured.
+
+        Return True if the rule applies to `obj` from now on.
+        """
+        return False
 
     def capture(self, obj: Any) -> object:
         """Return the object's state, without changing the object.
@@ -70,12 +83,14 @@ def register_rule(cls: type | str, rule: Rule) -> None:
         rule: The rule. Register it in every process, before an instance is captured.
     """
     _rules[cls] = rule
+    rule_for.cache_clear()
 
 
+@functools.cache
 def rule_for(cls: type) -> Rule | None:
     """Return the rule of the nearest base class that has one."""
     for base in cls.__mro__:
-        rule = _rules.get(base) or _rules.get(f"{base.__module__}.{base.__qualname__}")
+        rule = _rules.get(base) or _rules.get(type_name(base))
         if rule is not None:
             return rule
     return None

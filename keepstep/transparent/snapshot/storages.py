@@ -21,6 +21,9 @@ class StorageStore(Protocol):
     def resolve(self, name: Any) -> object:
         """Return this process's object of that name."""
 
+    def owns_gradient(self, tensor: Tensor) -> bool:
+        """Return whether the heap must leave `tensor.grad` alone."""
+
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Return a small value from which `materialize` gets the storage back.
 

@@ -1,0 +1,252 @@
+"""Builds the objects of an image in this process.
+
+An object that this process has built for itself is restored in place, because native code and libraries may refer
+to it. It is found by its path. Younger objects are built anew.
+"""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from array import array
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.snapshot.bulk import Bulk
+from keepstep.transparent.snapshot.comparison import ADOPTED, alike, pairs, paths, routes
+from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.kinds.classify import KINDS
+from keepstep.transparent.snapshot.modules import load, namespace_of
+from keepstep.transparent.snapshot.nodes import Node, is_address, links
+from keepstep.transparent.snapshot.storages import StorageStore
+
+_SHARED = ("local", "class", "code")  # one of this process's objects may stand for several of these
+_MAX_INTERNED_LENGTH = 64
+
+
+class Matching:
+    """Which of this process's objects stand for which nodes of `image`.
+
+    Attributes:
+        partners: The key in `own` for each key in `image` that has a partner.
+    """
+
+    def __init__(self, image: Image, own: Image) -> None:
+        self.image, self.own = image, own
+        self.partners: dict[int, int] = {}
+        self._horizon = max(image.header.established, own.header.number)
+        self._in_place: set[int] = set()  # the ids of nodes that are restored in place however young they are
+        # Library singletons and the items of pools have identities that no path overrides.
+        self._taken = {key for key, node in own.table.items() if node.home is not None}
+        self._taken.update(key for key, _, _ in own.header.aliases)
+        for pair in pairs(image, own):
+            self._match(pair.left, pair.right, pair.adopted or self._is_saved_for_backward(pair.parent))
+        self._match_leftovers()
+
+    def is_established(self, node: Node) -> bool:
+        return node.born <= self._horizon or id(node) in self._in_place
+
+    def _is_saved_for_backward(self, parent: Any) -> bool:
+        if parent is None:
+            return False
+        ours, theirs = self.image.table[parent.left], self.own.table[parent.right]
+        return ours.kind == "tensor" and ours.meta[1] is not None and ours.meta == theirs.meta
+
+    def _match(self, key: int, own_key: int, in_place: bool) -> None:
+        node, own = self.image.table[key], self.own.table[own_key]
+        if key in self.partners or node.home is not None or not alike(node, own):
+            return
+        if own_key in self._taken and node.kind not in _SHARED:
+            return
+        if node.kind == "pool":
+            if node.meta[0] != own.meta[0]:
+                return
+        elif in_place:
+            self._in_place.add(id(node))
+        elif not (KINDS[node.kind].always_matched or self.is_established(node)):
+            return
+        self.partners[key] = own_key
+        self._taken.add(own_key)
+
+    def _match_leftovers(self) -> None:
+        """Match pools by their digests, and process-local objects of which each process has only one."""
+
+        def identity(node: Node) -> object:
+            return node.meta[0] if node.kind == "pool" else node.name
+
+        def candidates(image: Image) -> dict[int, object]:
+            return {
+                key: identity(node)
+                for key, node in image.table.items()
+                if node.kind in ("pool", "local", "class")
+            }
+
+        ours, theirs = candidates(self.image), candidates(self.own)
+        counts = Counter(ours.values()) + Counter(theirs.values())
+        for key, name in ours.items():
+            if key not in self.partners and (counts[name] == 2 or self.image.table[key].kind == "pool"):
+                for own_key in [own_key for own_key, own_name in theirs.items() if own_name == name]:
+                    self._match(key, own_key, in_place=False)
+
+    def obstacles(self, *, adopted: bool = True) -> list[str]:
+        """Return why nodes cannot be built.
+
+        Args:
+            adopted: False leaves out those that only adopted globals lead to.
+        """
+        table, root = self.image.table, self.image.header.root
+        reasons = {
+            key: reason
+            for key, node in table.items()
+            if (key not in self.partners or node.kind == "problem") and node.home is None
+            if (reason := KINDS[node.kind].obstacle(node))
+        }
+        wanted = routes(root, table.__getitem__, reasons, adopted=adopted)
+        return [f"{path}: {reasons[key]}" for key, path in paths(root, table.__getitem__, wanted).items()]
+
+
+class Builder:
+    """One restore. All objects of `matching.own` must be alive.
+
+    Attributes:
+        built: The object of each node.
+    """
+
+    def __init__(
+        self, matching: Matching, storages: StorageStore, bulk: Bulk, script_globals: dict[str, Any] | None
+    ) -> None:
+        self.image, self.storages, self.bulk = matching.image, storages, bulk
+        self.is_established: Callable[[Node], bool] = matching.is_established
+        self.is_first_fill = True
+        self.built: dict[int, Any] = {}
+        self._table = matching.image.table
+        self._script_globals = script_globals
+        self._own = dict(
+            zip(matching.own.table, cpython.objects_at(array("Q", matching.own.table)), strict=True)
+        )
+        self._existing = {key: self._own[own_key] for key, own_key in matching.partners.items()}
+        self._aliases = {key: (pool, index) for key, pool, index in self.image.header.aliases}
+        self._creating: set[int] = set()
+
+    def build(self) -> Any:
+        """Build all objects, and return that of the root."""
+        order = self._children_first()
+        for key in order:
+            obj = self._obtain(key)
+            try:
+                KINDS[self._table[key].kind].fill(obj, self._table[key], self)
+            except Exception:
+                # In a cycle a key may not be hashable yet. The second pass reports what is really wrong.
+                if self._table[key].kind not in ("box", "large"):
+                    self._fail(key)
+        # This also undoes what constructors have done to their arguments, as `enumerate` does by calling `__iter__`.
+        self.is_first_fill = False
+        self._for_each(order, lambda key, node: KINDS[node.kind].fill(self.built[key], node, self))
+        last: dict[int, Any] = {}
+        self._for_each(
+            order, lambda key, node: last.update({key: KINDS[node.kind].finish(self.built[key], node, self)})
+        )
+        self._for_each([key for key in order if last[key] is not None], lambda key, _: last[key]())
+        return self.built[self.image.header.root]
+
+    def retire_unused(self) -> None:
+        """Keep this process's replaced objects from being finalized: the job has never had them."""
+        used = set(map(id, self.built.values()))
+        with_callback = {id(info.weakref()) for info in list(weakref.finalize._registry.values())}  # type: ignore[attr-defined]
+        for key, obj in self._own.items():
+            if key not in used and (key in with_callback or _has_finalizer(type(obj))):
+                cpython.leak(obj)
+
+    def value(self, child: Any) -> Any:
+        cls = type(child)
+        if cls is list:
+            return self._obtain(child[0])
+        if cls is str:  # scripts compare short strings with `is` more often than they should
+            return sys.intern(child) if len(child) <= _MAX_INTERNED_LENGTH else child
+        if cls is tuple:
+            return tuple(map(self.value, child))
+        if cls is int and is_address(child, self._table) and child not in self._creating:
+            return id(self._obtain(child))
+        return child
+
+    def values(self, children: Iterable[Any]) -> list[Any]:
+        return list(map(self.value, children))
+
+    def globals_of(self, module: str) -> dict[str, Any]:
+        if module == "__main__" and self._script_globals is not None:
+            return self._script_globals
+        return namespace_of(load(module))
+
+    def _children_first(self) -> list[int]:
+        root = self.image.header.root
+        order, seen, stack = [], {root}, [(root, iter(links(self._table[root])))]
+        while stack:
+            child = next((child for child in stack[-1][1] if child not in seen), None)
+            if child is None:
+                order.append(stack.pop()[0])
+            else:
+                seen.add(child)
+                stack.append((child, iter(links(self._table[child]))))
+        return order
+
+    def _obtain(self, wanted: int) -> Any:
+        """Return a node's object, after creating it and what it needs."""
+        stack = [wanted]
+        while wanted not in self.built:
+            key = stack[-1]
+            node = self._table[key]
+            self._creating.add(key)
+            needs = [child[0] for child in KINDS[node.kind].needs(node) if type(child) is list]
+            if missing := [child for child in needs if child not in self.built]:
+                if any(child in self._creating for child in missing):
+                    raise RestoreError(f"{self._path(key)}: this {node.name} is needed to construct itself")
+                stack += missing
+                continue
+            if key not in self.built:
+                try:
+                    self.built[key] = KINDS[node.kind].create(node, self._existing_for(key, node), self)
+                except Exception:
+                    self._fail(key)
+            self._creating.discard(stack.pop())
+        return self.built[wanted]
+
+    def _existing_for(self, key: int, node: Node) -> Any:
+        if node.home is not None:
+            return load(*node.home)
+        if key in self._aliases:
+            pool, index = self._aliases[key]
+            return self._obtain(pool).items[index]
+        return self._existing.get(key)
+
+    def _for_each(self, keys: Collection[int], action: Callable[[int, Node], object]) -> None:
+        for key in keys:
+            try:
+                action(key, self._table[key])
+            except Exception:
+                self._fail(key)
+
+    def _path(self, key: int) -> str:
+        return paths(self.image.header.root, self._table.__getitem__, [key])[key]
+
+    def _fail(self, key: int) -> None:
+        error = sys.exception()
+        if isinstance(error, RestoreError):
+            raise error
+        raise RestoreError(
+            f"{self._path(key)}: cannot restore this {self._table[key].name}: {error!r}"
+        ) from error
+
+
+def _has_finalizer(cls: type) -> bool:
+    return any("__del__" in namespace_of(base) for base in cls.__mro__)
+
+
+def adoptions(image: Image) -> list[tuple[str, str]]:
+    """Return the library globals that are roots of `image`, as (module, name)."""
+    labels = [label for label in image.table[image.header.root].meta if label.startswith(ADOPTED)]
+    return [
+        (module, name) for module, _, name in (label.removeprefix(ADOPTED).partition(":") for label in labels)
+    ]

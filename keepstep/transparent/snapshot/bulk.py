@@ -1,0 +1,217 @@
+"""Tracks large containers as selections from pools, and checks that the pools stay constant.
+
+A container's own length and items are compared at every capture. Pools of immutable items are therefore exact.
+Mutable items are checked whole in the first captures and in rotation after that. Once one has changed, the pool is
+given up and its items are walked like any other objects.
+"""
+
+from __future__ import annotations
+
+import gc
+from array import array
+from collections.abc import Iterator, Set
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.pools import (
+    Chunk,
+    Content,
+    Pool,
+    Reducer,
+    data_page,
+    flat_pool,
+    record_pool,
+)
+
+#: Containers with fewer items are always walked.
+LARGE = 1024
+_ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
+_MAX_FLAT_DEPTH = 4
+_FULL_CHECKS = 2
+_CHECKED_BYTES_PER_CAPTURE = 48 << 10
+# Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
+_MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """A sequence of items. `order` has their positions in the pool, unless they are the pool's, in order."""
+
+    items: list[Any]
+    pool: Pool
+    order: Chunk | None = None
+
+
+@dataclass(slots=True)
+class Tracked:
+    """The columns of a container: one, or a mapping's keys and values. `version` is a dict's version tag."""
+
+    columns: list[Column]
+    version: int = 0
+
+
+def _is_flat(items: list[Any]) -> bool:
+    for _ in range(_MAX_FLAT_DEPTH):
+        types = set(map(type, items))
+        if types <= _ATOMS:
+            return True
+        if types - _ATOMS != {tuple}:
+            return False
+        items = gc.get_referents(*items)
+    return False
+
+
+class Bulk:
+    """The large containers and sealed objects of a heap, by address.
+
+    Attributes:
+        exact: Containers that are walked although they are large, and sealed objects that keep changing.
+        in_setup: Whether this is the first capture, whose data a replacement builds itself.
+    """
+
+    def __init__(self, reducer: Reducer | None) -> None:
+        self.tracked: dict[int, Tracked] = {}
+        self.exact: set[int] = set()
+        self.in_setup = True
+        self.reducer = reducer  # None: presume nothing constant
+        self._rotation: Iterator[tuple[Pool, int]] = iter(())
+        self._credit_bytes = 0
+
+    @property
+    def _keep_bytes(self) -> int:
+        return _MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES
+
+    def pools(self, *contents: Content) -> list[Pool]:
+        """Return the pools in use that have one of `contents`."""
+        pools = (column.pool for tracked in self.tracked.values() for column in tracked.columns)
+        return list({id(pool): pool for pool in pools if pool.content in contents}.values())
+
+    def forget(self, keys: set[int]) -> None:
+        self.exact -= keys
+        for key in self.tracked.keys() & keys:
+            del self.tracked[key]
+
+    def track(self, key: int, sequences: list[list[Any]], *, has_grown: bool) -> Tracked | None:
+        """Return the container's columns, or None if it must be walked.
+
+        Args:
+            sequences: New lists of its items.
+            has_grown: Whether it has become large bit by bit, which shows that it is not constant.
+        """
+        before = self.tracked.pop(key, None)
+        olds: list[Column | None] = [None] * len(sequences)
+        if before is not None and len(before.columns) == len(sequences):
+            olds = list(before.columns)
+        columns = []
+        for items, old in zip(sequences, olds, strict=True):
+            column = self._column(items, old, may_pool=not has_grown and old is None)
+            if column is None:
+                self.exact.add(key)
+                return None
+            columns.append(column)
+        self.tracked[key] = Tracked(columns)
+        return self.tracked[key]
+
+    def _column(self, items: list[Any], old: Column | None, *, may_pool: bool) -> Column | None:
+        if old is not None and cpython.same_items(items, old.items):
+            return old
+        if _is_flat(items):
+            previous = old.pool if old is not None and old.pool.content is Content.FLAT else None
+            return Column(items, flat_pool(items).encode(self._keep_bytes, previous))
+        for pool in self.pools(Content.RECORDS) + ([old.pool] if old is not None else []):
+            if pool.content is Content.RECORDS and (column := _select(pool, items)) is not None:
+                return column
+        if not may_pool or self.reducer is None:
+            return None
+        try:
+            pool = record_pool(items, self.reducer).encode(self._keep_bytes)
+        except Exception:  # any item that cannot be pooled is reported when it is walked
+            return None
+        pool.checks = _FULL_CHECKS
+        return Column(items, pool)
+
+    def single(self, obj: object, content: Content, reducer: Reducer | None = None) -> Pool:
+        """Return a pool that holds only `obj`."""
+        key = id(obj)
+        if not self.holds(obj) or key in self.exact:
+            pool = Pool(content, [obj], 1, reducer).encode(self._keep_bytes)
+            pool.checks = _FULL_CHECKS
+            self.tracked[key] = Tracked([Column(pool.items, pool)])
+            if content is Content.SEALED and self.reducer is None:
+                self.exact.add(key)
+        return self.tracked[key].columns[0].pool
+
+    def holds(self, obj: object) -> bool:
+        """Return whether `single` has been called for `obj`."""
+        tracked = self.tracked.get(id(obj))
+        return tracked is not None and tracked.columns[0].items[0] is obj
+
+    def check_some(self) -> list[int]:
+        """Check new pools whole and a bounded part of the others. Returns the containers that have changed late."""
+        for pool in self._presumed_constant():
+            if pool.checks:
+                pool.checks -= 1
+                if any(map(pool.has_changed, range(len(pool.chunks)))):
+                    self._give_up(pool)
+        pools = [pool for pool in self._presumed_constant() if not pool.checks]
+        remaining = sum(len(pool.chunks) for pool in pools)
+        self._credit_bytes = min(self._credit_bytes, 0) + _CHECKED_BYTES_PER_CAPTURE
+        late: list[int] = []
+        while remaining > 0 and self._credit_bytes > 0 and not late:
+            turn = next(self._rotation, None)
+            if turn is None:
+                self._rotation = ((pool, number) for pool in pools for number in range(len(pool.chunks)))
+            elif turn[0] in pools:
+                pool, number = turn
+                remaining -= 1
+                self._credit_bytes -= pool.chunks[number].size
+                if pool.has_changed(number):
+                    late = self._give_up(pool)
+        if not pools:
+            self._rotation = iter(())
+        return late
+
+    def check_all(self) -> list[int]:
+        """Check every pool whole. Returns the containers that have changed."""
+        return [
+            key
+            for pool in self._presumed_constant()
+            if any(map(pool.has_changed, range(len(pool.chunks))))
+            for key in self._give_up(pool)
+        ]
+
+    def aliases(self, keys: Set[int]) -> tuple[tuple[int, int, int], ...]:
+        """Return (key, pool's key, index) for each of `keys` that is also an item of a pool."""
+        return tuple(
+            (key, id(pool), pool.index[key])
+            for pool in self.pools(Content.RECORDS)
+            if id(pool) in keys
+            for key in sorted(pool.index.keys() & keys)
+        )
+
+    def _presumed_constant(self) -> list[Pool]:
+        pools = self.pools(Content.RECORDS, Content.SEALED)
+        return [
+            pool for pool in pools if pool.content is Content.RECORDS or id(pool.items[0]) not in self.exact
+        ]
+
+    def _give_up(self, pool: Pool) -> list[int]:
+        keys = [
+            key for key, one in self.tracked.items() if any(column.pool is pool for column in one.columns)
+        ]
+        self.exact.update(keys)
+        for key in keys:
+            del self.tracked[key]
+        return keys
+
+
+def _select(pool: Pool, items: list[Any]) -> Column | None:
+    """Return `items` as a selection from `pool`, if they are one."""
+    if cpython.same_items(items, pool.items):
+        return Column(pool.items, pool)
+    try:
+        order = array("I", map(pool.index.__getitem__, map(id, items)))
+    except KeyError:
+        return None
+    return Column(items, pool, data_page(order.tobytes()))

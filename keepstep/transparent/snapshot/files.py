@@ -1,0 +1,155 @@
+"""Rules for open files. A capture flushes them, and a restore continues at the recorded position."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.rules import Rule, UncopyableError, register_rule
+
+_STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
+_REOPEN_FIX = "Open it by name, or close it before optimizer.step()."
+
+
+def _standard_stream(file: Any) -> str | None:
+    return next((name for name in _STANDARD_STREAMS if getattr(sys, name) is file), None)
+
+
+def _position(file: Any) -> int | None:
+    """Return the position of a binary file, or None if it is a stream that is only written."""
+    if file.seekable():
+        return file.tell()
+    if file.readable() and file.fileno() != 0:
+        raise UncopyableError("this pipe or stream cannot be read again", "Read from a file instead.")
+    return None
+
+
+def _seek(file: Any, position: int | None) -> None:
+    if position is None or not file.seekable():
+        return
+    if file.writable():  # a file that was lost with its node starts again, without a hole
+        end = file.seek(0, os.SEEK_END)
+        position = end if "a" in getattr(file, "mode", "") else min(position, end)
+    file.seek(position)
+
+
+def _closed(cls: Any, *arguments: Any) -> Any:
+    file = cls(*arguments)
+    file.close()
+    return file
+
+
+class _RawFiles(Rule):
+    """The state is (name, mode, position), or None once the file is closed."""
+
+    def capture(self, obj: io.FileIO) -> object:
+        if obj.closed:
+            return None
+        descriptor, name = obj.fileno(), obj.name
+        if descriptor < len(_STANDARD_STREAMS):
+            return descriptor, obj.mode, None
+        position = _position(obj)
+        if type(name) is int or not os.path.exists(name):
+            name = os.readlink(f"/proc/self/fd/{descriptor}")
+        if not os.path.exists(name):
+            raise UncopyableError("this open file has no name", _REOPEN_FIX)
+        return os.fspath(name), obj.mode, position
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if state is None:
+            return existing if existing is not None and existing.closed else _closed(cls, os.devnull)
+        name, mode, _ = state
+        if existing is not None and not existing.closed and existing.mode == mode:
+            own = existing.fileno() if type(name) is int else existing.name
+            if (own if type(own) is int else os.fspath(own)) == name:
+                return existing
+        if type(name) is int:
+            return cls(name, mode, closefd=False)
+        return cls(
+            name, mode, opener=lambda path, flags: os.open(path, flags & ~(os.O_TRUNC | os.O_EXCL), 0o666)
+        )
+
+    def restore(self, obj: Any, state: Any) -> None:
+        if state is not None:
+            _seek(obj, state[2])
+
+
+class _BufferedFiles(Rule):
+    """The state is (raw file, position), or None once the file is closed."""
+
+    def capture(self, obj: Any) -> object:
+        if obj.closed:
+            return None
+        if obj.writable():
+            obj.flush()
+        is_standard = type(obj.raw) is io.FileIO and obj.fileno() < len(_STANDARD_STREAMS)
+        return obj.raw, None if is_standard else _position(obj)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if state is None:
+            return existing if existing is not None and existing.closed else _closed(cls, io.BytesIO())
+        return existing if existing is not None and existing.raw is state[0] else cls(state[0])
+
+    def restore(self, obj: Any, state: Any) -> None:
+        if state is not None and state[1] is not None:
+            obj.seek(0, os.SEEK_END)  # drops what it has buffered, since its raw file has moved
+            _seek(obj, state[1])
+
+
+class _TextFiles(Rule):
+    """The state is a standard stream's name, None once the file is closed, or (buffer, options, read-ahead)."""
+
+    def capture(self, obj: Any) -> object:
+        if (name := _standard_stream(obj)) is not None:
+            return name
+        if obj.closed:
+            return None
+        ahead = cpython.read_ahead(obj) if obj.readable() else None
+        if obj.writable() and not (ahead and ahead[0]):  # a flush would make `tell()` wrong during iteration
+            obj.flush()
+        options = obj.encoding, obj.errors, cpython.text_newline(obj), obj.line_buffering, obj.write_through
+        return obj.buffer, options, ahead, getattr(obj, "mode", None), _cookie(obj) if ahead else None
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if state is None:
+            return (
+                existing if existing is not None and existing.closed else _closed(cls, io.BytesIO(), "utf-8")
+            )
+        if type(state) is str:
+            return getattr(sys, state)
+        buffer, options, _, mode, _ = state
+        if existing is not None and existing.buffer is buffer:
+            return existing
+        file = io.TextIOWrapper.__new__(cls)
+        io.TextIOWrapper.__init__(file, buffer, *options)
+        if mode is not None:
+            file.mode = mode  # type: ignore[misc]
+        return file
+
+    def restore(self, obj: Any, state: Any) -> None:
+        if type(state) is not tuple or not obj.seekable():
+            return
+        _, _, ahead, _, cookie = state
+        if cookie is not None:
+            obj.seek(cookie)
+        elif ahead is not None:
+            cpython.set_read_ahead(obj, *ahead)
+        else:
+            obj.seek(obj.buffer.tell())  # so that no second byte order mark is written
+
+
+def _cookie(file: Any) -> int | None:
+    try:
+        return file.tell()
+    except OSError:  # it is being iterated
+        return None
+
+
+def register() -> None:
+    register_rule(io.FileIO, _RawFiles())
+    register_rule(io.TextIOWrapper, _TextFiles())
+    for cls in (io.BufferedReader, io.BufferedWriter, io.BufferedRandom):
+        register_rule(cls, _BufferedFiles())

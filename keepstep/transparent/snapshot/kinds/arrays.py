@@ -1,0 +1,174 @@
+"""The kind for NumPy arrays. NumPy is never imported here: the script has done that."""
+
+from __future__ import annotations
+
+import ctypes
+import functools
+import mmap
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.bulk import LARGE, Tracked
+from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore, process_local
+from keepstep.transparent.snapshot.kinds.containers import describe_columns, restore_columns
+from keepstep.transparent.snapshot.modules import load, type_name
+from keepstep.transparent.snapshot.nodes import Node
+
+_MAX_INLINE_BYTES = 4 << 10
+_MAX_COPIED_FOREIGN_BYTES = 16 << 20
+_HEAD = 3  # an array's first children: its class, its dtype and its attributes
+
+
+def _address(array: Any) -> int:
+    return array.__array_interface__["data"][0]
+
+
+def _is_dense(array: Any) -> bool:
+    """Return whether the items fill one block of memory that starts at the first, in any order of the axes."""
+    axes = sorted(range(array.ndim), key=lambda axis: -array.strides[axis])
+    return bool(array.transpose(axes).flags.c_contiguous)
+
+
+def _byte_tensor(array: Any) -> Any:
+    memory = (ctypes.c_char * array.nbytes).from_address(_address(array))
+    memory.owner = array  # type: ignore[attr-defined]
+    torch = sys.modules["torch"]
+    return torch.frombuffer(memory, dtype=torch.uint8)
+
+
+@functools.cache
+def _numpy() -> Any:
+    return load("numpy")
+
+
+class Arrays(Kind):
+    """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
+
+    Its form is "view" (of an array), "tensor" (a view of one), "file", "objects", "pooled" (many objects), "bytes"
+    or "stored" (by the `StorageStore`).
+    """
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        numpy, cls = _numpy(), type(obj)
+        array, base = numpy.ndarray.view(obj, numpy.ndarray), numpy.ndarray.base.__get__(obj)
+        strides, pages = array.strides, ()
+        torch = sys.modules.get("torch")
+        details: Any = None
+        parts: list[Any] = []
+        if issubclass(type(base), numpy.ndarray) and _is_dense(base):
+            form, details, parts = "view", _address(array) - _address(base), [base]
+        elif torch is not None and type(base) is torch.Tensor:
+            storage = base.untyped_storage()
+            capture.viewers[id(storage)] = base
+            form, details, parts = "tensor", _address(array) - storage.data_ptr(), [storage]
+        elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
+            form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
+        elif array.dtype.hasobject:
+            form, details, parts, pages = self._objects(id(obj), array, capture)
+        elif base is not None and not array.flags.writeable and array.nbytes > _MAX_COPIED_FOREIGN_BYTES:
+            return process_local(obj, f"{array.shape}")  # a file that was mapped by other means
+        elif (
+            array.nbytes > _MAX_INLINE_BYTES
+            and torch is not None
+            and _is_dense(array)
+            and not capture.isolated
+        ):
+            tensor = capture.array_tensors.get(id(obj))
+            if tensor is None or (tensor.data_ptr(), tensor.nbytes) != (_address(array), array.nbytes):
+                tensor = capture.array_tensors[id(obj)] = _byte_tensor(obj)
+            form = "stored"
+            if capture.with_storages:
+                details = capture.storages.describe(tensor.untyped_storage(), tensor)
+        else:
+            form, parts = "bytes", [array.tobytes()]
+        if form in ("objects", "pooled", "bytes") and not _is_dense(array):
+            strides = None
+        attributes = cpython.instance_dict(obj) if cls.__dictoffset__ and cls is not numpy.memmap else None
+        meta = (form, array.shape, strides, bool(array.flags.writeable), details)
+        return Description("array", type_name(cls), meta, [cls, array.dtype, attributes, *parts], pages=pages)
+
+    @staticmethod
+    def _objects(key: int, array: Any, capture: Capture) -> tuple[str, Any, list[Any], Any]:
+        tracked = capture.bulk.tracked.get(key)
+        if array.size >= LARGE and key not in capture.bulk.exact:
+            known = tracked.columns[0].items if tracked is not None else []
+            is_pointers = array.dtype.kind == "O" and array.flags.c_contiguous and len(known) == array.size
+            if not (is_pointers and cpython.holds_items(_address(array), known)):
+                tracked = capture.bulk.track(key, [array.ravel().tolist()], has_grown=False)
+            if tracked is not None:
+                return "pooled", *describe_columns(tracked)
+        return "objects", None, array.ravel().tolist(), ()
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return node.children[: _HEAD + 1] if node.meta[0] in ("view", "tensor") else node.children[:2]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        numpy = _numpy()
+        form, shape, strides, _, details = node.meta
+        cls, dtype = restore.values(node.children[:2])
+        if form == "file":
+            order = "F" if len(shape) > 1 and strides[0] < strides[-1] else "C"
+            return numpy.memmap(details[0], dtype, details[1], details[2], shape, order)
+        same = existing is not None and (type(existing), existing.dtype, existing.shape) == (
+            cls,
+            dtype,
+            shape,
+        )
+        same = same and strides in (None, existing.strides)
+        if form in ("view", "tensor"):
+            base = restore.value(node.children[_HEAD])
+            if form == "tensor":
+                torch = sys.modules["torch"]
+                base = torch.empty(0, dtype=torch.uint8).set_(base).numpy()
+            if same and _address(existing) == _address(base) + details:
+                return existing
+            return _view(cls, base, dtype, shape, strides, details)
+        if same and existing.flags.owndata:
+            return existing
+        array = numpy.ndarray.__new__(cls, shape, dtype)
+        if strides not in (None, array.strides):  # allocates the axes in the same order
+            prototype = numpy.lib.stride_tricks.as_strided(numpy.empty(1, numpy.uint8), shape, strides)
+            array = numpy.empty_like(prototype, dtype)
+            array = array if cls is numpy.ndarray else array.view(cls)
+        return array
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        numpy = _numpy()
+        form, shape, _, writeable, _ = node.meta
+        if (attributes := restore.value(node.children[2])) is not None:
+            cpython.set_instance_dict(obj, attributes)
+        if form in ("objects", "pooled", "bytes"):
+            obj.flags.writeable = True
+            array = numpy.ndarray.view(obj, numpy.ndarray)
+            if form == "bytes":
+                data = restore.value(node.children[_HEAD])
+                array[...] = numpy.ndarray(shape, array.dtype, data)
+            else:
+                items = self._items(id(obj), node, restore)
+                array[...] = numpy.fromiter(items, object, len(items)).reshape(shape)
+        elif form == "stored" and restore.is_first_fill:
+            storage = _byte_tensor(obj).untyped_storage()
+            if restore.storages.materialize(node.meta[4], storage) is not storage:
+                raise ValueError("the array's bytes were not restored in place")
+        if not writeable and not restore.is_first_fill:
+            obj.flags.writeable = False
+
+    @staticmethod
+    def _items(key: int, node: Node, restore: Restore) -> list[Any]:
+        restore.bulk.forget({key})
+        if node.meta[0] == "objects":
+            restore.bulk.exact.add(key)
+            return restore.values(node.children[_HEAD:])
+        columns = restore_columns(node.meta[4], node.children[_HEAD:], restore)
+        restore.bulk.tracked[key] = Tracked(columns)
+        return columns[0].items
+
+
+def _view(cls: Any, base: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:
+    """Return a view of the memory of `base`, as `as_strided` would, but with `base` as its base."""
+    numpy = _numpy()
+    axes = sorted(range(base.ndim), key=lambda axis: -base.strides[axis])
+    memory = base if base.flags.c_contiguous else base.transpose(axes)
+    return numpy.ndarray.__new__(cls, shape, dtype, memory, offset, strides)

@@ -1,0 +1,160 @@
+"""What all kinds have in common, and what they can ask of a capture and of a restore."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, ClassVar, NamedTuple, Protocol
+
+from keepstep.transparent.snapshot.bulk import Bulk
+from keepstep.transparent.snapshot.image import Image
+from keepstep.transparent.snapshot.modules import is_user_namespace, type_name
+from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.storages import StorageStore
+
+
+class Validity(enum.Enum):
+    """For how long a description holds."""
+
+    CAPTURE = enum.auto()  # for one capture
+    REFERENTS = enum.auto()  # while the object refers to the same objects
+    PINNED = enum.auto()  # for ever. The object is kept alive, so it must be small and have no finalizer.
+    LIFETIME = enum.auto()  # while the object lives
+
+
+class Description(NamedTuple):
+    """An object as its kind sees it. The first four fields become those of its `Node`.
+
+    Attributes:
+        pages: Pages of bulk data that the node needs.
+        native: Whether a restore needs the replacement's own object.
+    """
+
+    kind: str
+    name: str
+    meta: Any = None
+    children: Sequence[Any] = ()
+    validity: Validity = Validity.CAPTURE
+    home: tuple[str, str] | None = None
+    pages: tuple[bytes, ...] = ()
+    native: bool = False
+
+
+def process_local(obj: object, detail: str = "") -> Description:
+    """Describe an object in whose place a replacement keeps its own."""
+    name = f"{type_name(type(obj))} {detail}".rstrip()
+    return Description("local", name, validity=Validity.LIFETIME, native=True)
+
+
+def by_name(module: str, qualname: str) -> Description:
+    """Describe an object that every process can import."""
+    return Description(
+        "named", f"{module}.{qualname}".rstrip("."), (module, qualname), validity=Validity.PINNED
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """Named values that no object holds, such as the variables of a frame."""
+
+    name: str
+    values: dict[str, Any]
+
+
+class Marker:
+    """Stands for a value that a snapshot does not have."""
+
+    __slots__ = ()
+
+
+#: The value of a variable that the script will not read again.
+UNREAD = Marker()
+
+
+@dataclass(slots=True)
+class Capture:
+    """What kinds may use while they describe objects. Addresses are those of live objects.
+
+    Attributes:
+        isolated: Whether the user's modules count as libraries.
+        with_storages: False if the result is not stored, so that `storages` need not describe anything.
+        script_globals: The globals of `__main__`.
+        unread: Returns the values of `script_globals` with UNREAD for those that can be left out.
+        has_grown: Returns whether the container at an address was of some size in the last capture.
+        class_dicts: The name of each of the user's classes, by the address of its attribute dict.
+        viewers: A tensor that views it, by the address of each storage.
+        array_tensors: A tensor over its memory, by the address of each large array.
+    """
+
+    storages: StorageStore
+    bulk: Bulk
+    isolated: bool
+    has_grown: Callable[[int], bool]
+    with_storages: bool = True
+    named: Mapping[int, Hashable] = field(default_factory=dict)
+    script_globals: dict[str, Any] | None = None
+    unread: Callable[[dict[str, Any]], dict[str, Any]] = dict
+    class_dicts: dict[int, str] = field(default_factory=dict)
+    viewers: dict[int, Any] = field(default_factory=dict)
+    array_tensors: dict[int, Any] = field(default_factory=dict)
+
+    def is_users(self, namespace: dict[str, Any]) -> bool:
+        return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))
+
+
+class Restore(Protocol):
+    """What kinds may use while they build objects."""
+
+    image: Image
+    storages: StorageStore
+    bulk: Bulk
+    is_first_fill: bool
+
+    def value(self, child: Any) -> Any:
+        """Return the object for a child of a node. A mutable one may still be empty."""
+
+    def values(self, children: Iterable[Any]) -> list[Any]: ...
+
+    def is_established(self, node: Node) -> bool:
+        """Return whether the node's object is one that is restored in place."""
+
+    def globals_of(self, module: str) -> dict[str, Any]: ...
+
+
+class Kind:
+    """A way to capture and restore objects.
+
+    A restore calls `create` once for each node, `fill` twice (the second time all objects exist and have been
+    filled), and then `finish`.
+    """
+
+    #: Whether `create` gets the object at the same path even if it is not restored in place.
+    always_matched: ClassVar[bool] = False
+
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        """Return whether the description of `obj` may have the validity REFERENTS."""
+        return False
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        """Describe `obj` without changing it. The description may be that of another kind."""
+        raise NotImplementedError
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        """Return the children that `create` uses."""
+        return node.children
+
+    def obstacle(self, node: Node) -> str:
+        """Return why the node cannot be built without an object at the same path, or ""."""
+        return ""
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        """Return the node's object. `existing` is this process's object to restore in place, or None."""
+        raise NotImplementedError
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        """Give a mutable object its children."""
+
+    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+        """Do what must be done only once. A function that is returned runs after all other nodes have finished."""
+        return None

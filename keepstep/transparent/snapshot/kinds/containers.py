@@ -1,0 +1,209 @@
+"""Kinds for plain data: containers and ordinary instances, large or not, and the pools of the large ones."""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict, deque
+from collections.abc import Sequence
+from itertools import chain
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.bulk import LARGE, Column, Tracked
+from keepstep.transparent.snapshot.image import DIGEST_BYTES
+from keepstep.transparent.snapshot.kinds.base import (
+    UNREAD,
+    Capture,
+    Description,
+    Kind,
+    Restore,
+    Scope,
+    Validity,
+)
+from keepstep.transparent.snapshot.kinds.homes import home_of
+from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
+from keepstep.transparent.snapshot.layout import BASES, Layout, layout_of
+from keepstep.transparent.snapshot.nodes import Node, is_inline
+from keepstep.transparent.snapshot.pools import Chunk, Content, Pool, loads, page_data
+
+
+def _layout(cls: type) -> Layout:
+    layout = layout_of(cls)
+    assert layout is not None
+    return layout
+
+
+def describe_columns(tracked: Tracked) -> tuple[tuple[bytes | None, ...], list[Pool], tuple[bytes, ...]]:
+    """Return the digests of the columns' orders, their pools, and the pages of those orders."""
+    orders = [column.order for column in tracked.columns]
+    return (
+        tuple(order and order.digest for order in orders),
+        [column.pool for column in tracked.columns],
+        tuple(order.page for order in orders if order is not None and order.page is not None),
+    )
+
+
+def restore_columns(orders: Sequence[bytes | None], pools: Sequence[Any], restore: Restore) -> list[Column]:
+    """The inverse of `describe_columns`."""
+    columns = []
+    for digest, pool in zip(orders, restore.values(pools), strict=True):
+        if digest is None:
+            columns.append(Column(pool.items, pool))
+        else:
+            page = restore.image.data[digest]
+            order = array("I", bytes(page_data(page)))
+            columns.append(
+                Column(list(map(pool.items.__getitem__, order)), pool, Chunk(digest, len(page), page))
+            )
+    return columns
+
+
+class Box(Kind):
+    """An object that has a `Layout`. The items of a large one are columns."""
+
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        return _layout(type(obj)).length(obj) < LARGE or id(obj) in capture.bulk.exact
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        cls: Any = type(obj)
+        if cls is dict and (namespace := describe_namespace(obj, capture)) is not None:
+            return namespace
+        if cls is tuple and is_inline(obj):
+            return Description("plain", "", obj, validity=Validity.PINNED)
+        layout = _layout(cls)
+        meta = (
+            layout.base.__name__,
+            layout.slot_names,
+            deque.maxlen.__get__(obj) if layout.base is deque else None,
+        )  # type: ignore[attr-defined]
+        head, home = layout.head(obj), home_of(obj)
+        if not self.watches(obj, capture) and (tracked := _track(obj, layout, capture)) is not None:
+            orders, pools, pages = describe_columns(tracked)
+            return Description("large", layout.name, (*meta, orders), head + pools, home=home, pages=pages)
+        capture.bulk.tracked.pop(id(obj), None)
+        return Description("box", layout.name, meta, head + layout.items(obj), Validity.REFERENTS, home)
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        if node.kind == "large" or _layout(BASES[node.meta[0]]).is_immutable:
+            return [node.children[0], *node.children[2 + len(node.meta[1]) :]]
+        return node.children[:1]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        layout = _layout(restore.value(node.children[0]) or BASES[node.meta[0]])
+        items = _items(node, restore)[0] if layout.is_immutable else []
+        reusable = existing is not None and type(existing) is layout.cls
+        if reusable and layout.is_immutable:
+            reusable = cpython.same_items(layout.items(existing), items)
+        elif reusable and layout.base is deque:
+            reusable = existing.maxlen == node.meta[2]
+        return existing if reusable else layout.create(items, node.meta[2])
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        items, columns = _items(node, restore)
+        layout = _layout(type(obj))
+        layout.fill(obj, restore.values(node.children[: 2 + len(node.meta[1])]), items)
+        # The next capture must describe the object in the same way.
+        restore.bulk.forget({id(obj)})
+        if columns:
+            restore.bulk.tracked[id(obj)] = Tracked(columns)
+        elif layout.length(obj) >= LARGE:
+            restore.bulk.exact.add(id(obj))
+
+
+def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
+    tracked = capture.bulk.tracked.get(id(obj))
+    version = cpython.dict_version(obj) if layout.is_mapping and layout.base is not OrderedDict else 0
+    if tracked is not None:
+        if version and version == tracked.version:
+            return tracked
+        is_sequence = layout.base in (list, tuple) and len(tracked.columns) == 1
+        if is_sequence and cpython.same_items(obj, tracked.columns[0].items):
+            return tracked
+    items = layout.items(obj)
+    sequences = [items[::2], items[1::2]] if layout.is_mapping else [items]
+    tracked = capture.bulk.track(id(obj), sequences, has_grown=capture.has_grown(id(obj)))
+    if tracked is not None:
+        tracked.version = version
+    return tracked
+
+
+def _items(node: Node, restore: Restore) -> tuple[list[Any], list[Column]]:
+    children = node.children[2 + len(node.meta[1]) :]
+    if node.kind == "box":
+        return restore.values(children), []
+    columns = restore_columns(node.meta[3], children, restore)
+    if len(columns) == 1:
+        return columns[0].items, columns
+    return list(chain.from_iterable(zip(columns[0].items, columns[1].items, strict=True))), columns
+
+
+class Pooled(Kind):
+    """A `Pool`. A replacement uses its own if that has the same digest."""
+
+    def describe(self, obj: Pool, capture: Capture) -> Description:
+        pages = obj.pages
+        meta = (obj.digest, obj.content.value, obj.step, tuple(page[1 : 1 + DIGEST_BYTES] for page in pages))
+        return Description("pool", "data", meta, (), Validity.PINNED, pages=pages, native=not pages)
+
+    def obstacle(self, node: Node) -> str:
+        if node.meta[3]:
+            return ""
+        return "this data is too large for a snapshot, and the script's start-up has not built the same"
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Pool:
+        if existing is not None:
+            return existing
+        _, content, step, digests = node.meta
+        pages = [restore.image.data[digest] for digest in digests]
+        items = [item for page in pages for item in loads(page_data(page))]
+        pool = Pool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
+        pool.chunks = [Chunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)]
+        pool.rebase()
+        return pool
+
+
+class Single(Kind):
+    """A long text or a native object that is the only item of a pool."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        if is_inline(obj):
+            return Description("plain", "", obj, validity=Validity.PINNED)
+        return describe_single(obj, Content.FROZEN, capture)
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        pool = restore.value(node.children[0])
+        restore.bulk.tracked[id(pool.items[0])] = Tracked([Column(pool.items, pool)])
+        return pool.items[0]
+
+
+def describe_single(obj: object, content: Content, capture: Capture) -> Description:
+    """Describe an object by its pickle."""
+    validity = Validity.PINNED if content is Content.FROZEN else Validity.CAPTURE
+    return Description("single", type(obj).__name__, None, [capture.bulk.single(obj, content)], validity)
+
+
+class Markers(Kind):
+    """EMPTY and UNREAD."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        return Description("marker", "empty" if obj is EMPTY else "unread", validity=Validity.PINNED)
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        return EMPTY if node.name == "empty" else UNREAD
+
+
+class Scopes(Kind):
+    """A `Scope`."""
+
+    def describe(self, obj: Scope, capture: Capture) -> Description:
+        return Description("scope", obj.name, tuple(obj.values), list(obj.values.values()))
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return ()
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Scope:
+        return Scope(node.name, {})
+
+    def fill(self, obj: Scope, node: Node, restore: Restore) -> None:
+        obj.values.update(zip(node.meta, restore.values(node.children), strict=True))

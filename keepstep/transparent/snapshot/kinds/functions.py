@@ -1,0 +1,168 @@
+"""Kinds for code: functions, their cells, bound methods and suspended generators."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from types import CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.kinds.base import (
+    Capture,
+    Description,
+    Kind,
+    Restore,
+    Validity,
+    by_name,
+    process_local,
+)
+from keepstep.transparent.snapshot.modules import find, load, module_of
+from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.pages import pack, unpack
+from keepstep.transparent.snapshot.rules import UncopyableError
+
+# The closures of these packages hold the process's machinery, and none of the script's state.
+_PROCESS_LOCAL_CODE = ("keepstep.", "torch._dynamo.", "torch._inductor.", "torch._functorch.")
+
+
+def _module(namespace: dict[str, Any], capture: Capture) -> str | None:
+    return "__main__" if namespace is capture.script_globals else module_of(namespace)
+
+
+class Functions(Kind):
+    """A Python function. That of a library is only named, unless it was made at run time."""
+
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        return True
+
+    def describe(self, obj: FunctionType, capture: Capture) -> Description:
+        module, code = _module(obj.__globals__, capture), obj.__code__
+        location = (obj.__module__, obj.__qualname__)
+        found = find(*location) is obj
+        is_users = module is not None and capture.is_users(obj.__globals__)
+        if found and not is_users:
+            return by_name(*location)
+        if module is None or module.startswith(_PROCESS_LOCAL_CODE):
+            return process_local(obj, code.co_qualname)
+        # A large project has thousands of functions, whose code a replacement can import.
+        importable = found and obj.__module__ != "__main__" and obj.__closure__ is None
+        meta = (
+            module,
+            obj.__name__,
+            obj.__qualname__,
+            obj.__module__ if type(obj.__module__) is str else None,
+        )
+        parts = [
+            None if importable else code,
+            obj.__closure__,
+            obj.__defaults__,
+            obj.__kwdefaults__,
+            obj.__dict__,
+        ]
+        name = f"{module}.{code.co_qualname}:{code.co_firstlineno}"
+        return Description("function", name, meta, parts, Validity.REFERENTS)
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return node.children[:2]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> FunctionType:
+        module, name, qualname, declared_module = node.meta
+        code, closure = restore.values(node.children[:2])
+        if code is None and existing is None:
+            existing = load(declared_module, qualname)
+        if existing is not None and cpython.same_items(existing.__closure__ or (), list(closure or ())):
+            return existing
+        function = FunctionType(code, restore.globals_of(module), name, closure=closure)
+        function.__qualname__, function.__module__ = qualname, declared_module
+        return function
+
+    def fill(self, obj: FunctionType, node: Node, restore: Restore) -> None:
+        for name, value in zip(
+            ("__defaults__", "__kwdefaults__", "__dict__"), restore.values(node.children[2:]), strict=True
+        ):
+            if getattr(obj, name) is not value:
+                setattr(obj, name, value)
+
+
+class Code(Kind):
+    """A code object."""
+
+    always_matched = True
+
+    def describe(self, obj: CodeType, capture: Capture) -> Description:
+        return Description(
+            "code", f"{obj.co_qualname}:{obj.co_firstlineno}", pack(obj), validity=Validity.PINNED
+        )
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> CodeType:
+        code = unpack(node.meta)
+        return existing if existing == code else code
+
+
+class Cells(Kind):
+    """A variable that a closure shares."""
+
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        return True
+
+    def describe(self, obj: CellType, capture: Capture) -> Description:
+        try:
+            contents = obj.cell_contents
+        except ValueError:
+            contents = EMPTY
+        return Description("cell", "cell", None, [contents], Validity.REFERENTS)
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return ()
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> CellType:
+        return CellType() if existing is None else existing
+
+    def fill(self, obj: CellType, node: Node, restore: Restore) -> None:
+        obj.cell_contents = restore.value(node.children[0])
+        if obj.cell_contents is EMPTY:
+            del obj.cell_contents
+
+
+class Methods(Kind):
+    """A bound method."""
+
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        return True
+
+    def describe(self, obj: MethodType, capture: Capture) -> Description:
+        return Description("method", "method", None, [obj.__func__, obj.__self__], Validity.REFERENTS)
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> MethodType:
+        return MethodType(*restore.values(node.children))
+
+
+class Generators(Kind):
+    """A generator. A running one is on the stack, and a replacement's own stands at the same place."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        if cpython.generator_is_finished(obj):
+            return Description("generator", "finished")
+        code = obj.gi_code
+        if obj.gi_running:
+            return process_local(obj, code.co_qualname)._replace(validity=Validity.CAPTURE)
+        namespace, where, values = cpython.read_generator(obj)
+        module = _module(namespace, capture)
+        if module is None:
+            raise UncopyableError("the code of this generator is in no module", "Define it in a module.")
+        return Description("generator", code.co_qualname, (module, where), [code, *values])
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return node.children[:1]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        if node.meta is None:
+            finished = (item for item in "")
+            finished.close()
+            return finished
+        return cpython.blank_generator(restore.value(node.children[0]), restore.globals_of(node.meta[0]))
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        if node.meta is not None:
+            cpython.write_generator(obj, node.meta[1], restore.values(node.children[1:]))

@@ -1,0 +1,155 @@
+"""Kinds for modules and classes. Those of libraries are only named; the variables of the user's are captured."""
+
+from __future__ import annotations
+
+import enum
+import gc
+import re
+import sys
+from collections import namedtuple
+from collections.abc import Sequence
+from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, ModuleType
+from typing import Any
+
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot.kinds.base import (
+    UNREAD,
+    Capture,
+    Description,
+    Kind,
+    Restore,
+    Validity,
+    by_name,
+    process_local,
+)
+from keepstep.transparent.snapshot.modules import class_location, find, load, module_of, namespace_of
+from keepstep.transparent.snapshot.nodes import Node
+
+_CLASS = "class "
+# The interpreter's own names, and the globals that torch.compile adds to the modules of compiled functions.
+_FOREIGN_NAME = re.compile(
+    r"__\w+__$|_abc_impl$|__(compiled_fn|resume_at|import_|builtins_dict|gen_rand|_)|.*_\d{9,}_c\d+"
+)
+_DESCRIPTORS = (
+    staticmethod,
+    classmethod,
+    property,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    type(namedtuple("_Sample", "field").field),  # type: ignore[attr-defined]
+)
+
+
+def _module_variables(namespace: dict[str, Any]) -> dict[str, Any]:
+    """Return the globals apart from submodules, which belong to the import system."""
+    prefix = f"{namespace.get('__name__')}."
+    return {
+        name: value
+        for name, value in list(namespace.items())
+        if type(name) is str
+        and not (name[:1] == "_" and _FOREIGN_NAME.match(name))
+        and not (type(value) is ModuleType and sys.modules.get(prefix + name) is value)
+    }
+
+
+def _class_variables(namespace: Any) -> dict[str, Any]:
+    return {
+        name: value
+        for name, value in list(namespace.items())
+        if type(value) not in _DESCRIPTORS
+        and (not _FOREIGN_NAME.match(name) or (type(value) is FunctionType and module_of(value.__globals__)))
+    }
+
+
+def describe_namespace(namespace: dict[Any, Any], capture: Capture) -> Description | None:
+    """Describe a dict if it holds the variables of a module or of one of the user's classes."""
+    validity = Validity.REFERENTS
+    if namespace is capture.script_globals:
+        name, variables, validity = "__main__", capture.unread(_module_variables(namespace)), Validity.CAPTURE
+    elif id(namespace) in capture.class_dicts:
+        name, variables = _CLASS + capture.class_dicts[id(namespace)], _class_variables(namespace)
+    elif "__spec__" not in namespace or (module := module_of(namespace)) is None:
+        return None
+    elif capture.is_users(namespace):
+        name, variables = module, _module_variables(namespace)
+    else:
+        return Description("named", f"globals of {module}", (module, None), validity=Validity.PINNED)
+    return Description("variables", name, tuple(variables), list(variables.values()), validity)
+
+
+class Variables(Kind):
+    """The variables of a module, which are restored in place, or of a class, which `Classes` takes from a dict."""
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return ()
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> dict[str, Any]:
+        return {} if node.name.startswith(_CLASS) else restore.globals_of(node.name)
+
+    def fill(self, obj: dict[str, Any], node: Node, restore: Restore) -> None:
+        for name in _module_variables(obj).keys() - set(node.meta):
+            del obj[name]
+        for name, value in zip(node.meta, restore.values(node.children), strict=True):
+            if value is UNREAD:
+                obj.setdefault(name, None)  # `del` needs it
+            elif obj.get(name, EMPTY) is not value:
+                obj[sys.intern(name)] = value
+
+
+class Named(Kind):
+    """A module, or anything else that can be imported. A qualified name of None means the module's globals."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        name = module_of(namespace_of(obj))
+        if name is not None:
+            return by_name(name, "")
+        name = namespace_of(obj).get("__name__", "")
+        parent, _, attribute = name.rpartition(".")
+        return by_name(parent, attribute) if find(parent, attribute) is obj else process_local(obj, name)
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        module, qualname = node.meta
+        return restore.globals_of(module) if qualname is None else load(module, qualname)
+
+
+class Classes(Kind):
+    """A class. It is never built, so a replacement must have run its definition."""
+
+    always_matched = True
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        module, qualname = class_location(obj)
+        name, found = f"{module}.{qualname}", find(module, qualname) is obj
+        is_users = capture.is_users(namespace_of(sys.modules.get(module)))
+        if found and not is_users:
+            return by_name(module, qualname)
+        children = []
+        if is_users and not issubclass(obj, enum.Enum):
+            children = gc.get_referents(namespace_of(obj))  # the dict behind the read-only view
+            capture.class_dicts[id(children[0])] = name
+        native = module == "__main__" or not found
+        return Description("class", name, (module, qualname), children, Validity.PINNED, native=native)
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return ()
+
+    def obstacle(self, node: Node) -> str:
+        module, qualname = node.meta
+        importable = module not in sys.modules and "<locals>" not in qualname
+        return (
+            ""
+            if importable or find(module, qualname) is not EMPTY
+            else f"class {node.name} is not yet defined"
+        )
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        return load(*node.meta) if existing is None else existing
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        for variables in restore.values(node.children):
+            own = namespace_of(obj)
+            for name in _class_variables(own).keys() - variables.keys():
+                type.__delattr__(obj, name)
+            for name, value in variables.items():
+                if own.get(name, EMPTY) is not value:
+                    type.__setattr__(obj, name, value)

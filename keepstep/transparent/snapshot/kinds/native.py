@@ -1,0 +1,300 @@
+"""Kinds for objects with state that only C code can see.
+
+In order of preference, such an object has a rule, supports pickling, or is known to belong to the process. Any
+other is a problem: nothing tells whether its state matters.
+"""
+
+from __future__ import annotations
+
+import copyreg
+import enum
+import gc
+import warnings
+import weakref
+from collections.abc import Callable, Sequence
+from types import MappingProxyType, ModuleType
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.kinds.base import (
+    Capture,
+    Description,
+    Kind,
+    Restore,
+    Validity,
+    by_name,
+    process_local,
+)
+from keepstep.transparent.snapshot.kinds.containers import describe_single
+from keepstep.transparent.snapshot.kinds.homes import home_of
+from keepstep.transparent.snapshot.modules import class_location, find, namespace_of, type_name
+from keepstep.transparent.snapshot.nodes import Node, is_inline
+from keepstep.transparent.snapshot.pools import Content, dumps, loads
+from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
+
+_MAX_REDUCED_BYTES = 64 << 10
+_IGNORE_DEPRECATION = ("ignore", None, DeprecationWarning, None, 0)
+# `__setstate__` of these modules' types works on an object that is in use, and may be called again.
+_SETTABLE = ("builtins.", "itertools.", "functools.", "_io.", "array.", "numpy.random.")
+_UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
+
+
+def _dict_view(mapping: dict[Any, Any], name: str) -> Any:
+    return getattr(mapping, name)()
+
+
+def _read_only(mapping: Any) -> Any:
+    return MappingProxyType(mapping)
+
+
+def _reduce(obj: Any) -> Any:
+    """Return what `pickle` would build `obj` from. A few types that it rejects are no harder than others."""
+    cls = type(obj)
+    if cls is MappingProxyType:
+        return _read_only, tuple(gc.get_referents(obj))
+    if cls in (staticmethod, classmethod):
+        return cls, (obj.__func__,)
+    if cls.__name__.endswith(("dict_keys", "dict_values", "dict_items")) and cls.__module__ == "builtins":
+        return _dict_view, (gc.get_referents(obj)[0], cls.__name__.rpartition("_")[2])
+    if cls in copyreg.dispatch_table:
+        return copyreg.dispatch_table[cls](obj)
+    if cls.__module__ != "itertools":
+        return cls.__reduce_ex__(obj, 4)
+    return _quietly(obj.__reduce__)
+
+
+def _quietly(function: Any, *arguments: object) -> Any:
+    """Call `function` without the warning that copying itertools objects has given since Python 3.12.
+
+    `catch_warnings` would make the script repeat the warnings that it has already shown.
+    """
+    filters: Any = warnings.filters
+    filters.insert(0, _IGNORE_DEPRECATION)
+    try:
+        return function(*arguments)
+    finally:
+        filters.remove(_IGNORE_DEPRECATION)
+
+
+def _is_bulky(value: object, depth: int = 0) -> bool:
+    if type(value) in (str, bytes):
+        return len(value) > _MAX_REDUCED_BYTES  # type: ignore[arg-type]
+    return type(value) is tuple and depth < 3 and any(_is_bulky(item, depth + 1) for item in value[:16])
+
+
+def _importable(obj: Any, name: str | None = None) -> Description | None:
+    """Describe a function or constant of an extension module by its name, if that leads to it."""
+    cls = type(obj)
+    names = [name, name.rpartition(".")[2]] if name else []
+    modules = [class_location(cls)[0], class_location(cls)[0].partition(".")[0]]
+    if callable(obj) and "__getattr__" not in dir(cls):
+        names += [getattr(obj, attribute, None) for attribute in ("__qualname__", "__name__")]
+        owner = getattr(obj, "__self__", None)
+        modules.insert(0, owner.__name__ if type(owner) is ModuleType else "")
+        modules.insert(0, getattr(obj, "__module__", ""))
+    for module in modules:
+        for candidate in names:
+            if type(candidate) is str and candidate and find(module, candidate) is obj:
+                return by_name(module, candidate)
+    return None
+
+
+class Reduced(Kind):
+    """An object that `pickle` could copy. Its parts are captured like any other objects."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        name = type_name(type(obj))
+        if capture.bulk.holds(obj) or id(obj) in capture.bulk.exact:
+            return describe_single(obj, Content.SEALED, capture)
+        home = home_of(obj)
+        if home is not None and not name.startswith(_SETTABLE):
+            return by_name(*home)
+        if callable(obj) and (named := _importable(obj)) is not None and not name.startswith("functools."):
+            return named
+        try:
+            parts = _reduce(obj)
+        except Exception as error:
+            if callable(obj) and name.startswith("builtins."):  # a function of an extension module
+                return process_local(obj, obj.__name__)
+            raise UncopyableError(
+                f"the state of this {name} cannot be read ({error})", _UNREADABLE_FIX
+            ) from None
+        if type(parts) is str:
+            return _importable(obj, parts) or process_local(obj, parts)
+        function, arguments, state, items, pairs = (*parts, None, None, None)[:5]
+        if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11")):
+            return process_local(obj, arguments[1])
+        if (_is_bulky(arguments) or _is_bulky(state)) and not hasattr(type(obj), "__next__"):
+            return describe_single(obj, Content.SEALED, capture)
+        if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
+            name, state = "iterator", state or None
+        rest = [state, None if items is None else list(items), None if pairs is None else list(pairs)]
+        return Description("reduced", name, None, [*rest, function, *arguments], home=home)
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return node.children[3:]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        function, *arguments = restore.values(node.children[3:])
+        settable = node.name.startswith(("functools.", "_io.", "numpy.random."))
+        if existing is not None and settable and _same_values(_reduce(existing)[1], arguments):
+            return existing
+        return function(*arguments)
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        if not _is_settable(node) and restore.is_first_fill:
+            self._set_state(obj, node, restore)
+
+    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+        if node.name.startswith("numpy.random."):
+            return lambda: self._set_state(obj, node, restore)
+        if _is_settable(node):
+            self._set_state(obj, node, restore)
+        return None
+
+    @staticmethod
+    def _set_state(obj: Any, node: Node, restore: Restore) -> None:
+        state, items, pairs = restore.values(node.children[:3])
+        if state is not None and hasattr(type(obj), "__setstate__"):
+            _quietly(obj.__setstate__, state)
+        elif state is not None:
+            attributes, slots = state if type(state) is tuple else (state, None)
+            namespace_of(obj).update(attributes or {})
+            for name, value in (slots or {}).items():
+                setattr(obj, name, value)
+        for item in items or ():
+            obj.append(item)
+        for key, value in pairs or ():
+            obj[key] = value
+
+
+def _is_settable(node: Node) -> bool:
+    return node.name == "iterator" or node.name.startswith(_SETTABLE)
+
+
+def _same_values(ours: Sequence[Any], theirs: Sequence[Any]) -> bool:
+    return len(ours) == len(theirs) and all(
+        a is b or (is_inline(a) and is_inline(b) and a == b) for a, b in zip(ours, theirs, strict=True)
+    )
+
+
+class Values(Kind):
+    """A small immutable object, such as a dtype or a path. It is stored as its pickle."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        try:
+            return Description("value", type_name(type(obj)), dumps(obj), validity=Validity.PINNED)
+        except Exception:  # it is constant all the same
+            return process_local(obj)
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        return loads(node.meta)
+
+
+class Frozen(Kind):
+    """An immutable object that may be large, such as an Arrow table."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        return describe_single(obj, Content.FROZEN, capture)
+
+
+class Members(Kind):
+    """A member of an enumeration."""
+
+    def describe(self, obj: enum.Enum, capture: Capture) -> Description:
+        cls, name = type(obj), namespace_of(obj).get("_name_")
+        parts = [getattr, cls, name] if name in cls.__members__ else [cls, namespace_of(obj)["_value_"]]
+        return Description("reduced", type_name(cls), None, [None, None, None, *parts], Validity.PINNED)
+
+
+class Locals(Kind):
+    """An object that belongs to the process, such as a process group."""
+
+    always_matched = True
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        home = home_of(obj)
+        return process_local(obj) if home is None else by_name(*home)
+
+    def obstacle(self, node: Node) -> str:
+        return f"this process has no {node.name} here, and cannot build one"
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        return existing
+
+
+class Problems(Kind):
+    """An object that cannot be captured. `meta` has the reason and the fix."""
+
+    def __init__(self, reason: str = "", fix: str = _UNREADABLE_FIX) -> None:
+        self._reason, self._fix = reason, fix
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        raise UncopyableError(f"this {type_name(type(obj))} {self._reason}", self._fix)
+
+    def obstacle(self, node: Node) -> str:
+        return node.meta[0]
+
+
+class WeakReferences(Kind):
+    """A weak reference or proxy."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        is_proxy = type(obj) in weakref.ProxyTypes
+        callback = None if is_proxy else obj.__callback__
+        return Description("weak", "proxy" if is_proxy else "ref", None, [cpython.referent(obj), callback])
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        target, callback = restore.values(node.children)
+        return getattr(weakref, node.name)(set() if target is None else target, callback)
+
+
+class Ruled(Kind):
+    """An object that has a `Rule`."""
+
+    always_matched = True
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        cls = type(obj)
+        rule = _rule(cls)
+        if isinstance(rule, KeepOwn):
+            return process_local(obj)
+        validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
+        state = rule.capture(obj)
+        native = rule.needs_existing
+        return Description(
+            "rule", type_name(cls), native, [cls, state], validity, home_of(obj), native=native
+        )
+
+    def obstacle(self, node: Node) -> str:
+        return Locals().obstacle(node) if node.meta else ""
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        cls, state = restore.values(node.children)
+        return _rule(cls).create(cls, state, existing)
+
+    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+        cls, state = restore.values(node.children)
+        rule = _rule(cls)
+        if rule.restores_last:
+            return lambda: rule.restore(obj, state)
+        rule.restore(obj, state)
+        return None
+
+
+def _rule(cls: type) -> Rule:
+    rule = rule_for(cls)
+    if rule is None:
+        raise LookupError(f"no rule is registered for {type_name(cls)}")
+    return rule
+
+
+class Stored(Kind):
+    """An object that the `StorageStore` has named. `meta` also has `requires_grad` if it is a tensor."""
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        name, requires_grad = node.meta
+        obj: Any = restore.storages.resolve(name)
+        if requires_grad is not None and obj.requires_grad != requires_grad:
+            obj.requires_grad_(requires_grad)
+        return obj

@@ -1,0 +1,216 @@
+"""Kinds for tensors and their storages. The bytes of a storage are the `StorageStore`'s to keep."""
+
+from __future__ import annotations
+
+import ctypes
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore
+from keepstep.transparent.snapshot.kinds.graphs import pending_graph, with_lost_graph
+from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.rules import UncopyableError
+
+_HEAD = 4  # a tensor's first children: its class, its attributes, its gradient and its hooks
+_COMPONENTS = {
+    "torch.sparse_coo": ("_indices", "_values"),
+    "torch.sparse_csr": ("crow_indices", "col_indices", "values"),
+    "torch.sparse_csc": ("ccol_indices", "row_indices", "values"),
+}
+
+
+def _torch() -> Any:
+    return sys.modules["torch"]
+
+
+def _head(tensor: Any, capture: Capture) -> list[Any]:
+    has_gradient = tensor.is_leaf and not capture.storages.owns_gradient(tensor)
+    attributes = cpython.instance_dict(tensor) or None
+    return [type(tensor), attributes, tensor.grad if has_gradient else None, tensor._backward_hooks]
+
+
+def _storage(tensor: Any, capture: Capture) -> Any:
+    storage = tensor.untyped_storage()
+    capture.viewers[id(storage)] = tensor
+    return storage
+
+
+def _geometry(tensor: Any) -> tuple[Any, ...]:
+    return str(tensor.dtype), tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
+
+
+def _dtype(name: str) -> Any:
+    return getattr(_torch(), name.removeprefix("torch."))
+
+
+def to_bytes(tensor: Any) -> bytes:
+    """Return the items of a small tensor on the CPU."""
+    dense = tensor.contiguous()
+    return ctypes.string_at(dense.data_ptr(), dense.nbytes) if dense.nbytes else b""
+
+
+def from_bytes(dtype: str, shape: tuple[int, ...], data: bytes) -> Any:
+    """The inverse of `to_bytes`."""
+    tensor = _torch().empty(shape, dtype=_dtype(dtype), device="cpu")
+    ctypes.memmove(tensor.data_ptr(), data, min(len(data), tensor.nbytes))
+    return tensor
+
+
+class Tensors(Kind):
+    """A tensor. `meta` is (what it is, the digest of its pending graph), with its form first in the former.
+
+    Its form is "dense" (a view of a storage), "meta", a sparse layout, "distributed" or "wrapper".
+    """
+
+    always_matched = True
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
+            form, details, parts = self._parts(obj, capture)
+            graph, head = None, _head(obj, capture)
+            if form != "dense" and form != "meta":
+                head[1] = None  # the parts are among the attributes
+            elif obj.grad_fn is not None and (pending := pending_graph(obj.grad_fn)) is not None:
+                graph, parts = pending[0], parts + [_storage(saved, capture) for saved in pending[1]]
+            meta = ((form, details, obj.requires_grad, obj.is_leaf), graph)
+        return Description("tensor", type_name(type(obj)), meta, head + parts)
+
+    @staticmethod
+    def _parts(tensor: Any, capture: Capture) -> tuple[str, Any, list[Any]]:
+        torch, cls = _torch(), type(tensor)
+        if cls.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
+            sizes = tuple(tensor.shape), tensor.stride()
+            if cls.__name__ == "DTensor":
+                return "distributed", sizes, [tensor._local_tensor, tensor.device_mesh, tensor.placements]
+            if hasattr(cls, "__tensor_flatten__"):
+                names, context = tensor.__tensor_flatten__()
+                return (
+                    "wrapper",
+                    (*sizes, tuple(names)),
+                    [context, *(getattr(tensor, name) for name in names)],
+                )
+        elif tensor.is_meta:
+            return "meta", _geometry(tensor), []
+        elif tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_nested):
+            return (
+                "dense",
+                (_geometry(tensor), tensor.is_conj(), tensor.is_neg()),
+                [_storage(tensor, capture)],
+            )
+        elif (form := str(tensor.layout)) in _COMPONENTS:
+            coalesced = tensor.is_coalesced() if form == "torch.sparse_coo" else None
+            parts = [getattr(tensor.detach(), name)() for name in _COMPONENTS[form]]
+            return form, (tuple(tensor.shape), coalesced), parts
+        raise UncopyableError(
+            f"this {type_name(cls)} is not made of dense tensors", "Keep a dense tensor across steps instead."
+        )
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return [node.children[0], *node.children[_HEAD:]]
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        (form, details, requires_grad, is_leaf), graph = node.meta
+        cls, parts = restore.value(node.children[0]), restore.values(node.children[_HEAD:])
+        torch = _torch()
+        with torch._C.DisableTorchFunction():
+            if existing is not None and type(existing) is cls:
+                if graph is not None and _has_graph(existing, graph, parts):
+                    return existing
+                if (
+                    is_leaf
+                    and existing.is_leaf
+                    and restore.is_established(node)
+                    and _adapt(existing, form, details, parts)
+                ):
+                    return existing
+        with torch.no_grad():
+            tensor = _build(cls, form, details, parts)
+            if type(tensor) is not cls and form in ("dense", "meta"):
+                tensor = torch.Tensor._make_subclass(cls, tensor)
+        return tensor if is_leaf or not requires_grad else with_lost_graph(tensor)
+
+    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+        (form, _, requires_grad, is_leaf), _ = node.meta
+        attributes, gradient, hooks = restore.values(node.children[1:_HEAD])
+        with _torch()._C.DisableTorchFunction():
+            if attributes is not None:
+                cpython.set_instance_dict(obj, attributes)
+            elif form == "dense":
+                cpython.instance_dict(obj).clear()
+            if is_leaf and obj.requires_grad != requires_grad:
+                obj.requires_grad_(requires_grad)
+            if is_leaf and not restore.storages.owns_gradient(obj) and obj.grad is not gradient:
+                obj.grad = gradient
+            if obj._backward_hooks is not hooks:
+                obj._backward_hooks = hooks
+
+
+def _has_graph(tensor: Any, graph: bytes, storages: list[Any]) -> bool:
+    """Return whether `tensor` has a graph of that shape, and it and the graph view `storages`."""
+    pending = None if tensor.grad_fn is None else pending_graph(tensor.grad_fn)
+    if pending is None or pending[0] != graph:
+        return False
+    return cpython.same_items([one.untyped_storage() for one in (tensor, *pending[1])], storages)
+
+
+def _adapt(tensor: Any, form: str, details: Any, parts: list[Any]) -> bool:
+    """Make an existing tensor equal to the described one, if possible."""
+    if form == "distributed":
+        if (tuple(tensor.shape), tensor.stride()) != details or tensor.placements != parts[2]:
+            return False
+        tensor._local_tensor = parts[0]
+    elif form == "wrapper":
+        return cpython.same_items([getattr(tensor, name, None) for name in details[2]], parts[1:])
+    elif form != "dense":
+        return form == "meta" and _geometry(tensor) == details
+    elif tensor.untyped_storage() is not parts[0] or _geometry(tensor) != details[0]:
+        if tensor.is_inference() or tensor.device != parts[0].device or str(tensor.dtype) != details[0][0]:
+            return False
+        tensor.data = _build(type(tensor), form, details, parts)
+    return True
+
+
+def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
+    torch = _torch()
+    if form == "dense":
+        (dtype, offset, shape, stride), conjugate, negative = details
+        tensor = torch.empty(0, dtype=_dtype(dtype), device=parts[0].device).set_(
+            parts[0], offset, shape, stride
+        )
+        torch._C._set_conj(tensor, conjugate)
+        torch._C._set_neg(tensor, negative)
+        return tensor
+    if form == "meta":
+        return torch.empty_strided(details[2], details[3], dtype=_dtype(details[0]), device="meta")
+    if form == "distributed":
+        tensor = cls.from_local(*parts, run_check=False, shape=torch.Size(details[0]), stride=details[1])
+        tensor._local_tensor = parts[0]
+        return tensor
+    if form == "wrapper":
+        shape, stride, names = details
+        return cls.__tensor_unflatten__(
+            dict(zip(names, parts[1:], strict=True)), parts[0], torch.Size(shape), stride
+        )
+    shape, coalesced = details
+    # The indices may not have arrived yet.
+    if form == "torch.sparse_coo":
+        return torch.sparse_coo_tensor(*parts, shape, check_invariants=False, is_coalesced=coalesced)
+    return torch.sparse_compressed_tensor(*parts, shape, layout=_dtype(form), check_invariants=False)
+
+
+class Storages(Kind):
+    """An untyped storage."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        if not capture.with_storages:
+            return Description("storage", "storage")
+        viewer = capture.viewers.get(id(obj))
+        if viewer is None:
+            viewer = _torch().empty(0, dtype=_torch().uint8, device=obj.device).set_(obj)
+        return Description("storage", "storage", capture.storages.describe(obj, viewer))
+
+    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+        return restore.storages.materialize(node.meta, existing)

@@ -1,0 +1,119 @@
+"""Tells the user's modules from libraries, and finds objects by name without running any of their code."""
+
+from __future__ import annotations
+
+import functools
+import importlib
+import os
+import sys
+import sysconfig
+from types import ModuleType
+from typing import Any
+
+import keepstep
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+
+# These count as libraries even if they run from a checkout. The census adopts whatever state they have.
+_LIBRARIES = frozenset(
+    """accelerate apex bitsandbytes datasets deepspeed diffusers flash_attn functorch huggingface_hub keepstep
+    lightning lightning_fabric numpy pandas peft pytorch_lightning scipy sklearn sitecustomize tensorboard timm
+    tokenizers torch torchao torchaudio torchdata torchgen torchmetrics torchvision transformer_engine
+    transformers transformers_modules triton trl usercustomize wandb xformers _remote_module_non_scriptable""".split()  # noqa: SIM905
+)
+_PACKAGE_FOLDERS = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
+
+
+@functools.cache
+def _is_user_file(path: str) -> bool:
+    path = os.path.realpath(path)
+    libraries = (sysconfig.get_path("stdlib"), os.path.dirname(keepstep.__file__))
+    return (
+        path.endswith(".py")
+        and not any(folder in path for folder in _PACKAGE_FOLDERS)
+        and not path.startswith(tuple(os.path.realpath(folder) + os.sep for folder in libraries))
+    )
+
+
+def is_user_namespace(namespace: dict[str, Any]) -> bool:
+    """Return whether `namespace` holds the globals of the script or of a module that is not a library's."""
+    name, path = namespace.get("__name__"), namespace.get("__file__")
+    if type(name) is not str:
+        return False
+    if name == "__main__":
+        return True
+    return type(path) is str and name.partition(".")[0] not in _LIBRARIES and _is_user_file(path)
+
+
+def is_user_module(module: object) -> bool:
+    """Return whether a snapshot holds the globals of `module`."""
+    return issubclass(type(module), ModuleType) and is_user_namespace(namespace_of(module))
+
+
+def namespace_of(owner: Any) -> Any:
+    """Return the attributes that a module, class or instance holds itself."""
+    cls = type(owner)
+    if cls is ModuleType:
+        return owner.__dict__
+    if issubclass(cls, type):
+        return type.__dict__["__dict__"].__get__(owner)
+    return cpython.instance_dict(owner) if cls.__dictoffset__ else {}
+
+
+def module_of(namespace: dict[str, Any]) -> str | None:
+    """Return the name of the imported module whose globals are `namespace`."""
+    name = namespace.get("__name__")
+    return name if type(name) is str and namespace_of(sys.modules.get(name)) is namespace else None
+
+
+def type_name(cls: type) -> str:
+    return ".".join(class_location(cls))
+
+
+def class_location(cls: type) -> tuple[str, str]:
+    """Return the module and the qualified name of a class, whatever its metaclass overrides."""
+    try:
+        module = type.__dict__["__module__"].__get__(cls)
+    except AttributeError:
+        module = ""
+    return module if type(module) is str else "", type.__dict__["__qualname__"].__get__(cls)
+
+
+def find(module: object, qualname: str) -> Any:
+    """Return what an imported module has under a dotted name, or EMPTY."""
+    found = sys.modules.get(module, EMPTY) if type(module) is str else EMPTY
+    for name in qualname.split(".") if qualname else ():
+        found = namespace_of(found).get(name, EMPTY)
+        if type(found) in (staticmethod, classmethod):
+            found = found.__func__
+    return found
+
+
+def load(module: str, qualname: str = "") -> Any:
+    """Like `find`, but imports the module, and lets it load the name lazily."""
+    found = sys.modules.get(module) or importlib.import_module(module)
+    if (direct := find(module, qualname)) is not EMPTY:
+        return direct
+    return functools.reduce(getattr, qualname.split("."), found)
+
+
+class UserModules:
+    """The user's modules among those that have been imported."""
+
+    def __init__(self) -> None:
+        self._imported: list[object] = []
+        self._verdicts: dict[int, tuple[object, bool]] = {}
+        self._modules: dict[str, object] = {}
+
+    def current(self) -> dict[str, object]:
+        """Return them by name. Modules are only examined when `sys.modules` has changed."""
+        imported: list[object] = list(sys.modules.values())
+        if not cpython.same_items(imported, self._imported):
+            self._imported, self._modules = imported, {}
+            for module in imported:
+                if id(module) not in self._verdicts:
+                    self._verdicts[id(module)] = module, is_user_module(module)
+                if self._verdicts[id(module)][1] and (name := module_of(namespace_of(module))):
+                    self._modules[name] = module
+            self._modules = dict(sorted(self._modules.items()))
+        return self._modules

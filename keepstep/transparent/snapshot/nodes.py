@@ -1,0 +1,112 @@
+"""The table that a snapshot consists of: one node per object, keyed by the object's address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+_SCALARS = frozenset({type(None), bool, int, float, complex, type(...)})
+MAX_INLINE_TEXT = 8192
+_MAX_INLINE_ITEMS, _MAX_INLINE_DEPTH = 16, 3
+_MIN_ADDRESS = 1 << 32
+
+#: Kinds that describe an object by its class, attributes, slots and items.
+BOXES = ("box", "large")
+#: Kinds whose `meta` names their children.
+SCOPES = ("scope", "variables")
+
+
+class Node(NamedTuple):
+    """One object.
+
+    Attributes:
+        kind: How the object is captured and restored. See `kinds`.
+        name: What the object is, usually its type. Objects with different names never stand for each other.
+        meta: Plain values, whose meaning depends on the kind.
+        children: What the object refers to: plain values, and `[key]` for other nodes.
+        born: The number of the first capture that held the object.
+        home: The library global that holds the object, as (module, name), if one is known.
+    """
+
+    kind: str
+    name: str
+    meta: Any
+    children: list[Any]
+    born: int
+    home: tuple[str, str] | None
+
+
+Table = dict[int, Node]
+
+
+def is_inline(value: object, depth: int = 0) -> bool:
+    """Return whether `value` is small and immutable, and so is stored in the nodes that refer to it."""
+    cls: Any = type(value)
+    if cls in _SCALARS:
+        return True
+    if cls is str or cls is bytes:
+        return len(value) <= MAX_INLINE_TEXT  # type: ignore[arg-type]
+    if cls is not tuple or depth == _MAX_INLINE_DEPTH or len(value) > _MAX_INLINE_ITEMS:  # type: ignore[arg-type]
+        return False
+    return all(is_inline(item, depth + 1) for item in value)  # type: ignore[attr-defined]
+
+
+def split_children(children: Iterable[Any]) -> tuple[list[Any], list[int]]:
+    """Return `children` in the form that a node stores, and the keys among them."""
+    stored, links = [], []
+    for child in children:
+        cls = type(child)
+        if cls in _SCALARS or ((cls is str or cls is tuple or cls is bytes) and is_inline(child)):
+            stored.append(child)
+        else:
+            links.append(key := id(child))
+            stored.append([key])
+    return stored, links
+
+
+def links(node: Node) -> list[int]:
+    """Return the keys of the nodes that `node` refers to."""
+    return [child[0] for child in node.children if type(child) is list]
+
+
+def is_address(value: object, table: Table) -> bool:
+    """Return whether `value` is the `id()` of a captured object. Some libraries key their dicts by these."""
+    return type(value) is int and value >= _MIN_ADDRESS and value in table
+
+
+def has_address(value: object, table: Table) -> bool:
+    """Like `is_address`, but also looks into an inline tuple."""
+    if type(value) is tuple:
+        return any(has_address(item, table) for item in value)
+    return is_address(value, table)
+
+
+def edges(node: Node, table: Table) -> dict[Any, Any]:
+    """Return the node's children by labels that are equal across processes.
+
+    A label is a variable's name, a position, `("key", key)` for an item of a dict, or another tagged tuple.
+    """
+    if node.kind in SCOPES:
+        return dict(zip(node.meta, node.children, strict=True))
+    if node.kind not in BOXES:
+        return {("part", i): child for i, child in enumerate(node.children)}
+    base, slots = node.meta[:2]
+    labelled = dict(zip((("class",), ("attributes",), *slots), node.children, strict=False))
+    items = node.children[2 + len(slots) :]
+    if node.kind == "large":
+        labelled.update((("part", i), pool) for i, pool in enumerate(items))
+    elif base in ("set", "frozenset"):
+        objects = [item for item in items if type(item) is list or has_address(item, table)]
+        labelled.update((("member", i), item) for i, item in enumerate(objects))
+        labelled.update(
+            (("key", item), True) for item in items if type(item) is not list and not has_address(item, table)
+        )
+    elif base in ("dict", "OrderedDict", "defaultdict"):
+        for i, (key, value) in enumerate(zip(items[::2], items[1::2], strict=True)):
+            if type(key) is list or has_address(key, table) or key != key:
+                labelled["nth key", i], labelled["nth value", i] = key, value
+            else:
+                labelled["key", key] = value
+    else:
+        labelled.update(enumerate(items))
+    return labelled

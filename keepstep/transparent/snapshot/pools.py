@@ -1,0 +1,211 @@
+"""Pools: large amounts of data that are serialized once, at C speed, and not walked object by object."""
+
+from __future__ import annotations
+
+import enum
+import hashlib
+import io
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.image import DIGEST_BYTES
+from keepstep.transparent.snapshot.pages import DATA
+
+#: Returns what `reducer_override` would, or raises UnpoolableError.
+Reducer = Callable[[Any], Any]
+
+_PROTOCOL = 5
+_MIN_FLAT_CHUNK_ITEMS, _MAX_FLAT_CHUNKS = 2048, 64
+_RECORD_CHUNK_BYTES = 32 << 10
+_SAMPLE_ITEMS = 8
+_MAX_SAMPLE_BYTES = 256 << 20
+_MAX_SEALED_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes
+
+
+class UnpoolableError(Exception):
+    """The data holds an object that must be tracked on its own."""
+
+
+class _TooLargeError(Exception):
+    pass
+
+
+class Content(enum.Enum):
+    """What a pool holds, and so whether it can change unnoticed."""
+
+    FLAT = "flat"  # immutable items
+    RECORDS = "records"  # mutable items that are presumed constant
+    FROZEN = "frozen"  # one immutable native object
+    SEALED = "sealed"  # one native object that is presumed constant
+
+
+@dataclass(frozen=True, slots=True)
+class Chunk:
+    """Consecutive items, pickled. `page` is None if only the digest is kept."""
+
+    digest: bytes
+    size: int
+    page: bytes | None
+
+
+def data_page(data: bytes) -> Chunk:
+    """Return a page that holds `data`."""
+    digest = hashlib.sha256(data).digest()[:DIGEST_BYTES]
+    return Chunk(digest, len(data), DATA + digest + data)
+
+
+def page_data(page: bytes) -> memoryview:
+    return memoryview(page)[len(DATA) + DIGEST_BYTES :]
+
+
+class _Sink:
+    """A file that digests what is written to it, and keeps it up to `keep_bytes`."""
+
+    def __init__(self, keep_bytes: int, max_bytes: float) -> None:
+        self._hash = hashlib.sha256()
+        self._keep_bytes, self._max_bytes = keep_bytes, max_bytes
+        self._parts: list[bytes] = []
+        self._size = 0
+
+    def write(self, data: Any) -> None:
+        view = data.raw() if type(data) is pickle.PickleBuffer else memoryview(data)
+        self._size += view.nbytes
+        if self._size > self._max_bytes:
+            raise _TooLargeError
+        self._hash.update(view)
+        if self._size <= self._keep_bytes:
+            self._parts.append(bytes(data))
+
+    def chunk(self) -> Chunk:
+        digest = self._hash.digest()[:DIGEST_BYTES]
+        kept = self._size <= self._keep_bytes
+        return Chunk(digest, self._size, b"".join((DATA, digest, *self._parts)) if kept else None)
+
+
+class _Pickler(pickle.Pickler):
+    def __init__(self, sink: Any, reducer: Reducer | None, *, shared: bool) -> None:
+        super().__init__(sink, _PROTOCOL)
+        self.fast = not shared  # without a memo, equal values give equal bytes
+        if reducer is not None:
+            self.reducer_override = reducer  # type: ignore[method-assign, assignment]
+
+
+def dumps(obj: object) -> bytes:
+    """Pickle a small immutable value."""
+    sink = io.BytesIO()
+    _Pickler(sink, None, shared=False).dump(obj)
+    return sink.getvalue()
+
+
+def loads(data: bytes | memoryview) -> Any:
+    return pickle.loads(data)  # noqa: S301  (snapshots are authenticated before they are decoded)
+
+
+class Pool:
+    """Items and their serialized form.
+
+    Attributes:
+        items: The objects themselves. The list is the pool's own.
+        checks: How many more captures will check the whole pool.
+    """
+
+    def __init__(self, content: Content, items: list[Any], step: int, reducer: Reducer | None = None) -> None:
+        self.content, self.items, self.step = content, items, step
+        self.chunks: list[Chunk] = []
+        self.checks = 0
+        self._reducer = reducer
+        self._baseline: list[Chunk] = []
+        self._index: dict[int, int] | None = None
+
+    @property
+    def digest(self) -> bytes:
+        return hashlib.sha256(b"".join(chunk.digest for chunk in self.chunks)).digest()[:DIGEST_BYTES]
+
+    @property
+    def size(self) -> int:
+        return sum(chunk.size for chunk in self.chunks)
+
+    @property
+    def pages(self) -> tuple[bytes, ...]:
+        """The pages of the chunks. Empty if only digests are kept."""
+        pages = tuple(chunk.page for chunk in self.chunks if chunk.page is not None)
+        return pages if len(pages) == len(self.chunks) else ()
+
+    @property
+    def index(self) -> dict[int, int]:
+        """The position of each item, by its address."""
+        if self._index is None:
+            self._index = dict(zip(map(id, self.items), range(len(self.items)), strict=True))
+        return self._index
+
+    def encode(self, keep_bytes: int, previous: Pool | None = None) -> Pool:
+        """Serialize the items, and keep the result if it is at most `keep_bytes`.
+
+        Args:
+            previous: A flat pool whose chunks are reused where it has the same items.
+        """
+        reusable = previous.chunks if previous is not None and previous.step == self.step else []
+        for number, start in enumerate(range(0, len(self.items), self.step)):
+            if (
+                previous is not None
+                and number < len(reusable)
+                and (reusable[number].page or previous.size > keep_bytes)
+            ):
+                end = start + self.step
+                same = cpython.same_items(previous.items[start:end], self.items[start:end])
+            else:
+                same = False
+            self.chunks.append(reusable[number] if same else self._encode_chunk(number, keep_bytes))
+            keep_bytes -= self.chunks[-1].size
+        if keep_bytes < 0:
+            self.chunks = [Chunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
+        return self
+
+    def rebase(self) -> None:
+        """Take the items as unchanged. Those of a decoded pool may not give the very bytes that they came from."""
+        if self.content in (Content.RECORDS, Content.SEALED):
+            self._baseline = [self._encode_chunk(number, 0) for number in range(len(self.chunks))]
+
+    def has_changed(self, number: int) -> bool:
+        """Return whether the items of a chunk no longer give its digest."""
+        try:
+            return self._encode_chunk(number, 0).digest != (self._baseline or self.chunks)[number].digest
+        except Exception:  # it now holds something that cannot be pooled
+            return True
+
+    def _encode_chunk(self, number: int, keep_bytes: int) -> Chunk:
+        frozen = self.content is Content.FROZEN
+        sink = _Sink(keep_bytes, _MAX_SEALED_BYTES if frozen else float("inf"))
+        pickler = _Pickler(sink, self._reducer, shared=frozen or self.content is Content.SEALED)
+        try:
+            pickler.dump(self.items[number * self.step : (number + 1) * self.step])
+        except _TooLargeError:
+            pass
+        return sink.chunk()
+
+
+def flat_pool(items: list[Any]) -> Pool:
+    """Return a pool of immutable items. Its chunks stay the same while items are appended."""
+    step = max(_MIN_FLAT_CHUNK_ITEMS, 1 << (len(items) // _MAX_FLAT_CHUNKS).bit_length())
+    return Pool(Content.FLAT, items, step)
+
+
+def record_pool(items: list[Any], reducer: Reducer) -> Pool:
+    """Return a pool of mutable items.
+
+    Raises:
+        UnpoolableError: If the items share a large object, which would be serialized once for each.
+    """
+    sample = items[:: max(1, len(items) // _SAMPLE_ITEMS)]
+    sizes = []
+    for shared in (True, False):
+        sink = _Sink(0, 4 * sizes[0] + 4096 if sizes else _MAX_SAMPLE_BYTES)
+        try:
+            _Pickler(sink, reducer, shared=shared).dump(sample)
+        except _TooLargeError:
+            raise UnpoolableError from None
+        sizes.append(sink.chunk().size)
+    return Pool(Content.RECORDS, items, max(1, _RECORD_CHUNK_BYTES * len(sample) // sizes[1]), reducer)

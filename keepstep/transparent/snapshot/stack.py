@@ -1,0 +1,218 @@
+"""The frames of a commit point: their site, their variables, and what keeps them from being restored."""
+
+from __future__ import annotations
+
+import builtins
+import gc
+import hashlib
+import operator
+import sys
+import threading
+from collections.abc import Sequence
+from contextvars import Context
+from dataclasses import dataclass
+from types import (
+    BuiltinFunctionType,
+    CodeType,
+    FrameType,
+    GeneratorType,
+    MethodDescriptorType,
+    MethodWrapperType,
+)
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.problems import Problem
+from keepstep.transparent.snapshot.bulk import LARGE
+from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
+from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_of
+from keepstep.transparent.snapshot.layout import layout_of
+from keepstep.transparent.snapshot.liveness import ANY, live_names
+from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of
+
+_MAX_OUTPUT_FIELDS = 64
+# Native code or a library may hold such an object and use it, although the variable is never read.
+_SHAREABLE = [
+    KINDS[kind] for kind in ("cell", "class", "function", "local", "marker", "method", "named", "value")
+]
+# C functions that call Python code once, and so have no progress of their own.
+_CALL_ONCE = (builtins.exec, builtins.eval, builtins.__import__, operator.call, Context.run)
+_RESUME_GENERATOR = (builtins.next, GeneratorType.send, GeneratorType.__next__)  # type: ignore[misc]
+_NATIVE_CALLABLES = (BuiltinFunctionType, MethodDescriptorType, MethodWrapperType, type(object.__init__))
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """What is known of frames that wait at one instruction. It keeps `code` alive, whose address is its key."""
+
+    code: CodeType
+    position: cpython.Position
+    slots: tuple[str, ...]
+    live: frozenset[str]
+    dead: frozenset[str]
+
+
+def _is_output(value: Any) -> bool:
+    """Return whether `value` looks like a batch or a model's output: a few fields, with tensors among them."""
+    fields = gc.get_referents(value)
+    if len(fields) > _MAX_OUTPUT_FIELDS:
+        return False
+    nested = [one for one in fields if type(one) in (dict, list, tuple) and len(one) <= _MAX_OUTPUT_FIELDS]
+    tensor = getattr(sys.modules.get("torch"), "Tensor", None)
+    tensors = [one for one in (*fields, *gc.get_referents(*nested)) if type(one) is tensor]
+    is_container = issubclass(type(value), (dict, list, tuple))
+    return bool(tensors) and (is_container or any(one.grad_fn is not None for one in tensors))
+
+
+class Stack:
+    """Reads and writes the frames of the calling thread.
+
+    Attributes:
+        unread: The addresses of the values that the last capture has kept although their variables are dead.
+        disposable: Addresses of such values that are to be left out from now on.
+    """
+
+    def __init__(self) -> None:
+        self.unread: set[int] = set()
+        self.disposable: set[int] = set()
+        self._calls: dict[tuple[int, int], _Call] = {}
+
+    @staticmethod
+    def script_frames(stack: Sequence[FrameType]) -> list[FrameType]:
+        return [frame for frame in stack if not str(frame.f_globals.get("__name__")).startswith("keepstep.")]
+
+    def site(self, frames: Sequence[FrameType]) -> str:
+        places = [
+            (
+                frame.f_code.co_qualname,
+                frame.f_code.co_firstlineno,
+                self._call(frame).position.instruction.offset,
+            )
+            for frame in frames
+        ]
+        return hashlib.sha256(repr(places).encode()).hexdigest()[:16]
+
+    def read(self, frames: Sequence[FrameType]) -> dict[str, Scope]:
+        """Return the variables and pending values of each frame, by a label that is unique."""
+        self.unread = set()
+        scopes = {}
+        for label, frame in _labelled(frames):
+            call = self._call(frame)
+            values = dict(zip(call.slots, cpython.read_slots(frame, len(call.slots)), strict=True))
+            values.update({name: self._if_needed(values[name]) for name in call.dead})
+            scopes[label] = Scope(frame.f_code.co_qualname, values)
+        return scopes
+
+    def write(self, frames: Sequence[FrameType], scopes: dict[str, Scope]) -> None:
+        """The inverse of `read`."""
+        for label, frame in _labelled(frames):
+            own = cpython.read_slots(frame, len(self._call(frame).slots))
+            for index, (old, new) in enumerate(zip(own, scopes[label].values.values(), strict=True)):
+                if new is UNREAD:
+                    new = None if old is EMPTY else old  # `del` needs it
+                if new is not old:
+                    cpython.write_slot(frame, index, new)
+
+    def without_unread(self, frame: FrameType, variables: dict[str, Any]) -> dict[str, Any]:
+        """Return the globals of the module that `frame` runs, with UNREAD for those that can be left out."""
+        live = self._call(frame).live
+        if ANY in live or frame.f_code.co_name != "<module>":
+            return variables
+        return {name: value if name in live else self._if_needed(value) for name, value in variables.items()}
+
+    def problems(self, frames: Sequence[FrameType]) -> list[Problem]:
+        """Return the loops in C between the frames, and the other threads that run the user's code."""
+        callees, frame = {}, sys._getframe()
+        while frame.f_back is not None:
+            callees[id(frame.f_back)], frame = frame, frame.f_back
+        found = [
+            Problem(
+                f"{frame.f_code.co_filename}:{frame.f_lineno}",
+                "this line reaches optimizer.step() through C code, such as map() or sum(), whose progress cannot be read",
+                "Write the loop as a for statement.",
+            )
+            for frame in frames
+            if id(frame) in callees and self._waits_in_c(frame, callees[id(frame)])
+        ]
+        return found + _user_threads()
+
+    def _waits_in_c(self, frame: FrameType, callee: FrameType) -> bool:
+        at = self._call(frame).position
+        if at.pending is None:
+            return True
+        if at.instruction.opname in ("FOR_ITER", "SEND"):
+            iterator = cpython.read_slots(frame, 1, len(at.variables) + at.pending - 1)[0]
+            return type(iterator) is not GeneratorType and layout_of(type(iterator)) is None
+        call = cpython.native_call(frame, at, callee)
+        if call is None:
+            return False
+        function, argument = call
+        if any(function is one for one in _RESUME_GENERATOR):
+            return type(argument) is not GeneratorType and layout_of(type(argument)) is None
+        if type(function) in _NATIVE_CALLABLES:
+            owner = type(getattr(function, "__self__", None))
+            return owner not in (GeneratorType, Context) and not any(function is one for one in _CALL_ONCE)
+        return (
+            issubclass(type(function), type)
+            and type(namespace_of(function).get("__new__")) is BuiltinFunctionType
+        )
+
+    def _call(self, frame: FrameType) -> _Call:
+        code = frame.f_code
+        call = self._calls.get((id(code), frame.f_lasti))
+        if call is None:
+            at = cpython.position(code, frame.f_lasti)
+            live = live_names(code, at)
+            shared = {*code.co_cellvars, *code.co_freevars}
+            dead = frozenset() if ANY in live else frozenset(at.variables) - live - shared
+            slots = (*at.variables, *(f"<stack {i}>" for i in range(at.pending or 0)))
+            call = self._calls[id(code), frame.f_lasti] = _Call(code, at, slots, live, dead)
+        return call
+
+    def _if_needed(self, value: Any) -> Any:
+        """Return the value of a dead variable, or UNREAD if only that variable can matter to it."""
+        cls: Any = type(value)
+        if cls in (int, float, bool) or value is None:
+            return value
+        kind = kind_of(cls)
+        if kind in _SHAREABLE or (cls is str and len(value) < LARGE):
+            return value
+        layout = layout_of(cls) if kind is KINDS["box"] else None
+        if (
+            layout is None
+            or id(value) in self.disposable
+            or layout.length(value) >= LARGE
+            or _is_output(value)
+        ):
+            return UNREAD
+        self.unread.add(id(value))
+        return value
+
+
+def _labelled(frames: Sequence[FrameType]) -> list[tuple[str, FrameType]]:
+    labelled: dict[str, FrameType] = {}
+    for depth, frame in enumerate(frames):
+        label = f"{frame.f_code.co_name}()"
+        labelled[f"{label}#{depth}" if label in labelled else label] = frame
+    return list(labelled.items())
+
+
+def _user_threads() -> list[Problem]:
+    problems = []
+    frames = sys._current_frames()
+    del frames[threading.get_ident()]
+    for ident, top in frames.items():
+        frame: FrameType | None = top
+        while frame is not None and not is_user_namespace(frame.f_globals):
+            frame = frame.f_back
+        if frame is not None:
+            name = next((thread.name for thread in threading.enumerate() if thread.ident == ident), ident)
+            problems.append(
+                Problem(
+                    f"thread {name}",
+                    f"it runs {frame.f_code.co_name}() of the script, and a thread cannot be copied",
+                    "Prefetch with a DataLoader's workers, and join other threads before optimizer.step().",
+                )
+            )
+    return problems

@@ -1,0 +1,291 @@
+"""Rules for the types of the standard library and of torch that neither attributes nor pickling describe."""
+
+from __future__ import annotations
+
+import _random
+import _thread
+import contextvars
+import csv
+import ctypes
+import functools
+import gc
+import itertools
+import logging
+import threading
+import weakref
+from array import array
+from types import SimpleNamespace
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.cpython import EMPTY
+from keepstep.transparent.snapshot import files
+from keepstep.transparent.snapshot.caches import CachedFunctions
+from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
+from keepstep.transparent.snapshot.modules import class_location, namespace_of
+from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
+
+_DIALECT = (
+    "delimiter",
+    "doublequote",
+    "escapechar",
+    "lineterminator",
+    "quotechar",
+    "quoting",
+    "skipinitialspace",
+    "strict",
+)
+
+
+class _PythonGenerators(Rule):
+    restores_last = True
+
+    def capture(self, obj: Any) -> object:
+        return array("I", _random.Random.getstate(obj)).tobytes(), namespace_of(obj)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return _random.Random.__new__(cls) if existing is None else existing  # type: ignore[type-var]
+
+    def restore(self, obj: Any, state: Any) -> None:
+        _random.Random.setstate(obj, tuple(array("I", state[0])))
+        namespace_of(obj).update(state[1])
+
+
+class _TorchGenerators(Rule):
+    restores_last = True
+
+    def capture(self, obj: Any) -> object:
+        return obj.device.type, to_bytes(obj.get_state())
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return existing if existing is not None and existing.device.type == state[0] else cls(state[0])
+
+    def restore(self, obj: Any, state: Any) -> None:
+        obj.set_state(from_bytes("torch.uint8", (len(state[1]),), state[1]))
+
+
+class _Locks(Rule):
+    """A lock that the script holds at a commit point is also held by a replacement at the same call."""
+
+    constant = True
+
+    def capture(self, obj: Any) -> object:
+        return None
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if existing is not None:
+            return existing
+        return threading.Lock() if cls is _thread.LockType else cls()
+
+
+class _Conditions(Rule):
+    """The threads that wait on a condition belong to the process."""
+
+    constant = True
+
+    def capture(self, obj: Any) -> object:
+        return obj._lock
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return existing if existing is not None and existing._lock is state else cls(state)
+
+
+class _ThreadLocals(Rule):
+    def capture(self, obj: Any) -> object:
+        return _thread._local.__getattribute__(obj, "__dict__")
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return _thread._local.__new__(cls) if existing is None else existing  # type: ignore[type-var]
+
+    def restore(self, obj: Any, state: Any) -> None:
+        own = _thread._local.__getattribute__(obj, "__dict__")
+        if own is not state:
+            own.clear()
+            own.update(state)
+
+
+class _ContextVariables(Rule):
+    def capture(self, obj: Any) -> object:
+        return obj.name, contextvars.copy_context().get(obj, EMPTY)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return cls(state[0]) if existing is None else existing
+
+    def restore(self, obj: Any, state: Any) -> None:
+        if state[1] is not EMPTY:
+            obj.set(state[1])
+
+
+class _WeakContainers(Rule):
+    def capture(self, obj: Any) -> object:
+        if isinstance(obj, weakref.WeakSet):
+            return [item for reference in list(obj.data) if (item := reference()) is not None]  # type: ignore[attr-defined]
+        pairs = list(obj.data.items())
+        if isinstance(obj, weakref.WeakKeyDictionary):
+            return [(item, value) for key, value in pairs if (item := key()) is not None]
+        return [(key, item) for key, value in pairs if (item := value()) is not None]
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return cls() if existing is None else existing
+
+    def restore(self, obj: Any, state: Any) -> None:
+        obj.clear()
+        obj.update(state)
+
+
+class _Loggers(Rule):
+    constant = True
+
+    def capture(self, obj: Any) -> object:
+        return obj.name
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return existing if existing is not None and existing.name == state else logging.getLogger(state)
+
+
+def _dialect(obj: Any) -> tuple[Any, ...]:
+    return tuple(getattr(obj.dialect, name) for name in _DIALECT)
+
+
+class _CsvWriters(Rule):
+    def capture(self, obj: Any) -> object:
+        return _dialect(obj), next(
+            one for one in gc.get_referents(obj) if callable(one) and one is not type(obj)
+        )
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return csv.writer(SimpleNamespace(write=state[1]), **dict(zip(_DIALECT, state[0], strict=True)))
+
+
+class _CsvReaders(Rule):
+    def capture(self, obj: Any) -> object:
+        lines = next(one for one in gc.get_referents(obj) if hasattr(type(one), "__next__"))
+        return _dialect(obj), lines, obj.line_num
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        dialect, lines, count = state
+        blank = itertools.repeat("", count)  # `line_num` cannot be set
+        reader = csv.reader(blank, **dict(zip(_DIALECT, dialect, strict=True)))
+        for _ in range(count):
+            next(reader)
+        cpython.replace_field(reader, blank, lines)
+        return reader
+
+
+class _SharedValues(Rule):
+    """A ctypes value, such as an epoch number that a script shares with its loader's workers."""
+
+    def capture(self, obj: Any) -> object:
+        try:
+            obj.__reduce__()
+        except (TypeError, ValueError):
+            raise UncopyableError(
+                "this ctypes object holds a pointer", "Keep it out of the script's variables."
+            ) from None
+        return bytes(obj)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return cls.from_buffer_copy(state) if existing is None else existing  # type: ignore[attr-defined]
+
+    def restore(self, obj: Any, state: Any) -> None:
+        ctypes.memmove(ctypes.addressof(obj), state, min(len(state), ctypes.sizeof(obj)))
+
+
+class _ReadOnlyMemory(KeepOwn):
+    """A mapped file that is only read by index."""
+
+    def applies(self, obj: Any) -> bool:
+        try:
+            with memoryview(obj) as view:
+                return (
+                    view.readonly
+                    and type(view.obj) is not bytes
+                    and (type(obj) is memoryview or obj.tell() == 0)
+                )
+        except ValueError:  # it is closed
+            return True
+
+
+class _Unfinished(Rule):
+    """A future or a child process. Once it has finished, its attributes tell all."""
+
+    def __init__(self, has_finished: Any) -> None:
+        self._has_finished = has_finished
+
+    def applies(self, obj: Any) -> bool:
+        return not self._has_finished(namespace_of(obj))
+
+    def capture(self, obj: Any) -> object:
+        raise UncopyableError(
+            f"this {class_location(type(obj))[1]} has not been waited for, and its work cannot be copied",
+            "Wait for it before optimizer.step().",
+        )
+
+
+class _FastTokenizers(Rule):
+    """The vocabulary is constant and slow to read, but each call may change the padding and truncation."""
+
+    needs_existing = True
+
+    def capture(self, obj: Any) -> object:
+        options = [
+            None if one is None else tuple(sorted(one.items())) for one in (obj.padding, obj.truncation)
+        ]
+        return *options, obj.encode_special_tokens, obj.get_vocab_size(with_added_tokens=False)
+
+    def restore(self, obj: Any, state: Any) -> None:
+        padding, truncation, obj.encode_special_tokens, size = state
+        if obj.get_vocab_size(with_added_tokens=False) != size:
+            raise ValueError("the script's start-up has built another vocabulary")
+        obj.no_padding() if padding is None else obj.enable_padding(**dict(padding))
+        obj.no_truncation() if truncation is None else obj.enable_truncation(**dict(truncation))
+
+
+class _ScriptModules(Rule):
+    """The native part of a TorchScript module. Its tensors and numbers are its attributes."""
+
+    needs_existing = True
+
+    def capture(self, obj: Any) -> object:
+        import torch
+
+        tensors = (*torch._C.ParameterDict(obj).items(), *torch._C.BufferDict(obj).items())
+        return dict(tensors) | ({"training": obj.getattr("training")} if obj.hasattr("training") else {})
+
+    def restore(self, obj: Any, state: Any) -> None:
+        for name, value in state.items():
+            obj.setattr(name, value)
+
+
+def register() -> None:
+    """Register the built-in rules. Those for libraries go by name, so that nothing is imported."""
+    files.register()
+    rules: dict[Any, Rule] = {
+        _random.Random: _PythonGenerators(),
+        "torch._C.Generator": _TorchGenerators(),
+        _thread.LockType: _Locks(),
+        _thread.RLock: _Locks(),  # type: ignore[attr-defined]
+        threading.Condition: _Conditions(),
+        _thread._local: _ThreadLocals(),
+        contextvars.ContextVar: _ContextVariables(),
+        **dict.fromkeys(
+            (weakref.WeakSet, weakref.WeakKeyDictionary, weakref.WeakValueDictionary), _WeakContainers()
+        ),
+        functools._lru_cache_wrapper: CachedFunctions(),
+        logging.Logger: _Loggers(),
+        "_csv.writer": _CsvWriters(),
+        "_csv.reader": _CsvReaders(),
+        **dict.fromkeys((ctypes._SimpleCData, ctypes.Array, ctypes.Structure), _SharedValues()),
+        **dict.fromkeys((memoryview, "mmap.mmap"), _ReadOnlyMemory()),
+        "concurrent.futures._base.Future": _Unfinished(
+            lambda future: future["_state"] not in ("PENDING", "RUNNING")
+        ),
+        "subprocess.Popen": _Unfinished(lambda process: process.get("returncode") is not None),
+        "multiprocessing.process.BaseProcess": _Unfinished(
+            lambda process: getattr(process.get("_popen"), "returncode", 0) is not None
+        ),
+        "tokenizers.Tokenizer": _FastTokenizers(),
+        "torch.ScriptModule": _ScriptModules(),
+    }
+    for cls, rule in rules.items():
+        register_rule(cls, rule)

@@ -1,0 +1,279 @@
+"""Walks the objects that a root leads to, and keeps a table of their nodes up to date.
+
+Between two walks the table holds no reference to an object that could change, own a tensor or have a finalizer,
+so the script's objects die when they would without Keepstep. It holds addresses instead, and an address is only
+followed after its parent has been seen to still refer to it.
+"""
+
+from __future__ import annotations
+
+import weakref
+from array import array
+from collections.abc import Callable, Collection
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.bulk import LARGE, Bulk
+from keepstep.transparent.snapshot.kinds.base import Capture, Description, Validity
+from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
+from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.nodes import Node, split_children
+from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
+from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
+from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.snapshot.watch import Batch, referents
+
+_MIN_BATCH, _MAX_BATCH = 4, 128
+_MAX_PATIENCE = 256  # captures
+_REPORT_BUG = "Report this to Keepstep's maintainers."
+
+
+class _Entry:
+    """What is known of the object at an address.
+
+    Attributes:
+        signature: The addresses of its referents, if it is watched.
+        token: Returns the object while it lives, if its description holds for that long.
+        pins: Objects that are kept alive so that their addresses are not reused.
+        batchable_at: The capture from which it may join a batch. Each change doubles the wait.
+    """
+
+    __slots__ = (
+        "batchable_at",
+        "born",
+        "kind",
+        "links",
+        "name",
+        "patience",
+        "pinned",
+        "pins",
+        "signature",
+        "token",
+        "type_address",
+    )
+
+    def __init__(self, name: str, born: int) -> None:
+        self.name, self.born = name, born
+        self.kind, self.type_address = "", 0
+        self.links: list[int] = []
+        self.signature: bytes | None = None
+        self.token: Callable[[], object] | None = None
+        self.pins: object = None
+        self.pinned = False
+        self.patience, self.batchable_at = 0, 0
+
+
+class Walker:
+    """The table of the last walk.
+
+    Attributes:
+        number: The number of the capture in progress.
+        problems: The reason and the fix for each object that cannot be captured.
+        native: The name of each object that a restore cannot build.
+        data_pages: The pages of bulk data that each node needs.
+        known: Addresses that are not entered, because another walker has them.
+    """
+
+    def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
+        self.capture = Capture(storages, Bulk(None if isolated else reduce_record), isolated, self._has_grown)
+        self.nodes = NodePages()
+        self.number = 0
+        self.problems: dict[int, tuple[str, str]] = {}
+        self.native: dict[int, str] = {}
+        self.data_pages: dict[int, tuple[bytes, ...]] = {}
+        self.known: Collection[int] = ()
+        self._entries: dict[int, _Entry] = {}
+        self._batches: dict[int, list[Batch]] = {}  # by distance from the root
+        self._alive: list[object] = []
+
+    def keys(self) -> Any:
+        return self._entries.keys()
+
+    def node(self, key: int) -> Node:
+        return Node(*unpack(self.nodes.get(key) or b""))
+
+    def kind_at(self, obj: object) -> str | None:
+        """Return the kind of the node of `obj`, if it has one."""
+        entry = self._entries.get(id(obj))
+        return entry.kind if entry is not None and entry.type_address == id(type(obj)) else None
+
+    def walk(self, root: object, births: dict[int, int] | None = None) -> object:
+        """Bring the table up to date. All its objects stay alive for as long as the result does.
+
+        Args:
+            births: `Node.born` for the objects that a restore has built.
+        """
+        self._alive = alive = [root]
+        try:
+            self._rename(dict(self.capture.storages.named()))
+            self._walk(id(root), births or {})
+        except BaseException:
+            self._batches.clear()
+            raise
+        finally:
+            self._alive = []
+            self.capture.viewers.clear()
+        return alive
+
+    def _walk(self, root: int, births: dict[int, int]) -> None:
+        seen: set[int] = set()
+        wave, found, depth = {root}, [root], 0
+        batches, self._batches = self._batches, {}
+        while wave:
+            seen |= wave
+            reached: set[int] = set()
+            kept = self._batches[depth] = []
+            for batch in batches.get(depth, ()):
+                if batch.members <= wave and (checked := batch.check()) is not None:
+                    self._alive.append(checked)
+                    wave -= batch.members
+                    reached |= batch.links
+                    kept.append(batch)
+            # The first walk has the same order in every process, so that all of them form the same pools.
+            keys = array("Q", wave if batches else filter(wave.__contains__, dict.fromkeys(found)))
+            found = self._visit(keys, kept, births)
+            reached.update(found)
+            wave, depth = reached - seen, depth + 1
+        self._remove(self._entries.keys() - seen)
+
+    def _visit(self, keys: array[int], batches: list[Batch], births: dict[int, int]) -> list[int]:
+        """Check objects one by one, and batch those that have been quiet. Returns what they refer to."""
+        found: list[int] = []
+        quiet: list[tuple[int, Any, _Entry, list[Any]]] = []
+        entries, alive, number = self._entries, self._alive, self.number
+        for key, obj in zip(keys, cpython.objects_at(keys), strict=True):
+            entry = entries.get(key)
+            if entry is None:
+                entry = self._describe(key, obj, None, births)
+            elif entry.pinned:
+                quiet.append((key, obj, entry, []))
+            elif (
+                entry.signature is not None
+                and cpython.item_addresses(now := referents(obj)) == entry.signature
+            ):
+                alive.append(now)
+                if number >= entry.batchable_at:
+                    quiet.append((key, obj, entry, now))
+            elif entry.token is None or entry.token() is not obj:
+                entry = self._describe(key, obj, entry, births)
+            found += entry.links
+        if len(quiet) >= _MIN_BATCH:
+            for start in range(0, len(quiet), _MAX_BATCH):
+                if (batch := _batch(quiet[start : start + _MAX_BATCH])) is not None:
+                    batches.append(batch)
+        return found
+
+    def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry:
+        watched: list[Any] | None = None
+        try:
+            if key in self.capture.named:
+                description = self._describe_stored(obj)
+            elif key in self.known:
+                description = Description("local", "known")
+            else:
+                kind = kind_for(obj)
+                # Before the description, so that a change by another thread is noticed by the next walk.
+                if kind.watches(obj, self.capture) and rule_for(type(obj)) is None:
+                    watched = referents(obj)
+                description = kind.describe(obj, self.capture)
+            if entry is None or entry.name != description.name:
+                entry = _Entry(description.name, births.get(key, self.number))
+            stored, links = split_children(description.children)
+            node = pack(
+                (description.kind, description.name, description.meta, stored, entry.born, description.home)
+            )
+        except Exception as error:
+            known = isinstance(error, UncopyableError)
+            why = (error.reason, error.fix) if known else (f"it cannot be captured ({error!r})", _REPORT_BUG)  # type: ignore[attr-defined]
+            description = Description("problem", type_name(type(obj)), why)
+            entry, stored, links = _Entry(description.name, self.number), [], []
+            node = pack(("problem", description.name, why, [], entry.born, None))
+        self._entries[key], entry.links = entry, links
+        entry.kind, entry.type_address = description.kind, id(type(obj))
+        self.nodes.put(key, node)
+        self._alive.append(description.children)
+        self._note(key, description)
+        self._set_validity(entry, obj, description, stored, watched)
+        return entry
+
+    def _describe_stored(self, obj: Any) -> Description:
+        is_tensor = kind_of(type(obj)) is KINDS["tensor"]
+        return Description(
+            "stored", "stored", (self.capture.named[id(obj)], obj.requires_grad if is_tensor else None)
+        )
+
+    def _note(self, key: int, description: Description) -> None:
+        if description.kind == "problem":
+            self.problems[key] = description.meta
+        elif self.problems:
+            self.problems.pop(key, None)
+        if description.native:
+            self.native[key] = description.name
+        else:
+            self.native.pop(key, None)
+        if description.pages:
+            self.data_pages[key] = description.pages
+        else:
+            self.data_pages.pop(key, None)
+
+    def _set_validity(
+        self, entry: _Entry, obj: Any, description: Description, stored: list[Any], watched: list[Any] | None
+    ) -> None:
+        validity, changed = description.validity, entry.signature is not None
+        entry.signature = entry.token = entry.pins = None
+        if validity is Validity.CAPTURE:
+            return
+        if validity is Validity.PINNED:
+            entry.pinned, entry.pins = True, (obj, description.children)
+        elif validity is Validity.LIFETIME:
+            entry.pins = description.children
+            if type(obj).__weakrefoffset__:
+                entry.token = weakref.ref(obj)
+        elif watched is not None and set(map(id, watched)).issuperset(entry.links):
+            entry.signature, entry.pins = cpython.item_addresses(watched), (stored, description.meta)
+            entry.patience = min(_MAX_PATIENCE, 4 * entry.patience + 4 if changed else entry.patience)
+            entry.batchable_at = self.number + 1 + entry.patience
+
+    def _rename(self, named: dict[int, Any]) -> None:
+        if named != self.capture.named:
+            self.invalidate(named.keys() - self.capture.named.keys())
+            self.capture.named = named
+
+    def invalidate(self, keys: set[int]) -> None:
+        """Have the objects at `keys` described again."""
+        for key in keys & self._entries.keys():
+            entry = self._entries[key]
+            entry.signature, entry.token, entry.pinned = None, None, False
+        for batches in self._batches.values():
+            batches[:] = [batch for batch in batches if batch.members.isdisjoint(keys)]
+
+    def _remove(self, keys: set[int]) -> None:
+        self.nodes.remove(keys)
+        self.capture.bulk.forget(keys)
+        tables: tuple[dict[int, Any], ...] = (
+            self.problems,
+            self.native,
+            self.data_pages,
+            self.capture.class_dicts,
+            self.capture.array_tensors,
+        )
+        for table in tables:
+            for key in table.keys() & keys:
+                del table[key]
+        for key in keys:
+            del self._entries[key]
+
+    def _has_grown(self, key: int) -> bool:
+        return key in self._entries and len(self._entries[key].links) >= LARGE // 4
+
+
+def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> Batch | None:
+    watched = [obj for _, obj, entry, _ in members if not entry.pinned]
+    batch = Batch(
+        [key for key, *_ in members], watched, {link for *_, entry, _ in members for link in entry.links}
+    )
+    # Another thread may have changed a member since it was checked.
+    unchanged = all(
+        entry.pinned or cpython.same_items(referents(obj), before) for _, obj, entry, before in members
+    )
+    return batch if unchanged else None
