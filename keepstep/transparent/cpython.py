@@ -84,6 +84,11 @@ def instance_dict(obj: object) -> dict[str, Any]:
 
 
 def set_instance_dict(obj: object, attributes: dict[str, Any]) -> None:
+    if _MINOR >= 13 and type(obj).__dictoffset__ < 0:
+        # The generic function would leave the instance reading the values that it stores inline.
+        descriptors = (vars(base).get("__dict__") for base in type(obj).__mro__)
+        if descriptor := next((one for one in descriptors if type(one) is types.GetSetDescriptorType), None):
+            return descriptor.__set__(obj, attributes)
     function = _api("PyObject_GenericSetDict", ctypes.c_int, _object, _object, ctypes.c_void_p)
     function(_object(obj), _object(attributes), None)
 

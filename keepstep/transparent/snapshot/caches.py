@@ -32,7 +32,13 @@ class CachedFunctions(Rule):
     def capture(self, obj: Any) -> object:
         function, mark, cache, entries = cpython.read_cache(obj)
         options = obj.cache_parameters()
-        return function, options["maxsize"], options["typed"], mark, cache if options["maxsize"] is None else entries
+        return (
+            function,
+            options["maxsize"],
+            options["typed"],
+            mark,
+            cache if options["maxsize"] is None else entries,
+        )
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
         if existing is not None and existing.__wrapped__ is state[0]:

@@ -185,7 +185,9 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
             continue
         if not alike(ours, theirs):
             report(pair, None, f"<{ours.name}>", f"<{theirs.name}>")
-        elif after_restore and (ours.kind == "storage" or (ours.kind == "array" and ours.meta[0] == "stored")):
+        elif after_restore and (
+            ours.kind == "storage" or (ours.kind == "array" and ours.meta[0] == "stored")
+        ):
             continue
         elif ours.kind != theirs.kind or pack(_essence(ours)) != pack(_essence(theirs)):
             report(pair, None, _essence(ours), _essence(theirs))

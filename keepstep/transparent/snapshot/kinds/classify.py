@@ -169,6 +169,10 @@ def reduce_record(obj: Any) -> Any:
         is_data = obj.is_cpu and not obj.requires_grad and not obj.is_sparse
         if is_data and obj.nbytes <= _MAX_POOLED_TENSOR_BYTES:
             return tensors.from_bytes, (str(obj.dtype), tuple(obj.shape), tensors.to_bytes(obj))
-    elif kind in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _MEMBERS) or cls is types.BuiltinFunctionType or f"{type_name(cls)}.".startswith(("PIL.", "array.")):
+    elif (
+        kind in (KINDS["class"], KINDS["function"], KINDS["value"], KINDS["array"], _MEMBERS)
+        or cls is types.BuiltinFunctionType
+        or f"{type_name(cls)}.".startswith(("PIL.", "array."))
+    ):
         return NotImplemented
     raise UnpoolableError
