@@ -4,7 +4,7 @@ keepstep run --nproc-per-node 2 --spares 1 examples/model_aware.py
 """
 
 import torch
-from torch.nn.parallel import DistributedDataParallel as DDP
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import keepstep
@@ -14,7 +14,9 @@ torch.manual_seed(0)
 points = torch.randn(8192, 16, 64).to(run.device)
 data = TensorDataset(points, points.sin())
 loader = DataLoader(data, batch_size=256, sampler=DistributedSampler(data))
-model = DDP(torch.nn.TransformerEncoderLayer(64, 8, 1024, batch_first=True).to(run.device))
+model = DistributedDataParallel(
+    torch.nn.TransformerEncoderLayer(64, 8, 1024, batch_first=True).to(run.device)
+)
 optimizer = torch.optim.AdamW(model.parameters())
 run.protect(model=model, optimizer=optimizer)  # 2: state to restore on a replacement
 for step in run.steps(loader, epochs=50):  # 3: replaces the epoch and batch loops
