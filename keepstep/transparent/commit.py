@@ -23,7 +23,7 @@ from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
-from keepstep.transparent.tensors import NoReplica
+from keepstep.transparent.tensors import NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
 
 RECORD_CHECK = "record"
@@ -66,22 +66,26 @@ class Commits:
         self._faults = faults
         self._progress = progress
         self._reports = Reports(session.identity.run_dir, session.worker)
+        self._state_reports = StateReports(session, script.tensors, self._reports)
         self._routes = RouteTracker(script.collectives)
         self._uses_barriers = True
         self._collectives_before_update = 0
         self._committed_ns = 0
+        faults.at("setup")
+        faults.begin_block()
 
     @property
     def _captures(self) -> bool:
         return not self._session.groups.observing
 
-    def resume(self, record: Record) -> None:
+    def resume(self, record: Record, optimizer: Optimizer) -> None:
         """Continue after the commit point of `record`, which this replacement has restored."""
         lineage = self._session.machine.lineage
         self._routes.resume(record)
         self._census.restored(record.state.step)
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
+        self._state_reports.after_update(optimizer, recovering=True)
         self._begin_segment()
 
     def before_update(self, point: CommitPoint) -> None:
@@ -99,6 +103,8 @@ class Commits:
         self._faults.at("after_gate")
         if self._captures:
             self._script.tensors.before_update(point.optimizer)
+        else:
+            self._script.tensors.stop()
         self._faults.begin_update()
         self._collectives_before_update = session.groups.collectives
 
@@ -114,6 +120,7 @@ class Commits:
         if not self._uses_barriers:
             session.segment.step += 1
             session.segment.enter(Phase.STEP)
+            self._state_reports.after_update(optimizer, recovering=False)
             return
         with session.lock:
             session.segment.enter(Phase.STEP)
@@ -123,6 +130,7 @@ class Commits:
                 self._progress.resumption_due = False
                 report_resumed(session, self._reports)
             self._recovery.migration.after_update(lambda: self._recovery.settled)
+        self._state_reports.after_update(optimizer, recovering=self._progress.resumption_due)
         self._drills.updated()
         self._begin_segment()
 
@@ -130,6 +138,7 @@ class Commits:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""
         session = self._session
         steps = session.segment.step
+        self._state_reports.at_end()
         if not (self._uses_barriers and steps):
             return
         self._faults.end_block()

@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
+from torch.optim import Optimizer
+
 from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState
@@ -38,7 +40,7 @@ class Replacement:
         recovery: RecoveryThread,
         codec: RecordCodec,
         rank: int,
-        on_restored: Callable[[Record], None],
+        on_restored: Callable[[Record, Optimizer], None],
     ) -> None:
         self._session = session
         self._script = script
@@ -112,7 +114,7 @@ class Replacement:
             session.lock.notify_all()
         self._wait_for(lambda: self._recovery.receive is None)
         report_inexact(session, loaders.after_restore())
-        self._on_restored(record)
+        self._on_restored(record, point.optimizer)
         return restored
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:

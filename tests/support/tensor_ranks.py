@@ -25,7 +25,7 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import optimizers
 from keepstep.transparent.tensors.memory import Geometry
 
-SMALL, LARGE = 8, 1100  # widths of a model that is always copied, and of one that is served live
+SMALL, LARGE = 8, 1030  # widths of a model that is always copied, and of one that is served live
 
 
 class Store(dict):
@@ -230,8 +230,9 @@ class Job:
         return result
 
     def replace(self) -> Rank:
-        """Let the survivor run on to its next commit point, and then restore a replacement from it."""
-        self.survivor.segment()
+        """Let the ranks run on to their next commit point, and then restore a replacement from the survivor."""
+        for rank in self.ranks:
+            rank.segment()
         self.offer()
         replacement = self.warm_up()
         assert self.receive(replacement).bit_exact
@@ -246,7 +247,6 @@ class Job:
     def assert_continues(self, replacement: Rank) -> None:
         """Check that the replacement, after `replace`, does what the lost rank would have done."""
         assert self.verify(replacement) == ""
-        self.lost.segment()
         for _ in range(2):
             for rank in (self.lost, replacement):
                 rank.capture()

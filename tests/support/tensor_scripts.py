@@ -134,7 +134,7 @@ class Unusual(torch.optim.Optimizer):
 
     def __init__(self, parameters, rank):
         super().__init__(parameters, {"scale": 1.0})
-        self.inner = torch.optim.RMSprop(self.param_groups[0]["params"])
+        self.inner = torch.optim.RMSprop(self.param_groups[0]["params"], lr=1e-5)
         self.rank, self.history, self.slow = rank, deque(maxlen=2), {}
         self.generator = torch.Generator().manual_seed(1)
 
@@ -150,7 +150,7 @@ class Unusual(torch.optim.Optimizer):
             momentum.steps += 1
             self.slow[id(parameter)] = self.slow.get(id(parameter), 0) * 0.5 + parameter
             step = momentum.value / momentum.steps + self.slow[id(parameter)]
-            parameter.data = parameter.data - 1e-3 * group["scale"] * step
+            parameter.data = parameter.data - 1e-6 * group["scale"] * step
 
     def state_dict(self):
         return self.inner.state_dict()

@@ -66,6 +66,11 @@ def describe_state(session: Session, recorder: Recorder) -> None:
             parts=manifest.parts(),
         )
     )
+    end_dry_run(session)
+
+
+def end_dry_run(session: Session) -> None:
+    """In a dry run, wait to be killed."""
     if os.environ.get("KEEPSTEP_DRY_RUN") == "1":
         session.segment.enter(Phase.WAITING)
         threading.Event().wait(DRY_RUN_WAIT_S)

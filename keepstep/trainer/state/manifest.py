@@ -73,40 +73,23 @@ class Manifest:
                     name: f"{text} of {parameter_shards.get(_parameter(name))}"
                     for name, text in descriptions.items()
                 }
-            found.append(self._part(part, descriptions, {name: local_part(t) for name, t in tensors.items()}))
+            found.append(
+                state_part(
+                    self._replica_set,
+                    part,
+                    descriptions,
+                    {name: local_part(t) for name, t in tensors.items()},
+                )
+            )
         packed = self._packed_values()
         if packed:
             found = [part for part in found if part.part != VALUES]
             tensors = {name: local_part(t) for name, t in self._parts.get(VALUES, {}).items()}
-            found.append(self._part(VALUES, {"": "values"}, tensors, {"values": len(packed)}))
+            found.append(
+                state_part(self._replica_set, VALUES, {"": "values"}, tensors, {"values": len(packed)})
+            )
         found.append(self._per_rank())
         return tuple(found)
-
-    def _part(
-        self,
-        part: str,
-        descriptions: Mapping[str, str],
-        tensors: Mapping[str, Tensor],
-        extra_bytes: Mapping[str, int] = {},
-    ) -> StatePart:
-        hasher = hashlib.blake2b(b"" if part == PER_RANK else self._replica_set.encode(), digest_size=16)
-        for name in sorted(descriptions):
-            hasher.update(f"{name} {descriptions[name]}\n".encode())
-        sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(extra_bytes)
-        dtypes: Counter[str] = Counter()
-        for tensor in tensors.values():
-            dtypes[str(tensor.dtype).removeprefix("torch.")] += tensor.nbytes
-        if extra_bytes:
-            dtypes["other"] += sum(extra_bytes.values())
-        largest = sorted(sizes, key=lambda name: (-sizes[name], name))[:MAX_NAMES]
-        return StatePart(
-            part=part,
-            identity=hasher.hexdigest(),
-            tensors=len(tensors),
-            bytes=sum(sizes.values()),
-            dtypes=dict(dtypes),
-            largest={name[-200:]: sizes[name] for name in largest},
-        )
 
     def _per_rank(self) -> StatePart:
         """Describe the per-rank state. Its identity is equal across ranks, but its contents are not."""
@@ -120,7 +103,7 @@ class Manifest:
         named = sum(extra_bytes.values()) + sum(tensor.nbytes for tensor in self._own.values())
         if self._record_bytes > named:
             extra_bytes[OTHER_RANK_STATE] = self._record_bytes - named
-        return self._part(PER_RANK, descriptions, self._own, extra_bytes)
+        return state_part(self._replica_set, PER_RANK, descriptions, self._own, extra_bytes)
 
     def _packed_values(self) -> bytes:
         shared: dict[str, Any] = self._protected.values()
@@ -134,7 +117,7 @@ class Manifest:
         sampled: dict[str, Tensor] = {}
         for name, tensor in self._protected.parameters().items():
             if name not in self._protected.diverged.names:
-                sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
+                sampled |= sample_ends(name, in_memory_order(local_part(tensor)))
         return combine_digests(digests(sampled))
 
     def digests(self) -> dict[str, str]:
@@ -144,7 +127,7 @@ class Manifest:
             for part, tensors in self._parts.items():
                 sampled: dict[str, Tensor] = {}
                 for name, tensor in tensors.items():
-                    sampled |= _sample_ends(name, in_memory_order(local_part(tensor)))
+                    sampled |= sample_ends(name, in_memory_order(local_part(tensor)))
                 found[part] = combine_digests(digests(sampled))
         packed = self._packed_values()
         if packed:
@@ -153,7 +136,36 @@ class Manifest:
         return found
 
 
-def _sample_ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
+def state_part(
+    replica_set: str,
+    part: str,
+    descriptions: Mapping[str, str],
+    tensors: Mapping[str, Tensor],
+    extra_bytes: Mapping[str, int] = {},
+) -> StatePart:
+    """Summarize one part. Its identity depends on the replica set and on the `descriptions` of its tensors."""
+    hasher = hashlib.blake2b(b"" if part == PER_RANK else replica_set.encode(), digest_size=16)
+    for name in sorted(descriptions):
+        hasher.update(f"{name} {descriptions[name]}\n".encode())
+    sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(extra_bytes)
+    dtypes: Counter[str] = Counter()
+    for tensor in tensors.values():
+        dtypes[str(tensor.dtype).removeprefix("torch.")] += tensor.nbytes
+    if extra_bytes:
+        dtypes["other"] += sum(extra_bytes.values())
+    largest = sorted(sizes, key=lambda name: (-sizes[name], name))[:MAX_NAMES]
+    return StatePart(
+        part=part,
+        identity=hasher.hexdigest(),
+        tensors=len(tensors),
+        bytes=sum(sizes.values()),
+        dtypes=dict(dtypes),
+        largest={name[-200:]: sizes[name] for name in largest},
+    )
+
+
+def sample_ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
+    """Return the first and last SAMPLED_BYTES of a tensor, by name."""
     flat = tensor.reshape(-1)
     count = max(1, SAMPLED_BYTES // max(1, flat.element_size()))
     if flat.numel() <= 2 * count:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from keepstep.transparent.tensors.findings import NoReplica
+from keepstep.transparent.tensors.reports import StateReports
 from keepstep.transparent.tensors.state import TensorState, install
 
-__all__ = ["NoReplica", "TensorState", "install"]
+__all__ = ["NoReplica", "StateReports", "TensorState", "install"]

@@ -99,7 +99,6 @@ class Capturer:
 
     def finish(self, capture: Capture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
         holdings, peers = self._holdings, self._peers
-        peers.poll()
         self._compare()
         due = peers.is_due()
         with holdings.lock:

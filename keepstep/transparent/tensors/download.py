@@ -115,7 +115,7 @@ def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor
     if not differing:
         missed = values["missed"]
         return f"the script changed {list_names(missed)} without the snapshots noticing" if missed else ""
-    reason = f"the script wrote the optimizer's {list_names(differing)} in a way that Keepstep missed"
+    reason = f"the script wrote {list_names(differing)} in a way that Keepstep missed"
     try:
         connection.download(verification_key(step), manifest, {name: own[name] for name in differing})
         connection.notify(DIFFERED, step)

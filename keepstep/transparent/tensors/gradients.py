@@ -202,6 +202,7 @@ class Gradients:
         self._current, self.storages = {}, {}
 
     def release(self) -> None:
+        self._stop_watching()
         self._kept = {}
 
     def retain(

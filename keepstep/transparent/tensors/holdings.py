@@ -116,6 +116,11 @@ class Holdings:
         self.order.mark()
         self.update = update
 
+    def release(self) -> None:
+        """Stop being a source, and free all copies."""
+        self.gradients.release()
+        self.retention, self.slots, self.update = Retention(), Slots(), None
+
     def offering(self) -> Offering | None:
         """Return what can be served now. Hold the lock."""
         update, retention, layout = self.update, self.retention, self.retention.layout

@@ -19,7 +19,7 @@ from keepstep.trainer.state.tensors import versions
 from keepstep.trainer.state.value_format import Segment
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.memory import Geometry, allocate, fits, view_of
-from keepstep.transparent.tensors.optimizers import family_of
+from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in
 
 
@@ -100,7 +100,7 @@ class Layout:
         self._locals: list[Tensor] = []
         self._distributed: list[tuple[Any, Tensor]] = []
         for (ordinal, position), tree in values.trees.items():
-            self._add_optimizer(f"{ordinal}.{position}" if position else str(ordinal), ordinal, tree)
+            self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
         self.views = [region.data for region in self.regions]
         self._storages = [region.storage for region in self.regions]
         self._sizes = [data.numel() for data in self.views]
@@ -158,6 +158,16 @@ class Layout:
     def describe(self, tensor: Tensor) -> Any:
         """Return what `Binder.bind` needs to place a tensor."""
         return self._descriptions[id(tensor)]
+
+    def labels(self) -> dict[str, str]:
+        """Return a name for users of each region: it has the parameter's name, if a wrapper knows that."""
+        wrapped, found = wrapped_names(), {}
+        for region in self.regions:
+            prefix, role, index, *rest = region.name.split("/")
+            parameter = self.parameters.get(f"{prefix}/{Role.PARAMETER.value}/{index}")
+            known = region.role in (Role.PARAMETER, Role.STATE) and id(parameter) in wrapped
+            found[region.name] = "/".join([prefix, role, wrapped[id(parameter)] if known else index, *rest])
+        return found if len(set(found.values())) == len(found) else {name: name for name in found}
 
     def versions(self) -> list[int]:
         counters = versions(self._counters, plain=True)

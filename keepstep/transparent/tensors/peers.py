@@ -1,6 +1,6 @@
 """Find out which ranks are replicas, and compare each snapshot's needs with one of them now and then.
 
-The script declares nothing, so the sets come from checksums of the optimizers' tensors after the second update.
+The script declares nothing, so the sets come from checksums of the optimizers' tensors after the first update.
 All exchanges go through the generation's store and never wait for another rank.
 """
 
@@ -20,8 +20,7 @@ if TYPE_CHECKING:
     from keepstep.trainer.distributed.store import AgentStore
     from keepstep.trainer.runtime.session import Session
 
-CONTRIBUTE_STEP = 1
-_CONTRIBUTE_INTERVAL = 4  # if a failure has interrupted the first attempt
+_CONTRIBUTE_INTERVAL = 4  # steps until the next attempt, if a failure has interrupted one
 _COMPARE_STEP, _COMPARE_INTERVAL = 3, 7  # odd, so that optimizers that step in turn are all covered
 _SETS = "tensors/sets"
 
@@ -67,17 +66,19 @@ class Peers:
 
     # ---- replica sets ---------------------------------------------------------------------------
 
-    def contribute(self, layout: Layout) -> None:
+    def contribute(self, layout: Layout, gradients_digest: int) -> None:
         """Publish checksums after an update, if it is time. The last rank to do so derives the sets."""
         session, store = self._session, self._store()
         step = session.machine.step_count
-        if self._sets or store is None or step % _CONTRIBUTE_INTERVAL != CONTRIBUTE_STEP:
+        if self._sets or store is None or step % _CONTRIBUTE_INTERVAL:
             return
         self._contributed = True
+        # A first update may change nothing, if the learning rate starts at zero.
+        table = {**table_of(layout.regions), "the gradient": Entry(gradients_digest, 1, Kind.SYNCHRONIZED)}
         try:
             store.set(
                 f"tensors/table/{step}/{session.rank}",
-                self.structure.encode() + b" " + encode(table_of(layout.regions)),
+                self.structure.encode() + b" " + encode(table),
             )
             if store.add(f"tensors/arrived/{step}", 1) == session.world_size:
                 store.set(_SETS, _derive(store.gather(f"tensors/table/{step}/", session.world_size, 0)))
@@ -85,7 +86,7 @@ class Peers:
             pass  # a recovery has begun
 
     def poll(self) -> None:
-        """Learn the sets if they have been derived."""
+        """Learn the sets, which the commit barrier after `contribute` has made visible."""
         if self._contributed and not self._sets and (store := self._store()) is not None:
             try:
                 self.adopt(store)

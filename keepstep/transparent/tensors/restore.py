@@ -217,7 +217,7 @@ class Restore:
         wanted = [name for name in names if name in self.binder.storages]
         if lost := [name for name in wanted if name not in offered]:
             raise RestoreError(
-                f"the replica's script has overwritten the optimizer's {list_names(lost)} since the last update"
+                f"the replica's script has overwritten {list_names(lost)} since the last update"
             )
         return {name: memory.view_of(self.binder.storages[name]) for name in wanted}
 

@@ -244,6 +244,9 @@ class Slots:
         self._dirty = set()
         return [page for index in sorted(self._pages) for page in self._pages[index]]
 
+    def inline_bytes(self) -> int:
+        return sum(entry.size_bytes for entry in self._entries.values() if entry.content is not None)
+
     def end(self) -> None:
         """Let go of the captured storages."""
         self._reached, self._inline, self._guarded = {}, [], []

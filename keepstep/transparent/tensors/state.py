@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import time
+import traceback
 import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -55,6 +56,23 @@ def install() -> None:
         return original(self, *args, **kwargs)
 
     nn.Module.load_state_dict = load_state_dict  # type: ignore[method-assign]
+
+
+def _never_raises(method: Callable[[TensorState, Any], None]) -> Callable[[TensorState, Any], None]:
+    """Turn an error into the end of protection. The script is in a call of its own, and must not see it."""
+
+    @functools.wraps(method)
+    def guarded(self: TensorState, argument: Any) -> None:
+        try:
+            method(self, argument)
+        except Exception as error:
+            session = self._session
+            session.log(traceback.format_exc())
+            reason = f"Keepstep could not keep the optimizer's tensors ({type(error).__name__}: {error})"
+            session.checks.disable(reason, session.machine.step_count)
+            self.stop()
+
+    return guarded
 
 
 class TensorState:
@@ -109,6 +127,10 @@ class TensorState:
         """The optimizers' storages after the last update."""
         return self._holdings.retention.layout
 
+    def inline_bytes(self) -> int:
+        """Return the size of the storages whose contents are in this package's pages."""
+        return self._holdings.slots.inline_bytes()
+
     # ---- commit points --------------------------------------------------------------------------
 
     def before_capture(self, optimizer: Optimizer) -> None:
@@ -134,6 +156,7 @@ class TensorState:
         """Describe how two results of `after_capture` for the same commit point differ."""
         return pages.differences(first, second)
 
+    @_never_raises
     def before_update(self, optimizer: Optimizer) -> None:
         """Call after the commit barrier. Withdraws any offer."""
         holdings, capture = self._holdings, self._capture
@@ -147,6 +170,7 @@ class TensorState:
                 before = {owner: {**tree, "state": {}} for owner, tree in capture.values.trees.items()}
                 self._update, self._generators = Update(capture.digests, before=before), rng.capture()
 
+    @_never_raises
     def after_update(self, optimizer: Optimizer) -> None:
         """Call right after the update, before `BlockEnded`."""
         update, self._update = self._update, None
@@ -156,8 +180,18 @@ class TensorState:
         with self._holdings.lock:
             update.after, layout = self._capturer.survey(updated=True)
             self._holdings.retain(update, layout, self._capturer.stepping)
-        self.peers.contribute(layout)
+        self.peers.poll()
+        self.peers.contribute(layout, update.digests["update"])
 
+    def stop(self) -> None:
+        """Let go of all tensors, because protection is off for good."""
+        holdings = self._holdings
+        with holdings.lock:
+            self._source.close_step()
+            holdings.release()
+            self._capture = self._update = self._restore = self._capturer.layout = None
+
+    @_never_raises
     def preserve(self, module: nn.Module) -> None:
         """Copy a module's trained parameters, which the script is about to overwrite."""
         with self._holdings.lock:

@@ -1,0 +1,154 @@
+"""Report a rank's tensors: to the controller's replica table and comparisons, and as digests for `keepstep prove`."""
+
+from __future__ import annotations
+
+import os
+import traceback
+import zlib
+from typing import TYPE_CHECKING
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.core.events import FingerprintTaken, ReplicaChecked, StateDescribed
+from keepstep.core.replicas.comparison import encode
+from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
+from keepstep.trainer.loop.reports import Reports
+from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, end_dry_run, is_due
+from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
+from keepstep.trainer.replicas.checker import ROUNDS
+from keepstep.trainer.runtime import timeouts
+from keepstep.trainer.state import fingerprint, shard
+from keepstep.trainer.state.manifest import sample_ends, state_part
+from keepstep.trainer.state.tensors import in_memory_order, local_part
+from keepstep.transparent.tensors.layout import Layout, Region, Role, Values, has_storage, local_of
+from keepstep.transparent.tensors.peers import table_of
+from keepstep.transparent.tensors.state import TensorState
+
+if TYPE_CHECKING:
+    from keepstep.trainer.runtime.session import Session
+
+
+class StateReports:
+    """What a live rank reports after its updates. An error here only ends the reports."""
+
+    def __init__(self, session: Session, tensors: TensorState, reports: Reports) -> None:
+        self._session = session
+        self._tensors = tensors
+        self._reports = reports
+        self._mode = os.environ.get("KEEPSTEP_FINGERPRINT", "")
+        self._digested: dict[str, Tensor] = {}  # kept for the final digest, which follows the script's end
+        self._described = False
+        self._failed = False
+
+    def after_update(self, optimizer: Optimizer, *, recovering: bool) -> None:
+        """Call once the update is counted, before the script continues. A replacement calls it after its restore."""
+        if self._failed:
+            return
+        session, layout = self._session, self._tensors.layout
+        step = session.segment.step
+        try:
+            if self._mode:
+                self._digested = _named_tensors(optimizer)
+            if self._mode == "steps":
+                self._write("fingerprint", step - 1)
+            if layout is None:  # protection is off
+                if step == FINGERPRINT_STEP:
+                    self._describe(Layout(Values({0: optimizer})), step)
+            elif not self._described and is_due(step, recovering):
+                self._describe(layout, step)
+            elif not recovering and step > FINGERPRINT_STEP:
+                self._compare(layout, step)
+        except Exception:
+            self._failed = True
+            session.log(f"warning: replicas are no longer compared\n{traceback.format_exc()}")
+
+    def at_end(self) -> None:
+        """Write the digest of the final state."""
+        if self._digested and not self._failed:
+            self._write("final", self._session.segment.step)
+
+    def _write(self, kind: str, step: int) -> None:
+        rank = self._session.rank
+        assert rank is not None
+        digests = fingerprint.digests(
+            {name: one for name, one in self._digested.items() if _is_readable(one)}
+        )
+        line = {kind: True, "step": step, "digest": fingerprint.combine_digests(digests), "tensors": digests}
+        self._reports.write(rank, line)
+
+    def _compare(self, layout: Layout, step: int) -> None:
+        """Send the checksums of one share of the regions, if it is time."""
+        session, own = self._session, self._tensors.peers.own
+        period = session.link.welcome.replica_check_steps
+        interval, rounds = max(1, period // ROUNDS), min(ROUNDS, period)
+        if not period or step % interval or own is None or len(own["ranks"]) == 1:
+            return
+        share = step // interval % rounds
+        regions = [one for one in layout.regions if zlib.crc32(one.name.encode()) % rounds == share]
+        labels = layout.labels()
+        table = encode({labels[name]: entry for name, entry in table_of(regions).items()})
+        lineage = session.machine.lineage.digest
+        session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
+
+    def _describe(self, layout: Layout, step: int) -> None:
+        session, self._described = self._session, True
+        worker, rank, identity = session.worker, session.rank, self._tensors.shard()
+        assert rank is not None
+        labels = layout.labels()
+        grouped: dict[str, dict[str, Region]] = {PARAMETERS: {}, OPTIMIZER: {}}
+        for region in layout.regions:
+            grouped[PARAMETERS if region.role is Role.PARAMETER else OPTIMIZER][labels[region.name]] = region
+        parts, digests = [], {}
+        for part, regions in grouped.items():
+            if regions:
+                tensors = {name: local_part(region.tensor) for name, region in regions.items()}
+                signatures = {name: shard.shard_signature(region.tensor) for name, region in regions.items()}
+                parts.append(state_part(identity, part, signatures, tensors))
+                digests[part] = _sampled_digest(tensors)
+        parts.append(
+            state_part("", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.inline_bytes()})
+        )
+        timeouts.measure(session, layout.total_bytes, started_now=step == FINGERPRINT_STEP)
+        if step == FINGERPRINT_STEP:
+            digest = digests.get(PARAMETERS, "")
+            session.link.send(
+                FingerprintTaken(
+                    worker=worker, rank=rank, step=step, shard=identity, digest=digest, parts=digests
+                )
+            )
+        place = shard.describe(layout.parameters)
+        session.link.send(
+            StateDescribed(
+                worker=worker, rank=rank, step=step, shard=identity, place=place, parts=tuple(parts)
+            )
+        )
+        end_dry_run(session)
+
+
+def _sampled_digest(tensors: dict[str, Tensor]) -> str:
+    sampled: dict[str, Tensor] = {}
+    for name, tensor in tensors.items():
+        sampled |= sample_ends(name, in_memory_order(tensor))
+    return fingerprint.combine_digests(fingerprint.digests(sampled))
+
+
+def _named_tensors(optimizer: Optimizer) -> dict[str, Tensor]:
+    """Return an optimizer's tensors, and the other parameters and buffers of the wrapped models that it trains."""
+    layout = Layout(Values({0: optimizer}))
+    labels = layout.labels()
+    found = {labels[one.name].removeprefix("optimizer0/"): one.tensor for one in layout.regions}
+    found |= {path: one for path, one in layout.parameters.items() if path not in labels}  # shared storages
+    for wrapper in find_wrappers(with_wrappers()):
+        if layout.parameter_ids.isdisjoint(map(id, wrapper.parameters())):
+            continue
+        for name, tensor in (*wrapper.named_parameters(), *wrapper.named_buffers()):
+            if id(tensor) not in layout.parameter_ids:
+                found[name if name not in found else f"{name} ({len(found)})"] = tensor
+    return found
+
+
+def _is_readable(tensor: Tensor) -> bool:
+    """Return whether a tensor has its bytes. FSDP frees the storages of gathered parameters."""
+    local = local_of(tensor)
+    return has_storage(local) and local.untyped_storage().nbytes() > 0
