@@ -1,0 +1,243 @@
+"""The census against a real heap, with libraries that are defined by their source text."""
+
+import sys
+import textwrap
+import types
+
+import pytest
+import torch
+
+from keepstep.transparent import census as package
+from keepstep.transparent.census import Census, inventory, service
+from keepstep.transparent.snapshot import Heap
+
+
+class InlineStorages:
+    def named(self):
+        return {}
+
+    def owns_gradient(self, tensor):
+        return False
+
+    def describe(self, storage, tensor):
+        return bytes(storage) if isinstance(storage, torch.UntypedStorage) else storage.tobytes()
+
+
+class Rank:
+    """Passes commit points in a process whose only modules are the test's libraries."""
+
+    def __init__(self, monkeypatch):
+        self._monkeypatch = monkeypatch
+        self._modules = {}
+        monkeypatch.setattr(inventory, "sys", types.SimpleNamespace(modules=self._modules))
+        monkeypatch.setattr(service, "SLICE_S", 1.0)
+        self.heap = Heap(InlineStorages(), isolated=True)
+        self.reports = []
+        self.census = Census(self.heap, lambda *verdict: self.reports.append(verdict))
+        self.held = []
+        self.step = 0
+
+    def install(self, source, name="library"):
+        module = self._modules[name] = types.ModuleType(name)
+        module.__file__ = f"/site-packages/{name}.py"
+        self._monkeypatch.setitem(sys.modules, name, module)
+        exec(textwrap.dedent(source), vars(module))
+        return module
+
+    def commit(self, count=1):
+        for _ in range(count):
+            self.census.at_commit_point(self.step)
+            assert not self.heap.capture((), self.held).problems
+            self.census.after_capture()
+            self.step += 1
+
+    @property
+    def adopted(self):
+        return {name for _, name in self.heap.adopted}
+
+
+@pytest.fixture
+def rank(monkeypatch):
+    return Rank(monkeypatch)
+
+
+STATEFUL = {
+    "global": ("state = 1000", "state += 1"),
+    "new global": ("", "state = 1"),
+    "deleted global": ("state = 1", "del state"),
+    "nested container": ("state = {'a': ([],)}", "state['a'][0].append(1)"),
+    "moved item": ("state = [[1], []]", "state[1].append(state[0].pop())"),
+    "instance": ("class A: pass\nstate = A(); state.n = 0", "state.n = 1"),
+    "slot": ("class A: __slots__ = ('n',)\nstate = A(); state.n = 0", "state.n = 1"),
+    "closure": (
+        "def make():\n n = 0\n def f():\n  nonlocal n; n += 1\n return f\nstate = make()",
+        "state()",
+    ),
+    "function attribute": ("def state(): pass", "state.calls = 1"),
+    "default argument": ("def state(seen=[]): seen.append(1)", "state()"),
+    "count": ("import itertools; state = itertools.count()", "next(state)"),
+    "iterator": ("state = iter(range(9))", "next(state)"),
+    "generator": ("state = (n for n in range(9))", "next(state)"),
+    "random": ("import random; state = random.Random(0)", "state.random()"),
+    "numpy generator": ("import numpy; state = numpy.random.default_rng(0)", "state.random()"),
+    "numpy legacy generator": ("import numpy; state = numpy.random.RandomState(0)", "state.rand()"),
+    "torch generator": ("import torch; state = torch.Generator()", "torch.rand(1, generator=state)"),
+    "tensor": ("import torch; state = torch.zeros(3)", "state.data[1] = 1"),
+    "array": ("import numpy; state = numpy.zeros(3)", "state[1] = 1"),
+}
+
+
+@pytest.mark.parametrize(("source", "change"), STATEFUL.values(), ids=STATEFUL)
+def test_changing_state_is_adopted_at_the_second_commit_point(rank, source, change):
+    library = rank.install(source)
+    rank.commit()
+    assert not rank.census.passed
+    exec(change, vars(library))
+    rank.commit()
+    assert rank.adopted == {"state"}
+    rank.commit(2)
+    assert rank.reports == [(True, "")]
+
+
+def test_class_attribute_is_adopted_under_the_module_that_defines_it(rank):
+    library = rank.install("class Outer:\n class Inner:\n  calls = 0")
+    rank.install("from library import Outer", name="client")
+    rank.commit()
+    library.Outer.Inner.calls += 1
+    rank.commit()
+    assert rank.heap.adopted == {("library", "Outer.Inner.calls")}
+
+
+HARMLESS = {
+    "equal value": ("state = float('1.5')", "state = float('1.5')"),
+    "lru_cache": ("import functools; state = functools.cache(lambda x: [x])", "state(1)"),
+    "singledispatch": ("import functools; state = functools.singledispatch(lambda x: x)", "state(1)"),
+    "abc": ("import abc\nclass A(abc.ABC): pass", "isinstance(1, A)"),
+    "logger": ("import logging; state = logging.getLogger('library')", "state.debug('')"),
+    "warning registry": ("", "__warningregistry__ = {'version': 1}"),
+    "submodule": ("", "import json"),
+    "instance dict": ("class A: pass\nstate = A(); state.n = []", "vars(state)"),
+    "dynamo wrapper": ("import torch; state = torch._disable_dynamo(lambda: 1)", "state()"),
+}
+
+
+@pytest.mark.parametrize(("source", "change"), HARMLESS.values(), ids=HARMLESS)
+def test_caches_are_not_adopted(rank, source, change):
+    library = rank.install(source)
+    rank.commit()
+    exec(change, vars(library))
+    rank.commit(2)
+    assert not rank.adopted
+    assert rank.reports == [(True, "")]
+
+
+def test_objects_that_the_script_holds_are_watched_only_once_it_drops_them(rank):
+    library = rank.install("state = []")
+    rank.held.append(library.state)
+    rank.commit()
+    library.state.append(1)
+    rank.commit()
+    assert not rank.adopted
+    rank.held.clear()
+    rank.commit(2)
+    library.state.append(2)
+    rank.commit()
+    assert rank.adopted == {"state"}
+
+
+def test_late_changes_and_late_imports_are_found(rank):
+    library = rank.install("state = []")
+    rank.commit(20)
+    library.state.append(1)
+    later = rank.install("calls = 0", name="later")
+    rank.commit()
+    later.calls += 1
+    rank.commit()
+    assert rank.adopted == {"state", "calls"}
+
+
+UNCOPYABLE = {
+    "native object": ("import hashlib; state = None", "state = hashlib.md5()"),
+    "cached singleton": (
+        "import functools, random; state = functools.cache(lambda: random.Random(0)); state()",
+        "state().random()",
+    ),
+}
+
+
+@pytest.mark.parametrize(("source", "change"), UNCOPYABLE.values(), ids=UNCOPYABLE)
+def test_state_that_cannot_be_captured_fails_the_census_but_not_the_snapshot(rank, source, change):
+    library = rank.install(source)
+    rank.commit()
+    exec(change, vars(library))
+    rank.commit(3)
+    ((passed, reason),) = rank.reports
+    assert not passed and reason.startswith("library.state changes")
+
+
+def test_adopted_state_that_becomes_uncopyable_fails_the_census_but_not_the_snapshot(rank):
+    library = rank.install("import hashlib; state = []")
+    rank.commit()
+    library.state.append(1)
+    rank.commit()
+    library.state.append(library.hashlib.md5())
+    rank.commit(2)
+    assert [passed for passed, _ in rank.reports] == [True, False]
+
+
+@pytest.mark.parametrize("after_capture", [False, True])
+def test_scan_names_only_changes_that_the_restored_snapshot_may_lack(rank, monkeypatch, after_capture):
+    library = rank.install("early, late, calls = [], [], 0")
+    rank.commit()
+    library.early.append(1)
+    rank.commit(5)
+    monkeypatch.setattr(service, "SLICE_S", -1.0)
+    library.late.append(1)
+    rank.commit()
+    library.calls += 1
+    step = rank.step
+    if after_capture:
+        monkeypatch.setattr(service, "SLICE_S", 1.0)
+        rank.commit()
+    assert rank.census.scan(step) == ["library.late"]
+    rank.commit(3)
+    assert rank.census.scan(rank.step) == []
+
+
+def test_inspection_runs_no_library_code(rank):
+    library = rank.install(
+        """
+        calls = []
+        def note(*args): calls.append(args)
+        class Meta(type):
+            __getattribute__ = __eq__ = __hash__ = note
+        class Proxy(dict, metaclass=Meta):
+            __getattribute__ = __eq__ = __hash__ = __len__ = __iter__ = __bool__ = __repr__ = note
+        state = [Proxy(a=[])]
+        """
+    )
+    library.calls.clear()
+    rank.commit(3)
+    assert not library.calls
+    assert rank.census.passed
+
+
+def test_internal_error_fails_the_census_without_raising(rank, monkeypatch):
+    rank.install("state = [[] for _ in range(99)]")
+    monkeypatch.setattr(inventory, "MAX_OBJECTS", 50)
+    rank.commit(3)
+    ((passed, reason),) = rank.reports
+    assert not passed and "library.state leads to more than 50 objects" in reason
+
+
+def test_prepared_baseline_ignores_the_warm_up_and_watches_what_it_built(rank):
+    library = rank.install("calls, built, rebound = 0, [], None")
+    package.prepare()
+    library.calls, library.rebound = 1, []
+    library.built.append([])
+    rank.commit(2)
+    assert not rank.adopted
+    library.built[0].append(1)
+    library.rebound.append(1)
+    rank.commit()
+    assert rank.adopted == {"built", "rebound"}

@@ -1,0 +1,58 @@
+"""A recording of collectives answers the same calls, and rejects any others."""
+
+import pytest
+import torch
+
+from keepstep.transparent.drill.tape import Player, Recorder
+
+
+class DivergedError(Exception):
+    pass
+
+
+def diverged(reason):
+    raise DivergedError(reason)
+
+
+@pytest.fixture
+def player():
+    recorder, result = Recorder(1 << 20), torch.arange(6.0).view(2, 3).t().bfloat16()
+    recorder.issued("world", "allreduce", [torch.ones(3)])([result])
+    recorder.issued("pair", "barrier", [])([])
+    result.zero_()
+    return Player(recorder.calls, diverged)
+
+
+def test_channels_are_answered_independently_with_the_results_as_they_were(player):
+    output = torch.empty(3, 2, dtype=torch.bfloat16)
+    assert player.answer("pair", "barrier", [], [])
+    assert player.answer("world", "allreduce", [torch.ones(3)], [output])
+    assert output.tolist() == [[0, 3], [1, 4], [2, 5]]
+    player.check_exhausted()
+
+
+@pytest.mark.parametrize(
+    ("call", "reason"),
+    [
+        (("world", "allreduce", [torch.zeros(3)], [torch.empty(3)]), "other inputs"),
+        (("world", "allreduce", [torch.ones(3)], [torch.empty(4)]), "other sizes"),
+        (("world", "broadcast", [], []), "where the rank called allreduce"),
+        (("other", "barrier", [], []), "once more"),
+    ],
+)
+def test_another_call_diverges(player, call, reason):
+    with pytest.raises(DivergedError, match=reason):
+        player.answer(*call)
+
+
+def test_missing_call_diverges(player):
+    with pytest.raises(DivergedError, match="left out"):
+        player.check_exhausted()
+
+
+def test_recording_is_dropped_at_its_limit():
+    recorder = Recorder(20)
+    for _ in range(3):
+        recorder.issued("world", "allreduce", [])([torch.ones(4)])
+    assert "free memory" in recorder.failure
+    assert not recorder.calls

@@ -1,0 +1,60 @@
+"""Which differences between two snapshots fail a drill."""
+
+import collections
+import datetime
+import io
+import random
+
+import pytest
+from tqdm import tqdm
+
+from keepstep.transparent.drill.verdict import matters
+from keepstep.transparent.snapshot import Heap, decode
+from keepstep.transparent.snapshot.compare import compare
+
+
+class NoStorages:
+    def named(self):
+        return {}
+
+
+def bar(printed):
+    progress = tqdm(file=io.StringIO(), disable=True)
+    progress.last_print_n = printed
+    return progress
+
+
+def verdicts(left, right):
+    images = [decode(Heap(NoStorages(), isolated=True).capture((), value).pages) for value in (left, right)]
+    return {matters(difference) for difference in compare(*images)}
+
+
+@pytest.mark.parametrize(
+    ("left", "right"),
+    [
+        ({"t0": 1.5}, {"t0": 2.5}),
+        (collections.deque([0.25, (1, 0.5)]), collections.deque([0.5, (1, 0.75)])),
+        ({"start_ns": 1, "pid": 7}, {"start_ns": 2, "pid": 8}),
+        ({"line": "step 3, eta 0:01:02, 9.5 it/s"}, {"line": "step 3, eta 0:00:59, 10.25 it/s"}),
+        ([datetime.datetime(2020, 1, 1)], [datetime.datetime(2020, 1, 2)]),
+        (bar(1), bar(2)),
+    ],
+)
+def test_timings_and_progress_bars_do_not_matter(left, right):
+    assert verdicts(left, right) == {False}
+
+
+@pytest.mark.parametrize(
+    ("left", "right"),
+    [
+        ({"step": 1}, {"step": 2}),
+        ({"timestep": 1}, {"timestep": 2}),
+        ({"phase": "train"}, {"phase": "eval"}),
+        ([(1, 0.5)], [(2, 0.5)]),
+        ([0.5], [0.5, 0.5]),
+        ([random.Random(1)], [random.Random(2)]),
+        ([iter(range(3))], [iter(range(1, 3))]),
+    ],
+)
+def test_counters_positions_and_generators_matter(left, right):
+    assert True in verdicts(left, right)
