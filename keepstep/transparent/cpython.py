@@ -120,6 +120,11 @@ def dict_version(dictionary: dict[Any, Any]) -> int:
     return _word(id(dictionary) + _DICT_VERSION).value
 
 
+def native_fields(obj: object) -> bytes:
+    """Return the C fields of `obj`, such as an iterator's position."""
+    return ctypes.string_at(id(obj) + object.__basicsize__, type(obj).__basicsize__ - object.__basicsize__)
+
+
 def item_addresses(items: list[Any]) -> bytes:
     """Return the addresses of the items of a list that no other thread uses."""
     return ctypes.string_at(_word(id(items) + _ITEMS).value, len(items) * _WORD) if items else b""

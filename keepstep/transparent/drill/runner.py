@@ -25,8 +25,7 @@ from keepstep.transparent.drill.session import DrillSession
 from keepstep.transparent.drill.tape import Player
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import RecordCodec, SavedState
-from keepstep.transparent.snapshot import Heap, decode
-from keepstep.transparent.snapshot.compare import compare
+from keepstep.transparent.snapshot import Heap, compare, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire.tls import TlsFiles

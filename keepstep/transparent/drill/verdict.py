@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from keepstep.transparent.census.exemptions import NAMES
-from keepstep.transparent.snapshot.compare import Difference
+from keepstep.transparent.snapshot import Difference
 
 # Values that describe the process or the clock, rather than the training.
 _MEASUREMENT = re.compile(

@@ -9,8 +9,7 @@ import pytest
 from tqdm import tqdm
 
 from keepstep.transparent.drill.verdict import matters
-from keepstep.transparent.snapshot import Heap, decode
-from keepstep.transparent.snapshot.compare import compare
+from keepstep.transparent.snapshot import Heap, compare, decode
 
 
 class NoStorages:
