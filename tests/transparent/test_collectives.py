@@ -32,5 +32,5 @@ def test_sharded_model_recovers_with_one_spare(tmp_path: Path, layout: str) -> N
 
 
 def test_uneven_steps_and_threads_run_as_under_torchrun(tmp_path: Path) -> None:
-    outcome = check(tmp_path, Job("uneven.py", spares=0, ignored=["saved/*"]))
+    outcome = check(tmp_path, Job("uneven.py", spares=0, ignored=["saved/*", "rendezvous"]))
     assert "different numbers of times" in outcome.console

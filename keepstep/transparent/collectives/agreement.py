@@ -10,10 +10,18 @@ from typing import Any
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Log
 
 MAX_SIGNATURES = 50_000  # of one channel
+
+
+def was_received(plan: ReplayPlan, entry: Entry) -> bool:
+    """Return whether `entry` is a message that its receiver has. A replacement's own may differ, and is not sent."""
+    name = entry.channel.name
+    channel = plan.channel(name)
+    return entry.index < channel.held and channel.holder == channels.destination(name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +56,13 @@ class Agreement:
             return ""
         theirs = expected.signatures[entry.index - expected.first]
         own = entry.call.signature()
-        if list(own) == list(theirs):
+        if entry.call.name in MESSAGES:
+            sent, room = (own[1], theirs[1]) if entry.call.name == "send" else (theirs[1], own[1])
+            # Only gloo accepts a buffer that is larger than the message.
+            fits = sent == room or (sent < room and entry.call.device.type == "cpu")
+            if fits or was_received(self.plan, entry):
+                return ""
+        elif list(own) == list(theirs):
             return ""
         return (
             f"the replacement took another path: its collective {entry.index} on "

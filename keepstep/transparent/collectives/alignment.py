@@ -23,6 +23,11 @@ _MISALIGNED = "misaligned"
 _MISSING = b"?"
 
 
+def was_found_misaligned(link: Link) -> bool:
+    """Return whether some rank has found the job misaligned. Store errors propagate."""
+    return link.store.check([_MISALIGNED])
+
+
 class _Position(NamedTuple):
     """Where this rank is. `oldest` has the first pending entry of each channel that has one."""
 
@@ -72,7 +77,7 @@ class AlignmentCheck:
         if is_ahead or self._others_exit(position):
             link.store.set(_MISALIGNED, "1")
             return True
-        return link.store.check([_MISALIGNED])
+        return was_found_misaligned(link)
 
     def _others_exit(self, position: _Position) -> bool:
         """Return whether this rank is at a step's barrier, and another at the one at exit."""

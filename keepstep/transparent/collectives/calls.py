@@ -127,10 +127,11 @@ class Call:
         self.outputs = self.inputs = []
 
     def signature(self) -> tuple[str, int]:
-        """Return a description and a checksum of what must be equal on all members."""
+        """Return a description, and a checksum of what must be equal on all members or a message's size."""
         name = self.name
-        if name in MESSAGES:  # a receiver's buffer may be larger than the message
-            return "message", 0
+        if name in MESSAGES:
+            size = sum(one.nbytes for one in (*self.input_shapes, *self.output_shapes))
+            return f"{name} of {size} bytes", size
         if "alltoall" in name or "all_to_all" in name:  # sizes differ between members
             return name, 0
         shapes = self.input_shapes if name == "gather" else self.output_shapes

@@ -31,14 +31,19 @@ def group_ranks(key: str) -> Sequence[int]:
     return tuple(map(int, text.split(",")))
 
 
-def message_channel(key: str, source: int, destination: int, tag: object) -> str:
+def message_channel(key: str, source: int, target: int, tag: object) -> str:
     """Return the channel of messages between two global ranks."""
-    return f"{key}/{source}>{destination}/{tag}"
+    return f"{key}/{source}>{target}/{tag}"
 
 
 def is_message_channel(name: str) -> bool:
     """Return whether `name` is the channel of a pair of ranks."""
     return ">" in name
+
+
+def destination(name: str) -> int | None:
+    """Return the receiving rank of a channel of messages, or None for another channel."""
+    return int(name.partition(">")[2].partition("/")[0]) if ">" in name else None
 
 
 def members(name: str) -> Sequence[int]:

@@ -24,6 +24,7 @@ from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.cuda.work import DeviceWork
 from keepstep.trainer.runtime import error_classifier
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.agreement import was_received
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.completion import DeviceWatcher, HostWatcher
 from keepstep.transparent.collectives.link import Link
@@ -111,7 +112,7 @@ class Dispatcher:
             with self._log.lock:
                 stuck = [entry for entry in reversed(entries) if not self._log.retract(entry)]
             if isinstance(error, Exception):
-                self._reject(stuck, error)
+                self._end_unlaunched(stuck, error)
             raise
         finally:
             with self._log.lock:
@@ -134,7 +135,7 @@ class Dispatcher:
                 except Exception as error:
                     if any(entry.completed_at is not None for entry in entries):
                         raise
-                    self._reject(entries, error)
+                    self._end_unlaunched(entries, error)
         except Exception:  # the peers would wait forever
             self.link.session.log(traceback.format_exc())
             self.link.session.terminate("a collective could not be replayed", status=EXIT_PEER_LOST)
@@ -195,11 +196,14 @@ class Dispatcher:
         inner = link.inners.get(entries[0].group)
         if link.is_broken or inner is None:
             return
+        if entries[0].batch is not None or entries[0].call.name in MESSAGES:
+            received = [entry for entry in entries if was_received(self.plan, entry)]
+            self._end_unlaunched([entry for entry in received if entry.completed_at is None], None)
+            entries = [entry for entry in entries if entry not in received]
         launches = [launch for entry in entries if (launch := self._prepare(entry)) is not None]
         if not launches:
             return
         on_device = entries[0].call.device.type == "cuda"
-        recorder = link.recorders.get(entries[0].group)
         try:
             with inner.batch() if on_device and entries[0].batch is not None else contextlib.nullcontext():
                 works = [getattr(inner, one.name)(*one.arguments, **one.options) for one in launches]
@@ -213,10 +217,7 @@ class Dispatcher:
         with self._log.lock:
             link.operations.update(launches)
             self._repeats.update(one for one in launches if one.is_repeat)
-            for one in launches if recorder is not None else ():
-                call = one.entry.call
-                peer = call.template[1] if call.name in MESSAGES else 0
-                one.position = recorder.enter(CODES[call.name], call.output_bytes, peer)  # type: ignore[union-attr]
+            self._record_start(launches)
         if isinstance(works[-1], DeviceWork):  # a batch is one operation
             assert isinstance(link.fabric, NcclFabric)
             self._device = self._device or DeviceWatcher(link.fabric)
@@ -224,6 +225,13 @@ class Dispatcher:
             return
         for one, work in zip(launches, works, strict=True):
             self._host.watch(work, one.name, one.entry.channel.name, functools.partial(self._on_end, [one]))
+
+    def _record_start(self, launches: list[_Launch]) -> None:
+        if (recorder := self.link.recorders.get(launches[0].entry.group)) is not None:
+            for one in launches:
+                call = one.entry.call
+                peer = call.template[1] if call.name in MESSAGES else 0
+                one.position = recorder.enter(CODES[call.name], call.output_bytes, peer)
 
     def _prepare(self, entry: Entry) -> _Launch | None:
         """Return the next attempt at `entry`, with its buffers filled."""
@@ -264,10 +272,10 @@ class Dispatcher:
 
     # ---- completing -----------------------------------------------------------------------------
 
-    def _reject(self, entries: Sequence[Entry], error: Exception) -> None:
-        """Pass an error in the script's arguments to its works."""
-        launches = [_Launch(entry, "", [], {}, Scratch(None, []), False) for entry in entries]
-        self._settle(launches, error)
+    def _end_unlaunched(self, entries: Sequence[Entry], error: Exception | None) -> None:
+        """Complete sends that have arrived already, or entries whose arguments the backend has rejected."""
+        if entries:
+            self._settle([_Launch(entry, "", [], {}, Scratch(None, []), False) for entry in entries], error)
 
     def _on_end(self, launches: list[_Launch], error: Exception | None) -> None:
         link = self.link

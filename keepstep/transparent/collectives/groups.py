@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import functools
+import inspect
 import threading
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -74,8 +75,6 @@ class LoggedGroup(ForwardingGroup):
         on_cpu.device = torch.device("cpu")
         if self.spec.uses_nccl:
             on_cpu.device_ids = getattr(options.get("opts", *arguments[:1]), "device_ids", [])
-            if torch.cuda.is_initialized():
-                torch.cuda.current_stream().synchronize()  # as NCCL's barrier does
         return self.collective("barrier", (on_cpu,), {})
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
@@ -88,6 +87,9 @@ class LoggedGroup(ForwardingGroup):
 
     def set_timeout(self, timeout: timedelta) -> None:
         """Do nothing: hang detection replaces timeouts."""
+
+    def get_group_store(self) -> Any:
+        return c10d._get_process_group_store(self)
 
     def _get_sequence_number_for_group(self) -> int:
         return 0
@@ -188,3 +190,30 @@ def replace_backends(
     )
     c10d._new_process_group_helper = new_process_group  # type: ignore[assignment]
     c10d_compat.install(LoggedGroup)
+
+
+def patch_split_group() -> None:
+    """Make `dist.split_group` create ordinary groups: a communicator's parent does not outlive a failure."""
+    original = c10d.split_group
+    if hasattr(original, "_creates_groups"):
+        return
+
+    @functools.wraps(original)
+    def split_group(parent_pg: Any = None, split_ranks: Any = None, *more: Any, **options: Any) -> Any:
+        parent = parent_pg or dist.group.WORLD
+        if not isinstance(parent, LoggedGroup) or not split_ranks:
+            return original(parent_pg, split_ranks, *more, **options)
+        given = inspect.signature(original).bind(parent, split_ranks, *more, **options).arguments
+        own = next((ranks for ranks in split_ranks if parent.rank() in ranks), None)
+        if own is None:
+            return dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.14" else None
+        return dist.new_group(
+            [parent.spec.ranks[rank] for rank in own],
+            backend=given.get("backend") or dist.get_backend(parent),
+            pg_options=given.get("pg_options"),
+            use_local_synchronization=True,
+            group_desc=given.get("group_desc"),
+        )
+
+    split_group._creates_groups = True  # type: ignore[attr-defined]
+    dist.split_group = c10d.split_group = split_group

@@ -105,8 +105,8 @@ class Issuer:
             return _one_work([self._fake(group, mode, *call) for call in calls])
         if group.spec.key not in self._table.specs:
             raise RuntimeError(f"{name}: the process group was destroyed before the last optimizer step")
-        if name == "barrier" and arguments[0].device_ids:
-            self._use_device(torch.device("cuda", arguments[0].device_ids[0]))
+        if name == "barrier" and group.spec.uses_nccl:
+            self._before_device_barrier(group, arguments[0].device_ids)
         if _is_script_thread():
             return self._pass_through(group, calls, mode, IN_THREAD)
         groups.collectives += len(calls)
@@ -125,9 +125,25 @@ class Issuer:
             return self._pass_through(group, calls, mode, None)
         return self._log_and_launch(group, calls, mode)
 
-    def _use_device(self, device: torch.device) -> None:
-        if self.dispatcher is not None and isinstance(fabric := self.dispatcher.link.fabric, NcclFabric):
-            fabric.device = device
+    def _before_device_barrier(self, group: LoggedGroup, device_ids: list[int]) -> None:
+        """Wait for what NCCL's barrier would: the group's collectives and the current stream."""
+        fabric = None if self.dispatcher is None else self.dispatcher.link.fabric
+        if device_ids and isinstance(fabric, NcclFabric):
+            fabric.device = torch.device("cuda", device_ids[0])
+        if torch.cuda.is_initialized():
+            self.wait_for_device(f"{group.spec.key}/cuda")
+            torch.cuda.current_stream().synchronize()
+
+    def wait_for_device(self, channel: str | None = None) -> None:
+        """Wait for the NCCL entries of one channel or all. No stream knows when their results will arrive."""
+        if not self._log.pending or threading.current_thread() is not threading.main_thread():
+            return
+        with self._log.lock:
+            latest = [one.entries[-1] for one in self._log.channels.values() if one.completed < one.issued]
+            chosen = [one for one in latest if channel in (None, one.channel.name)]
+            works = [one.work for one in chosen if one.work is not None and one.call.device.type == "cuda"]
+        for work in works:
+            work.wait()
 
     # ---- logged ---------------------------------------------------------------------------------
 

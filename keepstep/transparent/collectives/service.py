@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import atexit
+import contextlib
+import functools
 import json
 import os
 import threading
@@ -20,10 +22,16 @@ from keepstep.trainer.distributed.work import BatchWork, DoneWork
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
-from keepstep.transparent.collectives.alignment import AlignmentCheck
+from keepstep.transparent.collectives.alignment import AlignmentCheck, was_found_misaligned
 from keepstep.transparent.collectives.ddp import Reducers
 from keepstep.transparent.collectives.dispatcher import Dispatcher
-from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup, replace_backends
+from keepstep.transparent.collectives.groups import (
+    GroupSpec,
+    GroupTable,
+    LoggedGroup,
+    patch_split_group,
+    replace_backends,
+)
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
 from keepstep.transparent.collectives.link import LINK_ERRORS, Link
 from keepstep.transparent.collectives.log import Log
@@ -58,6 +66,7 @@ class _CompletedWorkRule(Rule):
 def install() -> None:
     """Call before the script can import names from torch.distributed. It has no effect on other groups."""
     objects.install()
+    patch_split_group()
     for kind in (PendingWork, DoneWork, BatchWork):
         register_rule(kind, _CompletedWorkRule())
 
@@ -115,12 +124,28 @@ class Collectives:
             self._is_installed = True
             replace_backends(self.create_group, self._supports)
             self._reducers.install()
+            if self._session.device_type == "cuda":
+                self._extend_synchronize()
             install()
             atexit.register(self._before_exit, os.getpid())
         options = {name: value for name, value in script_options.items() if name != "init_method"}
         if options.get("store") is None:
             options["store"] = self._store
         original(backend, **{**options, "rank": rank, "world_size": self._session.world_size})
+
+    def _extend_synchronize(self) -> None:
+        """Scripts rely on a device synchronization to complete collectives whose works they do not wait for."""
+
+        def extended(original: Callable[..., None]) -> Callable[..., None]:
+            @functools.wraps(original)
+            def synchronize(*arguments: Any, **options: Any) -> None:
+                self._issuer.wait_for_device()
+                original(*arguments, **options)
+
+            return synchronize
+
+        torch.cuda.synchronize = extended(torch.cuda.synchronize)
+        torch.accelerator.synchronize = extended(torch.accelerator.synchronize)
 
     def _supports(self, backends: set[str]) -> bool:
         supported = {"gloo", "nccl"} if self._session.device_type == "cuda" else {"gloo"}
@@ -247,6 +272,10 @@ class Collectives:
 
     def _on_hangup(self, link: Link, host: str) -> bool:
         """A peer's exit is only a failure if this rank still needs it. Returns False to be called again."""
+        if not self._ended.is_set():
+            with contextlib.suppress(*LINK_ERRORS):
+                if was_found_misaligned(link):  # without the barrier at exit, a peer may simply have finished
+                    self._on_misaligned()
         if not self._log.pending and (self._ended.is_set() or self._log.shards is None):
             return False
         link.fail(f"lost the connection to a rank at {host}")
@@ -396,15 +425,19 @@ class Collectives:
             if dispatcher is None or dispatcher.link.is_broken:
                 continue
             try:
-                if not self._alignment.is_misaligned(dispatcher.link):
-                    continue
+                if self._alignment.is_misaligned(dispatcher.link):
+                    self._on_misaligned()
             except LINK_ERRORS:
                 continue  # if the store is lost, a new generation brings another
-            if self._is_replacement:
-                self.on_diverged(WAITS_ALONE)
-            elif self._issuer.agreement is None or not self._issuer.agreement.has_replacements:
-                self.misaligned, self._issuer.counts_unlogged = True, False
-                self._ended.set()
+
+    def _on_misaligned(self) -> None:
+        """During a replay, the likely cause is the replacement. Releasing the barrier would mismatch collectives."""
+        agreement = self._issuer.agreement
+        if self._is_replacement:
+            self.on_diverged(WAITS_ALONE)
+        elif agreement is None or not agreement.has_replacements:
+            self.misaligned, self._issuer.counts_unlogged = True, False
+            self._ended.set()
 
     def close(self) -> None:
         """Stop the background threads, which must not wake up while the interpreter exits."""

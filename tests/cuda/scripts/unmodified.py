@@ -18,6 +18,7 @@ dist.init_process_group("nccl", device_id=device)
 torch.cuda.set_device(device)
 side = dist.new_group(backend="gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
+pair = dist.split_group(split_ranks=[[0, 1], list(range(2, size))])
 if hardware.uses_stub():
     control.configure(collective_ms=3, copy_ms=1)  # so that a missing wait reads stale data
 
@@ -46,14 +47,20 @@ for step in range(int(sys.argv[1])):
     dist.all_gather_into_tensor(losses := torch.empty(size, device=device), own)
     dist.reduce_scatter_tensor(part := torch.empty(1, device=device), losses * rank)
     neighbor = torch.empty(1, device=device)
-    ring = [dist.P2POp(dist.isend, own, (rank + 1) % size), dist.P2POp(dist.irecv, neighbor, (rank - 1) % size)]
+    ring = [
+        dist.P2POp(dist.isend, own, (rank + 1) % size),
+        dist.P2POp(dist.irecv, neighbor, (rank - 1) % size),
+    ]
     for work in dist.batch_isend_irecv(ring):
         work.wait()
     dist.all_reduce(through_gloo := own.clone(), dist.ReduceOp.MAX, group=side)
+    dist.all_reduce(forgotten := own.clone(), group=pair, async_op=True)
+    torch.cuda.synchronize()
+    total = forgotten.item()
     dist.all_gather_object(steps := [None] * size, step)
     dist.barrier()
     mark("communicated")
-    history.append((torch.cat([losses, part, neighbor, through_gloo]).tolist(), steps))
+    history.append((torch.cat([losses, part, neighbor, through_gloo]).tolist(), total, steps))
 
 with open(f"history-{rank}.txt", "w") as file:
     file.write(f"{history}\n{dist.get_backend()} {dist.get_backend(side)}\n")

@@ -29,7 +29,9 @@ for block in blocks:
 if LAYOUT == "hsdp":
     fully_shard(model, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
-data = torch.Generator().manual_seed(dist.get_rank() if LAYOUT == "hsdp" else mesh["replicate"].get_local_rank())
+data = torch.Generator().manual_seed(
+    dist.get_rank() if LAYOUT == "hsdp" else mesh["replicate"].get_local_rank()
+)
 
 
 def loss_of_next_batch():

@@ -1,5 +1,6 @@
 """A healthy job that cannot be protected: threads communicate, and the ranks take different numbers of steps."""
 
+import os
 import threading
 
 import torch
@@ -29,7 +30,9 @@ def communicate():
 
 
 compressed, joining = (DistributedDataParallel(nn.Linear(32, 32)) for _ in range(2))
-compressed.register_comm_hook(powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook)
+compressed.register_comm_hook(
+    powerSGD_hook.PowerSGDState(None, start_powerSGD_iter=2), powerSGD_hook.powerSGD_hook
+)
 optimizer = torch.optim.SGD([*compressed.parameters(), *joining.parameters()], lr=0.1)
 train(compressed, 4)
 
@@ -45,8 +48,23 @@ if rank == 0:
 else:
     dist.send(torch.ones(1), dst=0)
 
+
+@torch.compile(backend="aot_eager", fullgraph=True)
+def mean_of_ranks(value):
+    total = value.clone()
+    dist.all_reduce(total)
+    return total / size
+
+
+seen.append(mean_of_ranks(torch.randn(2)).tolist())
+
 with joining.join(divide_by_initial_world_size=False):
     train(joining, 2 + 2 * rank)
+
+dist.destroy_process_group()
+dist.init_process_group("gloo", f"file://{os.path.abspath('rendezvous')}", rank=rank, world_size=size)
+dist.all_gather_object(ranks := [None] * size, rank)
+seen.append(ranks)
 
 with open(f"seen-{rank}.txt", "w") as file:
     file.write(f"{seen}\n")

@@ -77,6 +77,20 @@ def test_other_collectives_are_repeated_from_their_original_inputs(make_cluster)
     cluster.commit()
 
 
+def test_message_that_the_survivor_has_received_is_not_sent_again(make_cluster):
+    cluster = make_cluster("aa")
+    receiver = cluster.ranks[1].world
+    works = [receiver.recv([output], 0, 0) for output in (first := torch.empty(1), torch.empty(1))]
+    cluster.ranks[0].world.send([torch.ones(1)], 1, 0).wait(LIMIT)
+    works[0].wait(LIMIT)
+    cluster.replace(0)
+    sender = cluster.ranks[0].world
+    sender.send([torch.zeros(5)], 1, 0).wait(LIMIT)
+    assert first.item() == 1
+    with pytest.raises(RuntimeError, match="send of 20 bytes, but the other ranks ran recv of 4 bytes"):
+        sender.send([torch.zeros(5)], 1, 0)
+
+
 def test_group_created_in_the_segment_connects_when_the_replacement_creates_it(make_cluster):
     def segment(rank):
         first = summed(rank.world, 1)
