@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import torch
 
+from keepstep.transparent.tensors import retention, slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 from tests.support import tensor_scripts as scripts
-from tests.support.tensor_ranks import LARGE, SMALL, Job, assert_recovers
+from tests.support.tensor_ranks import LARGE, Job, assert_recovers, stop_ranks
+
+
+WIDTH = 64
 
 
 def recover_every_script() -> None:
+    assert_recovers(scripts.StepsTogether, WIDTH, "cuda")
+    retention.ALWAYS_COPIED_BYTES = slots.SPARE_INLINE_BYTES = 0  # treat a small model like a large one
     for script in scripts.EXACT:
-        for width in (SMALL, LARGE):
-            print(script.__name__, width)
-            assert_recovers(script, width, "cuda")
+        print(script.__name__)
+        assert_recovers(script, WIDTH, "cuda")
+        stop_ranks()
 
 
 def test_scripts_recover(lane: Lane) -> None:

@@ -7,6 +7,7 @@ loopback TCP. The ranks compute equal gradients, so they need no collectives.
 from __future__ import annotations
 
 import contextlib
+import gc
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -115,6 +116,16 @@ class Snapshot:
     problems: tuple[Problem, ...]
 
 
+_started: list[tensors.TensorState] = []
+
+
+def stop_ranks() -> None:
+    """Free all ranks. Their tensors could otherwise be found as backups by a later job."""
+    while _started:
+        _started.pop().stop()
+    gc.collect()
+
+
 class Rank:
     """A script and its `TensorState`."""
 
@@ -123,6 +134,7 @@ class Rank:
         self._created = optimizers._Created()
         self.session = _session(rank, store)
         self.tensors = tensors.TensorState(self.session)
+        _started.append(self.tensors)
         with self.running():
             self.script = script()
         self.snapshot: Snapshot

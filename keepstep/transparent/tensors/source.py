@@ -107,6 +107,14 @@ class Source:
                 self._server.withdraw(self._offered[0])
             self._offered = None
 
+    def close(self) -> None:
+        """Stop listening. Do not hold the lock, which the server's threads may be waiting for."""
+        with self._lock:
+            self.close_step()
+            server, self._server = self._server, None
+        if server is not None:
+            server.close()
+
     def _on_note(self, key: str, number: int | None) -> None:
         """Handle a target's note on a server thread. An OSError rejects it."""
         with self._lock:

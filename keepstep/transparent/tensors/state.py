@@ -185,10 +185,9 @@ class TensorState:
 
     def stop(self) -> None:
         """Let go of all tensors, because protection is off for good."""
-        holdings = self._holdings
-        with holdings.lock:
-            self._source.close_step()
-            holdings.release()
+        self._source.close()
+        with self._holdings.lock:
+            self._holdings.release()
             self._capture = self._update = self._restore = self._capturer.layout = None
 
     @_never_raises

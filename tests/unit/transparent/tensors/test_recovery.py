@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import weakref
 
@@ -69,7 +68,6 @@ def test_write_during_the_transfer_leads_to_a_new_offer():
 
 
 def test_first_overwrite_without_a_backup_is_an_error():
-    gc.collect()  # the models of other tests would serve as backups
     job = Job(Script, LARGE)
     job.train(3)
     for rank in job.ranks:
