@@ -80,7 +80,8 @@ def test_other_collectives_are_repeated_from_their_original_inputs(make_cluster)
 def test_message_that_the_survivor_has_received_is_not_sent_again(make_cluster):
     cluster = make_cluster("aa")
     receiver = cluster.ranks[1].world
-    works = [receiver.recv([output], 0, 0) for output in (first := torch.empty(1), torch.empty(1))]
+    first = torch.empty(1)
+    works = [receiver.recv([output], 0, 0) for output in (first, torch.empty(1))]
     cluster.ranks[0].world.send([torch.ones(1)], 1, 0).wait(LIMIT)
     works[0].wait(LIMIT)
     cluster.replace(0)
