@@ -81,11 +81,12 @@ class Census:
 
     def after_capture(self) -> None:
         """Take the baseline, or confirm that the snapshot holds what was adopted. Then report."""
-        if self._inventory is None and not self._failure:
-            self._take_baseline()
-        elif self._unconfirmed or self._heap.abandoned:
+        if self._inventory is not None:
             with self._guarded():
-                self._confirm()
+                self._inventory.watch_released()
+                self._confirm(self._inventory)
+        elif not self._failure:
+            self._take_baseline()
         self.passed = self._compared and not self._failure
         verdict = self.passed, self._failure
         if verdict != self._reported and (self.passed or self._failure):
@@ -137,7 +138,6 @@ class Census:
     def _compare_all(self, inventory: Inventory, step: int, *, first_holder: int) -> None:
         changes = [change for watch in inventory.watches for change in inventory.compare(watch)]
         self._adopt_late(changes, first_holder=first_holder)
-        inventory.watch_released()
         self._compared, self._complete_step = True, step
 
     def _compare_slice(self, inventory: Inventory) -> list[Change]:
@@ -149,9 +149,7 @@ class Census:
         for _ in watches:
             if now_s >= end_s:
                 break
-            if self._cursor >= len(watches):
-                self._cursor = 0
-                inventory.watch_released()
+            self._cursor %= len(watches)
             changes += inventory.compare(watches[self._cursor])
             self._cursor += 1
             now_s = time.perf_counter()
@@ -181,11 +179,11 @@ class Census:
             if change.obj is not ABSENT:
                 self._unconfirmed.append(change)
 
-    def _confirm(self) -> None:
+    def _confirm(self, inventory: Inventory) -> None:
         """A snapshot only names some objects, such as an `lru_cache`, so adopting one does not cover its contents."""
         changes, self._unconfirmed = self._unconfirmed, []
         for (module, name), reason in self._heap.abandoned.items():
             self._fail(f"{module}.{name} changes, but cannot be captured: {reason}. {FIX}")
         for change in changes:
-            if self._inventory is not None and self._inventory.leads_to(change.variable, change.obj):
+            if inventory.leads_to(change.variable, change.obj):
                 self._fail(f"{change.variable} changes inside an object that a snapshot cannot enter. {FIX}")

@@ -5,11 +5,11 @@ import textwrap
 import types
 
 import pytest
-import torch
 
 from keepstep.transparent import census as package
 from keepstep.transparent.census import Census, inventory, service
 from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.snapshot.modules import UserModules
 
 
 class InlineStorages:
@@ -20,7 +20,7 @@ class InlineStorages:
         return False
 
     def describe(self, storage, tensor):
-        return bytes(storage) if isinstance(storage, torch.UntypedStorage) else storage.tobytes()
+        return bytes(storage)
 
 
 class Rank:
@@ -31,7 +31,8 @@ class Rank:
         self._modules = {}
         monkeypatch.setattr(inventory, "sys", types.SimpleNamespace(modules=self._modules))
         monkeypatch.setattr(service, "SLICE_S", 1.0)
-        self.heap = Heap(InlineStorages(), isolated=True)
+        monkeypatch.setattr(UserModules, "current", lambda self: {})  # the test modules are not the subject
+        self.heap = Heap(InlineStorages())
         self.reports = []
         self.census = Census(self.heap, lambda *verdict: self.reports.append(verdict))
         self.held = []
