@@ -49,7 +49,8 @@ def pack_segments(
 ) -> tuple[Manifest, list[memoryview]]:
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
     index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
-    buffers = [memoryview(data) for data in (index, codec.encode(welcome), *records)]
+    parts = (index, codec.encode(welcome), *records)
+    buffers = [memoryview(bytearray(part)) for part in parts]  # the server takes the address of writable ones only
     buffers += [output for call in calls for output in call.outputs]
     specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
     return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers

@@ -36,5 +36,4 @@ with open(f"losses{rank}.txt", "w") as log:
         print(step, loss.item(), file=log)
         if step == 3:
             counting.evaluate()
-        if rank == 0:
-            torch.save(model.state_dict(), f"model{step % 8}.pt")
+        torch.save(model.state_dict(), f"model{rank}-{step % 8}.pt")

@@ -76,6 +76,10 @@ STATEFUL = {
     ),
     "function attribute": ("def state(): pass", "state.calls = 1"),
     "default argument": ("def state(seen=[]): seen.append(1)", "state()"),
+    "cached singleton": (
+        "import functools, random; state = functools.cache(lambda: random.Random(0)); state()",
+        "state().random()",
+    ),
     "count": ("import itertools; state = itertools.count()", "next(state)"),
     "iterator": ("state = iter(range(9))", "next(state)"),
     "generator": ("state = (n for n in range(9))", "next(state)"),
@@ -159,10 +163,7 @@ def test_late_changes_and_late_imports_are_found(rank):
 
 UNCOPYABLE = {
     "native object": ("import hashlib; state = None", "state = hashlib.md5()"),
-    "cached singleton": (
-        "import functools, random; state = functools.cache(lambda: random.Random(0)); state()",
-        "state().random()",
-    ),
+    "context variable": ("import contextvars; state = contextvars.ContextVar('n')", "state.set(1)"),
 }
 
 
