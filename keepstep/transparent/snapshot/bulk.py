@@ -28,7 +28,8 @@ from keepstep.transparent.snapshot.pools import (
 LARGE = 1024
 _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _MAX_FLAT_DEPTH = 4
-_FULL_CHECKS = 2
+#: A new pool is checked whole by this many captures.
+FULL_CHECKS = 2
 _CHECKED_BYTES_PER_CAPTURE = 48 << 10
 # Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
 _MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20
@@ -128,7 +129,7 @@ class Bulk:
             pool = record_pool(items, self.reducer).encode(self._keep_bytes)
         except Exception:  # any item that cannot be pooled is reported when it is walked
             return None
-        pool.checks = _FULL_CHECKS
+        pool.checks = FULL_CHECKS
         return Column(items, pool)
 
     def single(self, obj: object, content: Content, reducer: Reducer | None = None) -> Pool:
@@ -136,7 +137,7 @@ class Bulk:
         key = id(obj)
         if not self.holds(obj) or key in self.exact:
             pool = Pool(content, [obj], 1, reducer).encode(self._keep_bytes)
-            pool.checks = _FULL_CHECKS
+            pool.checks = FULL_CHECKS
             self.tracked[key] = Tracked([Column(pool.items, pool)])
             if content is Content.SEALED and self.reducer is None:
                 self.exact.add(key)

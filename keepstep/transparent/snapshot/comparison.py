@@ -52,11 +52,11 @@ def alike(a: Node, b: Node) -> bool:
     )
 
 
-def pairs(left: Image, right: Image, *, skip: Collection[str] = ()) -> Iterator[Pair]:
+def pairs(left: Image, right: Image, *, skip: Callable[[Node], bool] = lambda _: False) -> Iterator[Pair]:
     """Yield the pairs of nodes, shortest path first and adopted globals last. Members of sets have no path.
 
     Args:
-        skip: Kinds whose children are not matched.
+        skip: Tells the nodes whose children are not matched.
     """
     queue = deque([Pair(left.header.root, right.header.root, None, None, False)])
     later: list[Pair] = []
@@ -70,7 +70,7 @@ def pairs(left: Image, right: Image, *, skip: Collection[str] = ()) -> Iterator[
         seen.add((pair.left, pair.right))
         yield pair
         ours, theirs = left.table[pair.left], right.table[pair.right]
-        if not alike(ours, theirs) or ours.kind in skip:
+        if not alike(ours, theirs) or skip(ours):
             continue
         others = edges(theirs, right.table)
         for label, child in edges(ours, left.table).items():
@@ -167,7 +167,7 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
 
     Args:
         after_restore: `b` is the result of restoring `a`. Ignore what is not the heap's to restore: the
-            contents of storages, the state that rules keep, and modules that only `b` has imported.
+            contents of storages, the state of native objects, and modules that only `b` has imported.
     """
     found: list[Difference] = []
     partners: dict[int, int] = {}
@@ -179,16 +179,14 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
         path = format_path(list(zip(nodes, labels, strict=False)))
         found.append(Difference(path, nodes[-1].kind, left, right, tuple(node.name for node in nodes)))
 
-    for pair in pairs(a, b, skip=("rule",) if after_restore else ()):
+    for pair in pairs(a, b, skip=lambda node: after_restore and _is_opaque(node)):
         ours, theirs = a.table[pair.left], b.table[pair.right]
-        if "unread" in (ours.name, theirs.name) or (after_restore and "rule" in (ours.kind, theirs.kind)):
+        if "unread" in (ours.name, theirs.name) or (
+            after_restore and (_is_opaque(ours) or theirs.kind == "rule")
+        ):
             continue
         if not alike(ours, theirs):
             report(pair, None, f"<{ours.name}>", f"<{theirs.name}>")
-        elif after_restore and (
-            ours.kind == "storage" or (ours.kind == "array" and ours.meta[0] == "stored")
-        ):
-            continue
         elif ours.kind != theirs.kind or pack(_essence(ours)) != pack(_essence(theirs)):
             report(pair, None, _essence(ours), _essence(theirs))
         elif _is_mutable(ours) and partners.setdefault(pair.left, pair.right) != pair.right:
@@ -202,6 +200,13 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
 def differences(a: Image, b: Image) -> list[str]:
     """Return the paths at which two images differ."""
     return list(dict.fromkeys(difference.path for difference in compare(a, b)))
+
+
+def _is_opaque(node: Node) -> bool:
+    """Return whether other code restores the node's state, and may hold it in another form."""
+    if node.kind == "reduced":
+        return not node.name.startswith(("iterator", "builtins.", "itertools.", "numpy.random."))
+    return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
 
 
 def _essence(node: Node) -> object:

@@ -14,7 +14,7 @@ from keepstep.transparent.snapshot.kinds import arrays, containers, functions, n
 from keepstep.transparent.snapshot.kinds.base import Kind, Marker, Scope
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import type_name
-from keepstep.transparent.snapshot.pools import Pool, UnpoolableError
+from keepstep.transparent.snapshot.pools import Content, Pool, UnpoolableError
 from keepstep.transparent.snapshot.rules import rule_for
 
 _BOX = containers.Box()
@@ -45,7 +45,7 @@ KINDS: dict[str, Kind] = {
     "variables": namespaces.Variables(),
     "weak": native.WeakReferences(),
 }
-_MEMBERS, _FROZEN = native.Members(), native.Frozen()
+_MEMBERS, _FROZEN, _SEALED = native.Members(), native.Pickled(Content.FROZEN), native.Pickled(Content.SEALED)
 _ELSEWHERE = native.Problems(
     "has state in another process or thread",
     "Load data with a DataLoader, and wait for other work to finish before optimizer.step().",
@@ -80,8 +80,11 @@ _IMMUTABLE = _names(
     """datasets.table.Table pyarrow.lib.Array pyarrow.lib.Buffer pyarrow.lib.ChunkedArray pyarrow.lib.DataType
     pyarrow.lib.Field pyarrow.lib.RecordBatch pyarrow.lib.Scalar pyarrow.lib.Schema pyarrow.lib.Table"""
 )
+_MOSTLY_CONSTANT = _names(
+    "pandas._libs.internals.BlockManager pandas.core.internals pandas.Index pandas.core.indexes.base.Index"
+)
 # Python classes that wrap C state, and know how to pickle it.
-_PICKLED = _names("PIL.Image.Image torch.distributed.distributed_c10d.ReduceOp")
+_PICKLED = _names("PIL.Image.Image")
 # Machinery that each process builds for itself. None of it holds state that a training step changes.
 _PROCESS_LOCAL = _names(
     """keepstep builtins.PyCapsule builtins.property _abc _ctypes.CFuncPtr ctypes.CDLL _contextvars.Token
@@ -129,6 +132,8 @@ def kind_of(cls: Any) -> Kind:
         return KINDS["value"]
     if derives_from(*_IMMUTABLE):
         return _FROZEN
+    if derives_from(*_MOSTLY_CONSTANT):
+        return _SEALED
     if derives_from(*_PICKLED) or "ReduceOp" in names[0]:
         return KINDS["reduced"]
     if derives_from(*_PROCESS_LOCAL) and not derives_from(*_SCRIPT_STATE):

@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot.bulk import LARGE, Column, Tracked
+from keepstep.transparent.snapshot.bulk import FULL_CHECKS, LARGE, Column, Tracked
 from keepstep.transparent.snapshot.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
@@ -153,6 +153,8 @@ class Pooled(Kind):
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Pool:
         if existing is not None:
+            if restore.image.header.number >= node.born + FULL_CHECKS:
+                existing.checks = 0  # the captured process has made them
             return existing
         _, content, step, digests = node.meta
         pages = [restore.image.data[digest] for digest in digests]
@@ -160,11 +162,12 @@ class Pooled(Kind):
         pool = Pool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
         pool.chunks = [Chunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)]
         pool.rebase()
+        pool.checks = FULL_CHECKS
         return pool
 
 
 class Single(Kind):
-    """A long text or a native object that is the only item of a pool."""
+    """A long text or a native object that is the only item of a pool. `meta` is whether it keeps changing."""
 
     def describe(self, obj: Any, capture: Capture) -> Description:
         if is_inline(obj):
@@ -174,13 +177,16 @@ class Single(Kind):
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
         pool = restore.value(node.children[0])
         restore.bulk.tracked[id(pool.items[0])] = Tracked([Column(pool.items, pool)])
+        if node.meta:
+            restore.bulk.exact.add(id(pool.items[0]))
         return pool.items[0]
 
 
 def describe_single(obj: object, content: Content, capture: Capture) -> Description:
     """Describe an object by its pickle."""
     validity = Validity.PINNED if content is Content.FROZEN else Validity.CAPTURE
-    return Description("single", type(obj).__name__, None, [capture.bulk.single(obj, content)], validity)
+    pool = capture.bulk.single(obj, content)
+    return Description("single", type(obj).__name__, id(obj) in capture.bulk.exact, [pool], validity)
 
 
 class Markers(Kind):

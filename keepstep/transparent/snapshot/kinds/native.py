@@ -12,7 +12,7 @@ import gc
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from types import MappingProxyType, ModuleType
+from types import MappingProxyType, MethodDescriptorType, ModuleType, WrapperDescriptorType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -45,6 +45,15 @@ def _dict_view(mapping: dict[Any, Any], name: str) -> Any:
 
 def _read_only(mapping: Any) -> Any:
     return MappingProxyType(mapping)
+
+
+def _bind(owner: Any, name: str) -> Any:
+    """Return a method that is defined in C, even if the instance or a subclass has replaced it."""
+    for base in type(owner).__mro__:
+        method = namespace_of(base).get(name)
+        if type(method) in (MethodDescriptorType, WrapperDescriptorType) and not isinstance(owner, type):
+            return method.__get__(owner)
+    return getattr(owner, name)
 
 
 def _reduce(obj: Any) -> Any:
@@ -124,6 +133,8 @@ class Reduced(Kind):
         function, arguments, state, items, pairs = (*parts, None, None, None)[:5]
         if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11")):
             return process_local(obj, arguments[1])
+        if function is getattr and name.startswith("builtins."):
+            function = _bind
         if (_is_bulky(arguments) or _is_bulky(state)) and not hasattr(type(obj), "__next__"):
             return describe_single(obj, Content.SEALED, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
@@ -191,11 +202,14 @@ class Values(Kind):
         return loads(node.meta)
 
 
-class Frozen(Kind):
-    """An immutable object that may be large, such as an Arrow table."""
+class Pickled(Kind):
+    """An object that may be large and is only handled whole, such as an Arrow table or the data of a DataFrame."""
+
+    def __init__(self, content: Content) -> None:
+        self._content = content
 
     def describe(self, obj: Any, capture: Capture) -> Description:
-        return describe_single(obj, Content.FROZEN, capture)
+        return describe_single(obj, self._content, capture)
 
 
 class Members(Kind):
