@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -155,7 +156,8 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
     }
     env.setdefault("OMP_NUM_THREADS", "1")  # as torchrun does: ranks share the cores
     # Iteration order of string sets depends on hashes, and a replacement must match its predecessor.
-    env.setdefault("PYTHONHASHSEED", "0")
+    if env.setdefault("PYTHONHASHSEED", "0") in ("random", ""):
+        env["PYTHONHASHSEED"] = str(zlib.crc32(spec.job.encode()))
     env.update(spec.env)
     return env
 

@@ -112,7 +112,10 @@ _pending: _PendingRank | None = None
 
 
 class _GuardedEnviron(os._Environ):
-    """Replaces the class of `os.environ`, so that `os.getenv` and existing references are covered too."""
+    """Replaces the class of `os.environ`, so that `os.getenv` and existing references are covered too.
+
+    A read that waits for the rank restores the original class, so it cannot use `super()` afterwards.
+    """
 
     def __getitem__(self, name: str) -> str:
         if name in RANK_VARIABLES and _pending is not None and _pending.final is None:
@@ -120,7 +123,7 @@ class _GuardedEnviron(os._Environ):
                 _pending.before_read(name)
             elif name == "LOCAL_RANK":  # Keepstep is selecting its device
                 _pending.keep_local_rank = True
-        return str(super().__getitem__(name))
+        return str(os._Environ.__getitem__(self, name))
 
     def __setitem__(self, name: str, value: str) -> None:
         if name == "CUDA_VISIBLE_DEVICES" and _pending is not None:
@@ -139,7 +142,7 @@ class _GuardedEnviron(os._Environ):
             if _is_library(_caller()):
                 return (name for name in super().__iter__() if name not in RANK_VARIABLES)
             _pending.before_read("RANK")
-        return super().__iter__()
+        return os._Environ.__iter__(self)
 
 
 def _caller() -> FrameType:
