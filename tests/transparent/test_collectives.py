@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 def test_collectives_anywhere_survive_kills(tmp_path: Path) -> None:
     kills = [
-        Kill(1, ranks=(0,), at="decided"),  # DDP has yet to rebuild its buckets
-        Kill(4, ranks=(1,), at="messages"),
-        Kill(7, ranks=(0, 2), at="late group"),
-        Kill(10, ranks=(2,), at="reduced"),
-        Kill(13, ranks=(0,), at="destroyed"),
+        Kill(2, ranks=(0,), at="decided"),  # the static graph has yet to rebuild its buckets
+        Kill(5, ranks=(1,), at="messages"),
+        Kill(8, ranks=(0, 2), at="late group"),
+        Kill(11, ranks=(2,), at="reduced"),
+        Kill(14, ranks=(0,), at="destroyed"),
     ]
-    check(tmp_path, Job("collectives.py", ["13"], ranks=3, spares=2, baseline="torchrun"), kills)
+    check(tmp_path, Job("collectives.py", ["14"], ranks=3, spares=2, baseline="torchrun"), kills)
 
 
 @pytest.mark.parametrize("layout", ["hsdp", "tp"])

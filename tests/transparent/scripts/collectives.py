@@ -3,6 +3,7 @@
 import sys
 import time
 import uuid
+import warnings
 import zlib
 from datetime import timedelta
 
@@ -16,6 +17,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 STEPS = int(sys.argv[1])
 checksum = 0
+warnings.simplefilter("ignore", FutureWarning)  # older versions of PyTorch lack the new names
 
 
 def note(*values):
