@@ -16,8 +16,9 @@ from typing import Any
 
 from keepstep.transparent.sandbox.patches import Handler, Patches
 from keepstep.transparent.sandbox.shadow import Entry
-from keepstep.transparent.sandbox.view import View
+from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
 
+_READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
 _OPENER_POSITIONS = {"open": 6, "FileIO": 2}  # after the first argument
 
 
@@ -51,7 +52,10 @@ class FileApi:
         handlers |= dict.fromkeys(("chmod", "chown", "utime", "setxattr", "removexattr"), self._metadata)
         handlers["lchown"] = functools.partial(self._metadata, follow=False)
         for name, handler in handlers.items():
-            patches.function(os, name, functools.partial(_with_path, handler))
+            handler = functools.partial(_with_path, handler)
+            patches.function(
+                os, name, functools.partial(self._unless_library, handler) if name in _READS else handler
+            )
         for name, handler in (("rename", self._rename), ("replace", self._rename), ("link", self._link)):
             patches.function(os, name, functools.partial(self._with_two_paths, handler))
         patches.function(os, "symlink", self._symlink)
@@ -61,6 +65,16 @@ class FileApi:
         patches.function(io, "FileIO", self._open)
         patches.function(tempfile, "mkdtemp", self._mkdtemp)
         patches.function(tempfile, "_sanitize_params", self._temporary_place)
+
+    def _unless_library(self, handler: Handler, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        """Imports look up tens of thousands of installed files, which need no translation."""
+        path = args[0] if args else None
+        is_parent = (
+            original.__name__ == "lstat" and isinstance(path, str) and path in self._view.library_parents
+        )
+        if is_parent or self._view.is_unchanged_library(path):
+            return original(*args, **kwargs)
+        return handler(original, *args, **kwargs)
 
     def _find(self, path: Any, options: dict[str, Any], follow: bool = True) -> Entry:
         follow = follow and options.get("follow_symlinks", True)
@@ -76,6 +90,8 @@ class FileApi:
         return opened
 
     def _os_open(self, original: Any, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:
+        if not flags & WRITE_FLAGS and self._view.is_unchanged_library(path):
+            return original(path, flags, mode)
         follow = not flags & os.O_NOFOLLOW and not (flags & os.O_CREAT and flags & os.O_EXCL)
         return original(self._view.for_open(self._find(path, options, follow), flags), flags, mode)
 

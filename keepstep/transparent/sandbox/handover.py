@@ -6,7 +6,7 @@ import contextlib
 import fcntl
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.memory_maps import Map
@@ -73,19 +73,19 @@ class Handover:
         elif stat.S_ISREG(mode) and paths.status(real) is None:
             paths.copy_file(entry.location, real)
 
-    def finish(self, *, create: bool) -> list[str]:
+    def finish(self, expected: Collection[str]) -> list[str]:
         """Point the descriptors and maps at the real files, and return warnings.
 
         Args:
-            create: Whether to create missing files. On the lost rank's host, a file is missing because its
-                name is unique to this process. The descriptor then keeps the sandbox's file.
+            expected: The files to create if they are missing, as on another node. Any other missing file has a
+                name that is unique to this process, and its descriptor keeps the sandbox's version.
         """
         warnings = []
         os.makedirs(self._directory, exist_ok=True)
         os.chdir(self._directory)
         for descriptor, path, found in self._descriptors:
             try:
-                _reopen(descriptor, path, found, create=create)
+                _reopen(descriptor, path, found, create=path in expected)
             except FileNotFoundError:
                 pass
             except OSError as error:

@@ -9,9 +9,11 @@ import itertools
 import json
 import os
 import socket
+import stat
 import sys
 import time
 import zlib
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,7 +22,7 @@ from keepstep.transparent.sandbox.patches import Patches
 
 MAX_SCANNED_ENTRIES = 2000
 _MAX_ENTRIES_PER_DIRECTORY = 200
-_MAX_DIRECTORIES_MADE = 100
+_MAX_RECORDED_PATHS = 100
 _CLOCK_REALTIME_COARSE = 5  # the clock of file timestamps
 _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
@@ -34,7 +36,8 @@ class History:
         first_commit_ns: When it reached its first commit point, if that is known.
         preceding: The `path_key` of files that existed then. One that the job replaces looks new otherwise.
         directories: Those that the rank created, or made sure of, before that commit point.
-        host: The rank's host name.
+        host: Its `host_identity`.
+        written: The files that it had open for writing at that commit point.
     """
 
     started_ns: int
@@ -42,16 +45,19 @@ class History:
     preceding: frozenset[int] = frozenset()
     directories: tuple[str, ...] = ()
     host: str = ""
+    written: tuple[str, ...] = ()
 
     def encode(self) -> bytes:
         fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
-        return json.dumps(fields, separators=(",", ":")).encode()
+        return json.dumps([*fields, self.written], separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> History:
         """Raises ValueError."""
-        started_ns, first_commit_ns, preceding, directories, host = json.loads(data)
-        return cls(started_ns, first_commit_ns, frozenset(preceding), tuple(directories), host)
+        started_ns, first_commit_ns, preceding, directories, host, written = json.loads(data)
+        return cls(
+            started_ns, first_commit_ns, frozenset(preceding), tuple(directories), host, tuple(written)
+        )
 
     def publish(self) -> None:
         """Leave a copy for this node's spares, which need it before they have a rank."""
@@ -78,14 +84,14 @@ class Recorder:
 
     def __init__(self) -> None:
         started_ns = _process_start_ns()
-        self._history = History(started_ns, None, _scan(started_ns), (), socket.gethostname())
+        self._history = History(started_ns, None, _scan(started_ns), (), host_identity())
         self._history.publish()
         self._directories: dict[str, None] = {}
         self._patches = Patches()
         self._patches.function(os, "mkdir", self._mkdir)
 
     def _mkdir(self, original: Any, path: Any, *args: Any, **kwargs: Any) -> None:
-        if len(self._directories) < _MAX_DIRECTORIES_MADE and kwargs.get("dir_fd") is None:
+        if len(self._directories) < _MAX_RECORDED_PATHS and kwargs.get("dir_fd") is None:
             with contextlib.suppress(OSError, TypeError):
                 self._directories[os.path.abspath(os.fsdecode(path))] = None
         original(path, *args, **kwargs)
@@ -97,6 +103,7 @@ class Recorder:
             self._history,
             first_commit_ns=time.clock_gettime_ns(_CLOCK_REALTIME_COARSE),
             directories=tuple(filter(os.path.isdir, self._directories)),
+            written=tuple(itertools.islice(_open_for_writing(), _MAX_RECORDED_PATHS)),
         )
         history.publish()
         return history
@@ -105,6 +112,19 @@ class Recorder:
 def path_key(path: str) -> int:
     """Return a short key for a canonical path."""
     return zlib.crc32(os.fsencode(path))
+
+
+def host_identity() -> str:
+    """Return a name that differs between machines, and between containers with the same host name."""
+    return f"{socket.gethostname()} {kernel.birth_time_ns('/')}"
+
+
+def _open_for_writing() -> Iterator[str]:
+    for descriptor in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # closed meanwhile
+            link = f"/proc/self/fd/{descriptor}"
+            if os.lstat(link).st_mode & stat.S_IWUSR and os.path.isfile(path := os.readlink(link)):
+                yield path
 
 
 def _published_path() -> str | None:

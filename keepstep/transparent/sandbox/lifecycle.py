@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import sys
 from collections.abc import Callable
 
@@ -13,7 +12,7 @@ from keepstep.transparent.sandbox import kernel, native, overlay
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
-from keepstep.transparent.sandbox.history import History, Recorder
+from keepstep.transparent.sandbox.history import History, Recorder, host_identity
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.places import Places
@@ -67,12 +66,11 @@ class _Sandbox:
         if self._children is not None:
             self._children.close()
         history = view.hiding.history
-        moved = history.host not in ("", socket.gethostname())
-        if moved:  # the rank's directories may have been on its local disk
+        if history.host != host_identity():  # the rank's directories may have been on its local disk
             for folder in history.directories:
                 with contextlib.suppress(OSError):
                     os.makedirs(folder, exist_ok=True)
-        warnings = handover.finish(create=moved)
+        warnings = handover.finish(history.written)
         self._private_maps.share()
         view.places.release()
         return warnings

@@ -9,6 +9,8 @@ from __future__ import annotations
 import errno
 import os
 import stat
+import sys
+from pathlib import PurePath
 
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
@@ -28,6 +30,13 @@ class View:
     def __init__(self, places: Places, overlay: Overlay | None, history: History) -> None:
         self.places, self.overlay = places, overlay
         self.shadow = Shadow(f"{places.data}/files")
+        installed = [folder for folder in sys.path if folder.endswith("-packages")]
+        folders = (os.path.dirname(os.__file__), *installed)
+        self._libraries = {f"{folder}/": self.shadow.root + os.path.realpath(folder) for folder in folders}
+        #: The directories that lead to the installed modules.
+        self.library_parents = {
+            str(parent) for folder in folders for parent in PurePath(folder, "any").parents
+        }
         self._caches = places.caches()
         self._shared_caches = {folder for folder in self._caches if paths.is_directory(folder)}
         self.hiding = Hiding(history, self._is_exempt, self.real, f"{places.data}/pinned")
@@ -39,6 +48,15 @@ class View:
         if not path.startswith("/"):
             path = f"{posix.getcwd() if dir_fd is None else posix.readlink(f'/proc/self/fd/{dir_fd}')}/{path}"
         return self.shadow.find(path, follow=follow)
+
+    def is_unchanged_library(self, path: object) -> bool:
+        """Whether `path` is among the installed modules, and the shadow tree has none of those."""
+        text = os.fspath(path) if isinstance(path, os.PathLike) else path
+        if isinstance(text, str) and "/.." not in text:
+            for folder, copy in self._libraries.items():
+                if text.startswith(folder):
+                    return not posix.access(copy, os.F_OK)
+        return False
 
     def real(self, path: str) -> str:
         """Return a name for the real `path` that native calls can use."""

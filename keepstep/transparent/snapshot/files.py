@@ -85,7 +85,7 @@ class _BufferedFiles(Rule):
             return None
         if obj.writable():
             obj.flush()
-        is_standard = type(obj.raw) is io.FileIO and obj.fileno() < len(_STANDARD_STREAMS)
+        is_standard = isinstance(obj.raw, io.FileIO) and obj.fileno() < len(_STANDARD_STREAMS)
         return obj.raw, None if is_standard else _position(obj)
 
     def create(self, cls: type, state: Any, existing: Any) -> object:

@@ -25,6 +25,7 @@ class Job:
         inputs: Files that exist in the working directory before the job starts.
         volatile: Patterns of output files that must exist, but whose content may differ.
         ignored: Patterns of output files that are not compared at all.
+        unprivileged: Whether to run as an ordinary user, who must be able to enter the folder. Needs `preload=None`.
         baseline: "torchrun", or "keepstep" for a run without kills. By default torchrun is used for up to two
             ranks. With more, the order of a reduction's additions differs between the two.
     """
@@ -41,6 +42,7 @@ class Job:
     inputs: Mapping[str, bytes] = field(default_factory=dict)
     volatile: Sequence[str] = ()
     ignored: Sequence[str] = ()
+    unprivileged: bool = False
     baseline: str | None = None
     timeout_s: float = 240.0
 

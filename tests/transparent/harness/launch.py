@@ -15,6 +15,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.users import as_user, give_to_user
 from tests.transparent.harness.job import Job
 from tests.transparent.harness.servers import prefork_socket
 
@@ -111,6 +112,9 @@ class Launch:
             command.wait(END_GRACE_S)
 
     def _start(self, name: str, command: Sequence[str]) -> None:
+        if self.job.unprivileged:
+            give_to_user(self.folder)
+            command = as_user(list(command))
         with (self.folder / f"{name}.txt").open("wb") as console:
             self._commands[name] = subprocess.Popen(
                 command,

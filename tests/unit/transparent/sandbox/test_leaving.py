@@ -79,7 +79,8 @@ def test_another_host_gets_the_directories_and_files_of_the_rank(site):
     site.run("""
         from keepstep.transparent.sandbox.history import History
         sandbox.enter()
-        sandbox.load_history(History(1, 2, frozenset(), (f"{BASE}/work/out",), "elsewhere").encode())
+        out = f"{BASE}/work/out"
+        sandbox.load_history(History(1, 2, frozenset(), (out,), "elsewhere", (f"{out}/log",)).encode())
         os.mkdir("out")
         log = open("out/log", "w")
         sandbox.leave()

@@ -1,0 +1,84 @@
+"""Warm-ups leave the job's files alone, and its trackers continue one run."""
+
+from __future__ import annotations
+
+import dataclasses
+import io
+import json
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_rows
+from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
+from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
+
+
+def _earlier_snapshot() -> bytes:
+    torch.save({"model": {"weight": torch.eye(8), "bias": torch.zeros(8)}, "step": 2}, data := io.BytesIO())
+    return data.getvalue()
+
+
+OWN_FILES = Job(
+    "own_files.py",
+    inputs={"work/input": b"", "samples/stale": b"", "snapshot.pt": _earlier_snapshot()},
+    ignored=["out/train-*.log"],
+    volatile=["*.pt"],
+)
+
+
+@pytest.fixture(scope="module")
+def baseline(tmp_path_factory):
+    return run_baseline(tmp_path_factory.mktemp("baseline"), OWN_FILES)
+
+
+@pytest.mark.parametrize(
+    ("mechanism", "unprivileged"),
+    [("overlay", False), ("redirect", False), ("overlay", True)],
+    ids=["overlay", "redirect", "overlay-user"],
+)
+def test_script_that_manages_its_own_files(baseline, mechanism, unprivileged):
+    plan = [Kill(9, at="saving", ranks=(0,))]
+    with tempfile.TemporaryDirectory() as folder:  # other users cannot enter tmp_path
+        os.chmod(folder, 0o755)
+        job = dataclasses.replace(
+            OWN_FILES, environment={"KEEPSTEP_SANDBOX": mechanism, "HOME": f"{folder}/job"}
+        )
+        if unprivileged:
+            job = dataclasses.replace(job, unprivileged=True, preload=None)
+        else:
+            plan = [Kill(3, ranks=(0,)), *plan, Kill(17), Kill(22, ranks=(0,))]
+        outcome = run_protected(Path(folder, "job"), job, plan)
+        assert_equivalent(baseline, outcome)
+        (log,) = outcome.outputs.glob("out/train-*.log")
+        steps = [line for line in log.read_text().splitlines() if line.startswith("step")]
+        assert list(dict.fromkeys(steps)) == [f"step {step}" for step in range(2, 30)]
+
+
+@pytest.mark.parametrize(
+    ("framework", "preload"),
+    [("plain", ()), ("hugging_face", LIBRARIES), ("lightning", LIGHTNING)],
+    ids=["plain", "hugging-face", "lightning"],
+)
+def test_trackers_continue_one_run(tmp_path, framework, preload):
+    environment = WANDB_OFFLINE | {"WANDB_CACHE_DIR": str(tmp_path), "WANDB_CONFIG_DIR": str(tmp_path)}
+    job = Job("tracked.py", [framework], preload=preload, environment=environment)
+    plan = [Kill(5, ranks=(0,)), Kill(11, ranks=(0,))]
+    outcome = run_protected(tmp_path / "job", job, plan if framework == "plain" else plan[:1])
+    assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
+    assert [one["steps_lost"] for one in outcome.incidents] == [0] * len(outcome.kills), outcome.describe()
+    assert sum(len(one["victims"]) for one in outcome.incidents) == len(outcome.kills), outcome.describe()
+    assert not outcome.leftovers
+
+    losses = pytest.approx(json.loads((outcome.outputs / "losses.json").read_text()), rel=1e-6)
+    scalars = tensorboard_scalars(outcome.outputs)
+    (run,) = {run for run, _ in scalars}
+    assert [value for _, value in scalars[run, "train/loss"]] == losses
+    rows = wandb_rows(outcome.outputs)
+    assert [row["train/loss"] for _, row in rows if "train/loss" in row] == losses
+    assert [step for step, _ in rows] == list(range(len(rows)))
+    if framework == "lightning":
+        assert os.listdir(outcome.outputs / "lightning_logs") == ["version_0"]
