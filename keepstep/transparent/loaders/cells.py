@@ -81,6 +81,13 @@ def is_generator(value: object) -> bool:
     return numpy is not None and issubclass(kind, (numpy.Generator, numpy.RandomState, numpy.BitGenerator))
 
 
+def global_generators() -> dict[str, Any]:
+    """Return the host's global random number generators, by name."""
+    numpy = sys.modules.get("numpy.random")
+    generators = {"random": random._inst, "torch": torch.default_generator}
+    return generators if numpy is None else generators | {"numpy": numpy.mtrand._rand}
+
+
 def read(target: Any, name: str) -> Contents:
     """Return a cell's current contents: references to its values, or the bytes of a generator or an array."""
     if name == ATTRIBUTES:

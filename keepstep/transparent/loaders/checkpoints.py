@@ -7,8 +7,6 @@ repeated that batch, and with it has opened the same files and handles.
 from __future__ import annotations
 
 import ctypes
-import random
-import sys
 from collections.abc import Hashable, Mapping
 from typing import Any
 
@@ -40,13 +38,7 @@ class Checkpoints:
     """
 
     def __init__(self, roots: Mapping[str, object], loop: Mapping[str, Any]) -> None:
-        generators = {
-            "random": random._inst,
-            "torch": torch.default_generator,
-            "shared": loop.get("shared_rng"),
-        }
-        if (numpy := sys.modules.get("numpy.random")) is not None:
-            generators["numpy"] = numpy.mtrand._rand
+        generators = cells.global_generators() | {"shared": loop.get("shared_rng")}
         inventory = Inventory({**generators, **roots}, copy_items=COPY_ITEMS)
         self._objects = inventory.objects
         self._cells = {cell.path: cell for cell in inventory.cells}
@@ -88,7 +80,7 @@ class Checkpoints:
         """Take on a checkpoint, and return why the result may differ from the saved worker, or ""."""
         generators, pages, self._omitted = unpack(checkpoint)
         if pages:
-            heap = Heap(_Storages(self._objects), isolated=True)
+            heap = Heap(InlineStorages(self._objects), isolated=True)
             heap.capture((), None)
             state: Any = heap.restore(decode(pages), ())
             changes, position, delta_base = state
@@ -111,7 +103,7 @@ class Checkpoints:
         if large := next((cell for cell in changed if cell.contents is None), None):
             raise CheckpointError(f"it changes {large.path}, which is too large to save")
         changes = [(cell.path, cells.read(cell.target, cell.name)) for cell in changed]
-        storages = _Storages(self._objects)
+        storages = InlineStorages(self._objects)
         snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
         if storages.copied_bytes + sum(map(len, snapshot.pages)) > MAX_BYTES:
             raise CheckpointError(f"its state is larger than {MAX_BYTES >> 20} MiB")
@@ -122,7 +114,7 @@ class Checkpoints:
         return snapshot.pages
 
 
-class _Storages:
+class InlineStorages:
     """A `StorageStore` that names the inventory's objects, and puts the bytes of other tensors in the snapshot."""
 
     def __init__(self, objects: Mapping[str, Any]) -> None:

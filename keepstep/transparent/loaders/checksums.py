@@ -42,6 +42,13 @@ def memory_checksum(address: int, size: int) -> int:
 
 def batch_checksum(batch: object) -> int:
     """Return a checksum of a batch's arrays, numbers and strings. Other objects count by their attributes."""
+    try:
+        return _batch_checksum(batch)
+    except Exception:  # an unusual object must not stop the training
+        return 0
+
+
+def _batch_checksum(batch: object) -> int:
     checksum, waiting = 0, deque([batch])
     for _ in range(MAX_VALUES):
         if not waiting:

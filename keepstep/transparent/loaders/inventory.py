@@ -12,7 +12,6 @@ import functools
 import io
 import logging
 import sys
-import sysconfig
 from collections import deque
 from collections.abc import Iterable, Mapping
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -24,6 +23,7 @@ from torch.utils.data.dataloader import DataLoader, _BaseDataLoaderIter
 from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.cells import ATTRIBUTES, CONTAINERS, SCALARS, SMALL_ITEMS, Cell
 from keepstep.transparent.loaders.checksums import is_array, memory_of
+from keepstep.transparent.snapshot import is_user_module
 
 MAX_CELLS = 1000
 LONG_TEXT = 1024
@@ -198,12 +198,6 @@ def _wrapped_names(kind: type) -> tuple[str, ...]:
     if kind is property:
         return ("fget",)
     return ("__func__",) if kind in (staticmethod, classmethod) else ()
-
-
-def is_user_module(module: ModuleType) -> bool:
-    file = vars(module).get("__file__")
-    libraries = tuple(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib"))
-    return isinstance(file, str) and not file.startswith(libraries) and "-packages" not in file
 
 
 def _is_users(module_name: object) -> bool:

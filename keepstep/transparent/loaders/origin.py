@@ -6,7 +6,7 @@ A worker does not see what the script changes after starting it, such as `datase
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from keepstep.transparent.loaders import cells
@@ -21,13 +21,19 @@ Rewind = tuple[tuple[tuple[Any, str, cells.Contents], ...], tuple[Any, ...], str
 class Origin:
     """The objects that were handed to the workers, as they were then."""
 
-    def __init__(self, roots: Mapping[str, object], doubt: str = "") -> None:
+    def __init__(
+        self,
+        roots: Mapping[str, object],
+        doubt: str = "",
+        ignored: Callable[[cells.Cell], bool] = lambda cell: False,
+    ) -> None:
         self._cells: list[cells.Cell] = []
         self._shared: tuple[Any, ...] = ()
         self._doubt = doubt
         try:
             inventory = Inventory(roots, copy_items=COPY_ITEMS)
-            self._cells, self._shared = inventory.cells, tuple(inventory.shared)
+            self._cells = [cell for cell in inventory.cells if not ignored(cell)]
+            self._shared = tuple(inventory.shared)
         except Exception as error:  # an unusual object must not stop the training
             self._doubt = f"its dataset could not be inspected ({error!r})"
 
@@ -38,9 +44,7 @@ class Origin:
             if not cell.has_changed(exactly=False):
                 continue
             if cell.contents is None or cell.sampled:
-                doubt = (
-                    doubt or f"the script changed {cell.path}, which is large, while the workers were running"
-                )
+                doubt = doubt or f"the script changed {cell.path}, which is large, while it was being read"
             else:
                 changes.append((cell.target, cell.name, cell.contents))
         return tuple(changes), self._shared, doubt

@@ -1,4 +1,4 @@
-"""Makes new multi-process iterators start their workers through a `WorkerPool`."""
+"""Makes new multi-process iterators start their workers through a `WorkerPool`, and streams restorable."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from keepstep.transparent.loaders import streams
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
-from keepstep.transparent.loaders.rules import HandleRule, PoolRule
+from keepstep.transparent.loaders.rules import HandleRule, SourceRule
 from keepstep.transparent.loaders.worker import QUEUES
+from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import register_rule
 
 ITERATORS = frozenset(
@@ -29,8 +31,10 @@ _QUEUE_PARAMETERS = ["index_queue", "data_queue", "done_event"]
 
 def install(applies: Callable[[], bool] = lambda: True) -> None:
     """Patch the iterators of PyTorch and, whenever it is imported, torchdata. `applies` is asked per iterator."""
-    register_rule(WorkerPool, PoolRule())
+    register_rule(WorkerPool, SourceRule())
+    register_rule(streams.Stream, SourceRule())
     register_rule(Handle, HandleRule())
+    Patches().on_import({streams.MODULE: lambda module: streams.patch(module, applies)})
 
     def on_subclass(cls: type, /, **options: Any) -> None:
         super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""How snapshots treat worker pools, and what must happen around a restore."""
+"""How snapshots treat worker pools and streams, and what must happen around a restore."""
 
 from __future__ import annotations
 
@@ -7,21 +7,22 @@ from typing import Any
 
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
+from keepstep.transparent.loaders.streams import Stream
 from keepstep.transparent.snapshot import Rule
 
-_restored: list[WorkerPool] = []
+_restored: list[WorkerPool | Stream] = []
 
 
-class PoolRule(Rule):
-    """Always builds a new pool. The replacement's own workers were started in the sandbox, at another position."""
+class SourceRule(Rule):
+    """Always builds a new pool or stream. The replacement's own was started in the sandbox, at another position."""
 
-    def capture(self, obj: WorkerPool) -> object:
+    def capture(self, obj: WorkerPool | Stream) -> object:
         return obj.capture()
 
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
-        return WorkerPool()
+        return cls()
 
-    def restore(self, obj: WorkerPool, state: Any) -> None:
+    def restore(self, obj: WorkerPool | Stream, state: Any) -> None:
         obj.restore(state)
         _restored.append(obj)
 
@@ -45,19 +46,20 @@ def before_restore() -> None:
 
 
 def after_restore() -> str:
-    """Restart the restored workers, and return why their batches may differ from the lost rank's, or "".
+    """Restart the restored workers and streams, and return why their batches may differ from the lost rank's, or "".
 
     Call after the final restore, once the tensors have arrived and before the script continues. Waits until the
     workers have repeated their last batches, because the script may then change memory that it shares with them.
     """
-    pools = [pool for pool in _restored if not pool.finished]
+    # Workers first, so that they catch up while the streams are read.
+    sources = sorted((one for one in _restored if not one.finished), key=lambda one: isinstance(one, Stream))
     _restored.clear()
     try:
-        for pool in pools:
-            pool.resume()
-        doubt = "; ".join(filter(None, [pool.catch_up() for pool in pools]))
+        for source in sources:
+            source.resume()
+        doubt = "; ".join(filter(None, [source.catch_up() for source in sources]))
     except Exception as error:  # the script gets the error too, if it still uses that loader
-        doubt = f"the workers of a DataLoader could not be restarted ({error!r})"
+        doubt = f"a DataLoader or streaming dataset could not be restarted ({error!r})"
     if doubt:
         print(f"keepstep: warning: {doubt}", file=sys.stderr, flush=True)
     return doubt

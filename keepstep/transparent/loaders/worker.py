@@ -10,6 +10,7 @@ from typing import Any
 from torch._utils import ExceptionWrapper
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
+from keepstep.transparent.loaders import streams
 from keepstep.transparent.loaders.checkpoints import CheckpointError, Checkpoints
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
@@ -32,6 +33,7 @@ def run_worker(
     loop: Callable[..., None], arguments: tuple[Any, ...], number: int, queues: Any, progress: Any
 ) -> None:
     """Run `loop`. With `progress`, first repeat what an earlier worker had done."""
+    streams.in_worker = True
     requests, results, done = queues
     channel = _Channel(
         number, requests, results, roots_of(arguments), progress and Progress.from_state(progress)
@@ -82,7 +84,9 @@ class _Channel:
             data[0] if "torchdata" in sys._getframe(1).f_globals["__name__"] and type(data) is tuple else data
         )
         self._ended = isinstance(batch, _IterableDatasetStopIteration)
-        self._checksum = _checksum(batch) if isinstance(key, int) else 0
+        self._checksum = (
+            batch_checksum(batch) if isinstance(key, int) and not isinstance(batch, ExceptionWrapper) else 0
+        )
         work_s = time.monotonic() - self._started_s
         self._unsaved_s += work_s
         self._unsaved_messages += 1
@@ -158,10 +162,3 @@ class _Channel:
         cost_s = time.monotonic() - start_s + len(self._checkpoint) / BYTES_PER_S
         self._rationed_s = WORK_PER_COST * cost_s if cost_s > FREE_COST_S else 0.0
         self._unsaved_s, self._unsaved_messages, self._obstacle = 0.0, 0, ""
-
-
-def _checksum(batch: object) -> int:
-    try:
-        return 0 if isinstance(batch, ExceptionWrapper) else batch_checksum(batch)
-    except Exception:  # an unusual object must not stop the training
-        return 0

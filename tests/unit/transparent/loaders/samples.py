@@ -134,3 +134,36 @@ class Resumable(IterableDataset):
 
     def load_state_dict(self, state):
         self.position = state["position"]
+
+
+class Drawing:
+    """A sampler that draws each index from the global generator when it is needed."""
+
+    def __iter__(self):
+        for _ in range(40):
+            yield torch.randperm(SIZE)[0]
+
+
+class Numbering:
+    """A function for `map` that has state of its own."""
+
+    def __init__(self):
+        self.seen, self.generator = 0, random.Random(0)
+
+    def __call__(self, row):
+        self.seen += 1
+        return {"x": row["x"] + 1000 * self.seen + self.generator.random()}
+
+
+def jitter(row):
+    return {"x": row["x"] + random.random()}
+
+
+class Logged:
+    def __init__(self, log):
+        self.log = log
+
+    def __call__(self, row):
+        with open(self.log, "ab") as log:
+            log.write(b".")
+        return row
