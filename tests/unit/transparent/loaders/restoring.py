@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+import sys
 
 import numpy as np
 import torch
@@ -27,15 +28,21 @@ def patched():
         loaders.before_restore()
 
 
+def _storages():
+    """Name the file systems of streams, which a real replacement builds for itself."""
+    local = sys.modules.get("fsspec.implementations.local")
+    return InlineStorages(dict(local.LocalFileSystem._cache) if local else {})
+
+
 def capture(state):
-    return Heap(InlineStorages({}), isolated=True).capture((), state)
+    return Heap(_storages(), isolated=True).capture((), state)
 
 
 def restored(state):
     """Return a copy of `state` that was built from a snapshot, and the doubts about it."""
     snapshot = capture(state)
     assert not snapshot.problems
-    heap = Heap(InlineStorages({}), isolated=True)
+    heap = Heap(_storages(), isolated=True)
     heap.capture((), None)
     loaders.before_restore()
     copy = heap.restore(decode(snapshot.pages), ())

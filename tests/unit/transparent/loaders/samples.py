@@ -38,6 +38,25 @@ class Augmented(Dataset):
         return self.values[index] + noise() + own + self.epoch * scale
 
 
+def as_array(rows):
+    """Collate into something that is cheaper to send than a tensor."""
+    return np.array([float(row["x"] if isinstance(row, dict) else row[0]) for row in rows])
+
+
+class Picklable(Dataset):
+    """Has no torch.Generator, which PyTorch cannot send to a spawned process."""
+
+    def __init__(self, log=None):
+        self.values, self.own, self.count = torch.arange(SIZE * 1.0), np.random.default_rng(1), 0
+
+    def __len__(self):
+        return SIZE
+
+    def __getitem__(self, index):
+        self.count += 1
+        return self.values[index : index + 1] + noise() + self.own.random() + self.count // 170
+
+
 def seed_worker(number):
     get_worker_info().dataset.own["numpy"] = np.random.default_rng(torch.initial_seed())
 

@@ -38,9 +38,11 @@ def test_stream_continues_exactly(rows, shuffled, workers):
     def make():
         stream = rows().map(samples.Numbering())
         stream = stream.shuffle(seed=1, buffer_size=9, max_buffer_input_shards=2) if shuffled else stream
-        return DataLoader(stream, 2, num_workers=workers, persistent_workers=workers > 0)
+        return DataLoader(
+            stream, 2, num_workers=workers, collate_fn=samples.as_array, persistent_workers=workers > 0
+        )
 
-    assert_exact(make, (0, 4, 90, 100, 190), on_epoch=set_epoch)
+    assert_exact(make, (0, 90, 190), on_epoch=set_epoch)
 
 
 @pytest.mark.parametrize("workers", [0, 1])

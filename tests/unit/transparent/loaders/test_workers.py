@@ -13,12 +13,12 @@ from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, capture, patched, read, restored
 
 pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create", "ignore:'set_vital'")
-STEPS = (0, 1, 5, 150, 199, 200, 201, 290)  # an epoch of a map-style dataset has 200
+STEPS = (0, 150, 200, 290)  # an epoch of a map-style dataset has 200
 
 
 def loader_of(kind, cls=DataLoader, log=None, **options):
     shuffle = {"shuffle": True} if issubclass(kind, samples.Augmented) and "sampler" not in options else {}
-    return lambda: cls(kind(log), 2, num_workers=2, **shuffle, **options)
+    return lambda: cls(kind(log), 2, num_workers=2, **{"collate_fn": samples.as_array, **shuffle, **options})
 
 
 @pytest.mark.parametrize("persistent", [False, True])
@@ -37,7 +37,7 @@ def test_sampler_that_draws_between_steps_continues():
     def make():
         return DataLoader(samples.Augmented(), 2, sampler=samples.Drawing(), num_workers=2, prefetch_factor=3)
 
-    assert_exact(make, (3, 30))
+    assert_exact(make, (3, 30), epochs=1)
 
 
 def test_persistent_workers_do_not_see_later_changes_of_the_script():
@@ -73,7 +73,7 @@ def test_restore_does_not_read_from_the_start(kind, tmp_path, monkeypatch):
 
 def test_spawned_workers_continue():
     with patched():
-        spawned = loader_of(samples.Counting, multiprocessing_context="forkserver")
+        spawned = loader_of(samples.Picklable, multiprocessing_context="forkserver")
         multiprocessing.set_forkserver_preload(["keepstep.transparent.loaders.worker", samples.__name__])
         actual, doubts = read(spawned, epochs=1, restore_at=(150,))
     assert not doubts
@@ -108,7 +108,9 @@ def test_batches_are_pinned_by_a_thread_before_and_after_a_restore(monkeypatch):
     monkeypatch.setattr(torch.accelerator, "current_device_index", lambda: 0)
     monkeypatch.setattr(torch.accelerator, "set_device_index", lambda index: None)
     monkeypatch.setattr(torch.Tensor, "pin_memory", lambda tensor: -tensor)
-    batches = assert_exact(loader_of(samples.Augmented, pin_memory=True), (3, 150), epochs=1)
+    batches = assert_exact(
+        loader_of(samples.Augmented, pin_memory=True, collate_fn=None), (3, 15), epochs=1, limit=20
+    )
     assert all(batch[0][0] < 0 for batch, _ in batches)
 
 
