@@ -15,7 +15,7 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 from keepstep.transparent.loaders import streams
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
-from keepstep.transparent.loaders.rules import HandleRule, SourceRule
+from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
 from keepstep.transparent.loaders.worker import QUEUES
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import register_rule
@@ -34,6 +34,7 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
     register_rule(WorkerPool, SourceRule())
     register_rule(streams.Stream, SourceRule())
     register_rule(Handle, HandleRule())
+    register_rule("multiprocessing.context.BaseContext", ContextRule())
     Patches().on_import({streams.MODULE: lambda module: streams.patch(module, applies)})
 
     def on_subclass(cls: type, /, **options: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import sys
 from typing import Any
 
@@ -36,6 +37,21 @@ class HandleRule(Rule):
 
     def restore(self, obj: Handle, state: Any) -> None:
         obj.pool, obj.number = state
+
+
+class ContextRule(Rule):
+    """A loader's `multiprocessing_context`, which is one of a few singletons."""
+
+    constant = True
+
+    def applies(self, obj: Any) -> bool:
+        return hasattr(type(obj), "_name") and obj is multiprocessing.get_context(obj._name)
+
+    def capture(self, obj: Any) -> object:
+        return obj._name
+
+    def create(self, cls: type, state: Any, existing: Any | None) -> object:
+        return multiprocessing.get_context(state)
 
 
 def before_restore() -> None:

@@ -36,8 +36,8 @@ def set_epoch(loader, epoch):
 @pytest.mark.parametrize("shuffled", [False, True])
 def test_stream_continues_exactly(rows, shuffled, workers):
     def make():
-        stream = rows().map(samples.Numbering())
-        stream = stream.shuffle(seed=1, buffer_size=9, max_buffer_input_shards=2) if shuffled else stream
+        stream = rows().shuffle(seed=1, buffer_size=9, max_buffer_input_shards=2) if shuffled else rows()
+        stream = stream.map(samples.Numbering())
         return DataLoader(
             stream, 2, num_workers=workers, collate_fn=samples.as_array, persistent_workers=workers > 0
         )
