@@ -1,0 +1,52 @@
+"""Scripts that use their tensors between updates recover exactly, and `prove` and `replicas` work on them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.transparent.harness import Job, Kill, check
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+SMALL_SCRIPT = Path(__file__).parent / "scripts" / "small.py"
+
+
+def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> None:
+    kills = [
+        Kill(3, ranks=(1,), at="swapped"),  # the first swap, which nothing has announced
+        Kill(9, ranks=(0,)),
+        Kill(12, ranks=(0,), at="swapped"),
+        Kill(18, ranks=(1,), at="loaded"),
+    ]
+    check(tmp_path, Job("weight_writes.py"), kills)
+
+
+def test_several_optimizers_survive_kills(tmp_path: Path) -> None:
+    kills = [Kill(4, at="between"), Kill(9, ranks=(0,), at="critic"), Kill(14, ranks=(0,), at="probed")]
+    check(tmp_path, Job("several_optimizers.py"), kills)
+
+
+def keepstep(folder: Path, *words: str | Path) -> dict:
+    command = [sys.executable, "-m", "keepstep", *map(str, words)]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=280)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+def test_prove_injects_faults_into_an_unmodified_script(tmp_path: Path) -> None:
+    faults = ["rank=1,step=3,at=backward", "rank=0,step=7,at=update", "rank=1,step=11,at=gate"]
+    options = [word for fault in faults for word in ("--kill", fault)]
+    proof = keepstep(tmp_path, "prove", "--json", "--ranks", "2", *options, SMALL_SCRIPT)
+    assert (proof["identical"], proof["steps"], len(proof["incidents"])) == (True, 14, 3)
+
+
+def test_replicas_describes_an_unmodified_script(tmp_path: Path) -> None:
+    table = keepstep(tmp_path, "replicas", "--json", "--ranks", "2", SMALL_SCRIPT)
+    assert [shard["copies"] for shard in table["shards"]] == [2]
+    checks = {part["part"]: part["check"] for part in table["parts"]}
+    assert checks["parameters"] == checks["optimizer state"] == "verified"
