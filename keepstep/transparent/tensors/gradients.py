@@ -7,7 +7,6 @@ its replica has discarded, so it notices if it needs one after all.
 
 from __future__ import annotations
 
-import functools
 import threading
 import weakref
 import zlib
@@ -55,20 +54,31 @@ def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = N
         return func(*args, **(kwargs or {}))
 
 
-@functools.cache
-def _watched_class(base: type) -> type:
-    watched = type(base.__name__, (base,), {"__slots__": (), "__torch_function__": classmethod(_intercept)})
-    _bases[watched] = base
-    # Gradient clipping chooses its kernels, and so its rounding, by the exact class.
-    _foreach_utils._foreach_supported_types.append(watched)
-    return watched
+class WatchedTensor(Tensor):
+    """A gradient that has not been used since the update."""
+
+    __slots__ = ()
+    __torch_function__ = classmethod(_intercept)  # type: ignore[assignment]
 
 
-_bases: dict[type, type] = {}
+class WatchedDTensor(DTensor):
+    """A sharded gradient that has not been used since the update."""
+
+    __slots__ = ()
+    __torch_function__ = classmethod(_intercept)  # type: ignore[assignment]
+
+
+_WATCHED: dict[type, type] = {Tensor: WatchedTensor, DTensor: WatchedDTensor}
+_BASES = {watched: base for base, watched in _WATCHED.items()}
+
+
+def register_watched_classes() -> None:
+    """Keep gradient clipping from choosing other kernels, and so another rounding, for watched gradients."""
+    _foreach_utils._foreach_supported_types.extend(_BASES)
 
 
 def _unwatch(value: Any) -> bool:
-    base = _bases.get(type(value))
+    base = _BASES.get(type(value))
     if base is not None:
         value.__class__ = base
     return base is not None
@@ -224,7 +234,7 @@ class Gradients:
                 continue
             if (small or name in self.needed) and not kept.missing:
                 kept.copy = _copy(gradient)
-            if kept.copy is None and name not in self._in_snapshot and type(gradient) in (Tensor, DTensor):
+            if kept.copy is None and name not in self._in_snapshot and type(gradient) in _WATCHED:
                 self._watch(kept, gradient)
 
     def _watch(self, kept: _Gradient, gradient: Tensor) -> None:
@@ -234,7 +244,7 @@ class Gradients:
             kept.reference = weakref.ref(gradient)
         kept.version, kept.watched = _version(gradient), True
         _watchers[id(gradient)] = kept
-        gradient.__class__ = _watched_class(type(gradient))
+        gradient.__class__ = _WATCHED[type(gradient)]
 
     def note_use(self, kept: _Gradient, *, read: bool) -> None:
         """Handle the script's first use of a watched gradient, before it happens."""

@@ -25,6 +25,7 @@ from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
 from keepstep.transparent.tensors.download import Connection, verify
+from keepstep.transparent.tensors.gradients import register_watched_classes
 from keepstep.transparent.tensors.holdings import Holdings, Update, used_generators
 from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
 from keepstep.transparent.tensors.peers import Peers
@@ -46,6 +47,7 @@ _states: weakref.WeakSet[TensorState] = weakref.WeakSet()
 def install() -> None:
     """Start tracking optimizers, wrappers and loaded weights. Call before the script builds anything."""
     optimizers.track_optimizers()
+    register_watched_classes()
     original = nn.Module.load_state_dict
 
     @functools.wraps(original)
