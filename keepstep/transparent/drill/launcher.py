@@ -18,7 +18,7 @@ from keepstep.transparent.drill.outcome import Outcome
 
 DRILL_TIMEOUT_S = 3600.0
 EXIT_TIMEOUT_S = 10.0
-LOG_VARIABLE = "KEEPSTEP_DRILL_LOG"  # a file for the output of drills, which is otherwise discarded
+LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
 _MAX_OUTCOME_BYTES = 1 << 14
 
 
@@ -89,7 +89,7 @@ class DrillLauncher:
 def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
     original = launch.original()
     arguments = [str(descriptor), str(order.rank), order.address, *original.command]
-    with open(original.environment.get(LOG_VARIABLE, os.devnull), "ab") as log:
+    with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
         return subprocess.Popen(
             [sys.executable, "-u", "-m", "keepstep.transparent.drill", *arguments],
             env=original.environment,

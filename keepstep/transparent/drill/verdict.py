@@ -19,6 +19,8 @@ _MEASUREMENT = re.compile(
 _LAST_NAME = re.compile(r"[A-Za-z_]\w*(?=[\W\d]*$)")
 _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
 _CLOCK_TYPES = ("datetime.", "time.struct_time")
+# The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
+_FILE_TYPES = ("_io.",)
 _FLOAT_TYPES = ("numpy.float",)
 # Progress bars and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
 _EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__", "torch")))
@@ -27,7 +29,7 @@ _EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__"
 def matters(difference: Difference) -> bool:
     """Return whether a replacement with this difference might train differently."""
     owners = difference.owners
-    if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES) for owner in owners):
+    if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES + _FILE_TYPES) for owner in owners):
         return False
     if owners[-1].startswith(_FLOAT_TYPES):
         return False

@@ -80,6 +80,7 @@ STATEFUL = {
         "import functools, random; state = functools.cache(lambda: random.Random(0)); state()",
         "state().random()",
     ),
+    "context variable": ("import contextvars; state = contextvars.ContextVar('n')", "state.set(1)"),
     "count": ("import itertools; state = itertools.count()", "next(state)"),
     "iterator": ("state = iter(range(9))", "next(state)"),
     "generator": ("state = (n for n in range(9))", "next(state)"),
@@ -163,7 +164,11 @@ def test_late_changes_and_late_imports_are_found(rank):
 
 UNCOPYABLE = {
     "native object": ("import hashlib; state = None", "state = hashlib.md5()"),
-    "context variable": ("import contextvars; state = contextvars.ContextVar('n')", "state.set(1)"),
+    "process-local object": (
+        "from keepstep.transparent.snapshot import KeepOwn, register_rule\n"
+        "class Handle: pass\nregister_rule(Handle, KeepOwn()); state = Handle(); state.calls = []",
+        "state.calls.append(1)",
+    ),
 }
 
 
