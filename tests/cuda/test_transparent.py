@@ -24,4 +24,4 @@ def test_hsdp_with_a_trimmed_log(tmp_path: Path) -> None:
         "sharded.py", ["hsdp", "6", "cuda"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "0"}, timeout_s=120
     )
     outcome = check(tmp_path, job, [Kill(2, ranks=(1,), at="reduced")])
-    assert [incident["restarted_in_place"] for incident in outcome.incidents] == [[0]]
+    assert [incident.get("restarted_in_place", []) for incident in outcome.incidents] == [[0]]

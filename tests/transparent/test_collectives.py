@@ -28,7 +28,7 @@ def test_sharded_model_recovers_with_one_spare(tmp_path: Path, layout: str) -> N
     # The log is complete early in a step, and trimmed at its end.
     job = Job("sharded.py", [layout, "8"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "24000"})
     outcome = check(tmp_path, job, [Kill(2, ranks=(0,), at="evaluated"), Kill(5, ranks=(3,), at="reduced")])
-    assert [incident["restarted_in_place"] for incident in outcome.incidents] == [[], [2]]
+    assert [incident.get("restarted_in_place", []) for incident in outcome.incidents] == [[], [2]]
 
 
 def test_uneven_steps_and_threads_run_as_under_torchrun(tmp_path: Path) -> None:

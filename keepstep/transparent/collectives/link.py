@@ -69,6 +69,8 @@ class Link:
         self.is_closed = False
         self._changed = changed
         self._stores: list[AgentStore] = []
+        # The session would close it at the next generation, when the training thread may still be inside.
+        self._local_barrier, session.local_barrier = session.local_barrier, None
         self._network_barrier: NetworkBarrier | None = None
         self._abandoned_barrier: ThreadedWork | None = None
 
@@ -88,7 +90,7 @@ class Link:
     def connect_world(self, spec: GroupSpec) -> None:
         """Connect the first group. Raises one of LINK_ERRORS."""
         self._connect(spec, self.store)
-        if self.session.local_barrier is None:  # on a single node, the agent sees every rank's exit
+        if self._local_barrier is None:  # on a single node, the agent sees every rank's exit
             self.fabric.watch()
 
     def connect_in_background(self, spec: GroupSpec) -> None:
@@ -169,8 +171,8 @@ class Link:
 
     def reduce(self, world: str, pending: int, interrupted: Callable[[], bool]) -> int | None:
         """Return the largest `pending` of all ranks, or None once `interrupted()`. Raises RuntimeError."""
-        if (local := self.session.local_barrier) is not None:
-            return local.reduce(pending, interrupted)
+        if self._local_barrier is not None:
+            return self._local_barrier.reduce(pending, interrupted)
         if self._network_barrier is None:
             self._network_barrier = NetworkBarrier(self.inners[world], self.rank, len(self.generation.ranks))
         work = self._network_barrier.contribute(pending)
@@ -204,6 +206,8 @@ class Link:
         """Free the inner groups of a closed link, once the replay that followed it has ended."""
         inners, self.inners, self._network_barrier = list(self.inners.values()), {}, None
         self.session.retired_stores.extend(self._stores)  # torch's C++ side may still hold them
+        if self._local_barrier is not None:
+            self._local_barrier.close()
         barrier = self._abandoned_barrier
         if self.operations or (barrier is not None and not barrier.is_completed()):
             # Leak them: a destructor would wait for the operation forever.
