@@ -22,6 +22,9 @@ class TransparentSession(Session):
 
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity)
+        self.groups.on_poisoned = lambda poisoned: (
+            None
+        )  # a survivor's step continues, and must not be cut short
         self.watchers: list[Callable[[Any], None]] = []
 
     def _on_message(self, message: Any) -> None:
