@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -37,12 +38,14 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     return run_baseline(tmp_path_factory.mktemp("baseline"), Job("small.py"))
 
 
-def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path) -> None:
-    job = Job("small.py", nodes=2, baseline="keepstep")
+def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, baseline: Outcome) -> None:
+    job = Job("small.py", nodes=2, volatile=["results/*"])
     seen = []
     plan = [Call(3, lambda run_dir: seen.append(keepstep("status", "--run", run_dir))), Kill(6, node=True)]
-    outcome = run_protected(tmp_path / "protected", job, plan)
-    assert_equivalent(run_baseline(tmp_path / "baseline", job), outcome)
+    outcome = run_protected(tmp_path, job, plan)
+    assert_equivalent(replace(baseline, job=job), outcome)
+    variables = json.loads((outcome.outputs / "results/1.json").read_text())
+    assert [variables[name] for name in ("RANK", "GROUP_RANK", "LOCAL_RANK")] == ["1", "1", "0"]
     assert "transparent mode: the script calls init_process_group" in outcome.console
     assert "protection on transparent mode, unverified:" in seen[0]
     status = status_of(RunDirectory(outcome.run_dir))
@@ -65,12 +68,12 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path) -> 
 def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(
     tmp_path: Path, baseline: Outcome
 ) -> None:
-    outcome = run_protected(
-        tmp_path, Job("small.py", options=["--require-protection"]), [Kill(4, ranks=(0,))]
-    )
+    job = Job("small.py", options=["--require-protection"], environment={"CUDA_VISIBLE_DEVICES": "4,5,6"})
+    outcome = run_protected(tmp_path, job, [Kill(4, ranks=(0,))])
     assert_equivalent(baseline, outcome)
     assert "transparent mode" in outcome.console.splitlines()[0]
-    assert [outcome.console.count(f"] {word}\n") for word in ("starting", "finished")] == [1, 1]
+    assert outcome.console.count("] starting\n") == 1
+    assert "[rank 0 | worker 2 | gen 1] finished with devices 6,5,4\n" in outcome.console
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,7 @@ def main(options):
         optimizer.zero_grad()
         if digest is not None:
             digest.update(bytes(step))
-    print("finished")
+    print("finished with devices", os.environ.get("CUDA_VISIBLE_DEVICES"))
     Path(f"results/{rank}.json").write_text(json.dumps({name: os.environ[name] for name in VARIABLES}))
     dist.destroy_process_group()
 
