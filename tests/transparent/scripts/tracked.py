@@ -53,6 +53,7 @@ def hugging_face():
         save_steps=4,
         report_to=["tensorboard", "wandb"],
     )
+    os.makedirs("out", exist_ok=True)
     trainer = transformers.Trainer(tiny_lm.model(), arguments, train_dataset=rows)
     trainer.train(resume_from_checkpoint=transformers.trainer_utils.get_last_checkpoint("out"))
     return [line["loss"] for line in trainer.state.log_history if "loss" in line]
