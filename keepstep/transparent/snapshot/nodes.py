@@ -105,8 +105,16 @@ def edges(node: Node, table: Table) -> dict[Any, Any]:
         for i, (key, value) in enumerate(zip(items[::2], items[1::2], strict=True)):
             if type(key) is list or has_address(key, table) or key != key:
                 labelled["nth key", i], labelled["nth value", i] = key, value
+            elif base == "OrderedDict" and type(key) is int and _is_hook(value, table):
+                labelled["nth value", i] = value
             else:
                 labelled["key", key] = value
     else:
         labelled.update(enumerate(items))
     return labelled
+
+
+def _is_hook(child: Any, table: Table) -> bool:
+    """PyTorch keys hooks by a counter, which differs between processes if, as in FSDP, a set orders them."""
+    node = table.get(child[0]) if type(child) is list else None
+    return node is not None and (node.kind in ("function", "method") or node.name.endswith("._WrappedHook"))
