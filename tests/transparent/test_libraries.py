@@ -13,6 +13,7 @@ LIBRARIES = (
     "trl.trainer.grpo_trainer",
 )
 LIGHTNING = ("lightning", "torchmetrics")
+STRICT = ("--require-protection",)
 # Pickles differ in how they share equal strings, and the trainer's state has timings.
 PICKLES = ("*.pt", "*.pth", "*.bin", "*.pkl", "*.ckpt", "*trainer_state.json")
 
@@ -25,32 +26,32 @@ def test_hugging_face_trainer(tmp_path):
         Kill(18),
         Kill(25, at="after the loop", ranks=(0,)),
     ]
-    check(tmp_path, Job("hf_trainer.py", preload=LIBRARIES, volatile=PICKLES), plan)
+    check(tmp_path, Job("hf_trainer.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT), plan)
 
 
 def test_hugging_face_trainer_with_peft(tmp_path):
-    job = Job("hf_trainer.py", ["--peft"], preload=LIBRARIES, volatile=PICKLES)
+    job = Job("hf_trainer.py", ["--peft"], preload=LIBRARIES, volatile=PICKLES, options=STRICT)
     check(tmp_path, job, random_kills(2, steps=25, ranks=2))
 
 
 def test_trl_sft_trainer(tmp_path):
-    check(tmp_path, Job("trl_sft.py", preload=LIBRARIES), random_kills(2, steps=14, ranks=2))
+    check(tmp_path, Job("trl_sft.py", preload=LIBRARIES, options=STRICT), random_kills(2, steps=14, ranks=2))
 
 
 def test_trl_grpo_trainer(tmp_path):
-    check(tmp_path, Job("trl_grpo.py", preload=LIBRARIES), [Kill(3, ranks=(0,)), Kill(8)])
+    check(tmp_path, Job("trl_grpo.py", preload=LIBRARIES, options=STRICT), [Kill(3, ranks=(0,)), Kill(8)])
 
 
 def test_accelerate(tmp_path):
     plan = [Kill(2, ranks=(0,)), Kill(6, at="evaluation"), Kill(13)]
-    check(tmp_path, Job("accelerate_loop.py", preload=LIBRARIES, volatile=PICKLES), plan)
+    check(tmp_path, Job("accelerate_loop.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT), plan)
 
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    check(tmp_path, Job("lightning_trainer.py", preload=LIGHTNING, volatile=PICKLES), plan)
+    check(tmp_path, Job("lightning_trainer.py", preload=LIGHTNING, volatile=PICKLES, options=STRICT), plan)
 
 
 def test_lightning_fabric(tmp_path):
-    job = Job("lightning_fabric.py", preload=LIGHTNING, volatile=PICKLES)
+    job = Job("lightning_fabric.py", preload=LIGHTNING, volatile=PICKLES, options=STRICT)
     check(tmp_path, job, random_kills(3, steps=18, ranks=2))
