@@ -11,8 +11,7 @@ from tests.transparent.harness import Call, Job, Kill, check, run_protected
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 DRILLS = ("--drill-interval", "3600")
-WAIT_S = 150.0
-PACE_S = 1.0  # the job must outlast the wait
+WAIT_S = 110.0
 
 
 def wait_until(condition):
@@ -22,15 +21,20 @@ def wait_until(condition):
         time.sleep(0.1)
 
 
-def await_drill_process(run_dir):
-    def is_drill(process):
+def await_drill_request(run_dir):
+    """Wait until a drill has connected to its rank."""
+
+    def is_waiting(process):
         try:
-            ours = process.environ().get("KEEPSTEP_RUN_DIR") == str(run_dir)
-            return ours and "keepstep.transparent.drill" in process.cmdline()
+            return (
+                "keepstep.transparent.drill" in process.cmdline()
+                and process.environ().get("KEEPSTEP_RUN_DIR") == str(run_dir)
+                and process.net_connections("tcp")
+            )
         except psutil.Error:
             return False
 
-    wait_until(lambda: any(map(is_drill, psutil.process_iter())))
+    wait_until(lambda: any(map(is_waiting, psutil.process_iter())))
 
 
 def await_drill_result(run_dir):
@@ -41,12 +45,17 @@ def await_drill_result(run_dir):
     wait_until(has_result)
 
 
+def hold_for_drill(step):
+    return Call(step, await_drill_request, pace_s=WAIT_S)
+
+
 def test_library_state_is_adopted_and_recoveries_are_verified_after_a_drill(tmp_path):
     plan = [
-        Call(2, await_drill_process, PACE_S),
-        Kill(6, ranks=(1,)),
-        Call(8, await_drill_result, PACE_S),
-        Kill(10, ranks=(0,)),
+        hold_for_drill(6),
+        Kill(ranks=(0,)),
+        hold_for_drill(12),
+        Call(13, await_drill_result, pace_s=2.0),
+        Kill(ranks=(1,)),
     ]
     outcome = check(tmp_path, Job("library_state.py", options=DRILLS), plan)
 
@@ -57,7 +66,7 @@ def test_library_state_is_adopted_and_recoveries_are_verified_after_a_drill(tmp_
 
 
 def test_native_state_fails_the_drill_and_training_continues(tmp_path):
-    plan = [Call(2, await_drill_result, PACE_S), Kill(6, ranks=(1,))]
+    plan = [hold_for_drill(3), Call(4, await_drill_result, pace_s=2.0), Kill()]
     outcome = run_protected(tmp_path, Job("library_state.py", ["native"], options=DRILLS), plan)
 
     assert outcome.exit_code == 0, outcome.describe()
