@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
@@ -40,6 +42,10 @@ NONDETERMINISTIC = (
 )
 
 
+def _log(text: str) -> None:
+    os.write(2, f"keepstep [drill, {time.process_time():.1f} s of CPU]: {text}\n".encode(errors="replace"))
+
+
 class Drill:
     """A `ScriptObserver` that repeats steps of `rank`, which serves them at `address`. It ends the process."""
 
@@ -50,6 +56,7 @@ class Drill:
         self._case = self._download(address)
         self._player: Player | None = None  # once the snapshot is restored
         self._step = self._case.first.state.step
+        _log(f"rank {rank} has served commit point {self._step}")
         with self._guarded():
             session = DrillSession(identity, self._case.welcome)
             if "nccl" in backend.lower() if backend else torch.cuda.is_available():
@@ -123,6 +130,7 @@ class Drill:
     # ---- restoring and comparing ----------------------------------------------------------------
 
     def _restore(self, point: CommitPoint) -> Restored:
+        _log("the warm-up has ended")
         sandbox.reveal()
         restored = self._warm_up.restore(point, self._case.first.state)
         tls = None if self._tls is None else self._tls.server()
@@ -133,17 +141,17 @@ class Drill:
         if inexact := loaders.after_restore():
             self._fail(inexact)
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
+        _log("the snapshot is restored")
         return restored
 
     def _compare(self, ours: SavedState) -> NoReturn:
+        _log("the steps are repeated")
         theirs = self._case.last.state
         if ours.site != theirs.site:
             self._diverged("it reached another call of optimizer.step() than the rank")
         differences = compare(decode(theirs.heap), decode(ours.heap))
         for one in differences:
-            print(
-                f"keepstep: drill: {one.path} is {one.right!r:.80}, not {one.left!r:.80} (in {one.owners[-4:]})"
-            )
+            _log(f"{one.path} is {one.right!r:.80}, not {one.left!r:.80}")
         paths = [one.path for one in differences if verdict.matters(one)]
         paths += self._script.tensors.differences(theirs.tensors, ours.tensors)
         if paths:
