@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
-from keepstep.transparent import launch
+from keepstep.transparent import launch, sandbox
 from keepstep.transparent.drill.outcome import Outcome
 
 DRILL_TIMEOUT_S = 3600.0
@@ -90,7 +90,7 @@ def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
     original = launch.original()
     arguments = [str(descriptor), str(order.rank), order.address, *original.command]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
-        return subprocess.Popen(
+        return sandbox.start_outside(
             [sys.executable, "-u", "-m", "keepstep.transparent.drill", *arguments],
             env=original.environment,
             cwd=original.directory,

@@ -12,6 +12,7 @@ from keepstep.transparent.sandbox.lifecycle import (
     record_first_commit,
     record_start,
     reveal,
+    start_outside,
     wake,
 )
 
@@ -24,5 +25,6 @@ __all__ = [
     "record_first_commit",
     "record_start",
     "reveal",
+    "start_outside",
     "wake",
 ]

@@ -43,11 +43,15 @@ class Children:
 
     Args:
         warn: Called once if the programs cannot be contained.
+
+    Attributes:
+        exempt_threads: The threads whose programs are not contained.
     """
 
     def __init__(self, view: View, patches: Patches, warn: Callable[[str], None]) -> None:
         self._view, self._patches, self._warn = view, patches, warn
         self._starters: dict[tuple[int, bool], _Starter | None] = {}
+        self.exempt_threads: set[int] = set()
         patches.function(_posixsubprocess, "fork_exec", self._fork_exec)
         for name in ("system", "posix_spawn", "posix_spawnp"):
             patches.function(os, name, self._start)
@@ -62,6 +66,8 @@ class Children:
         return self._start(original, words, programs, close, keep, cwd, *rest)
 
     def _start(self, original: Any, command: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if _thread.get_ident() in self.exempt_threads:
+            return original(command, *args, **kwargs)
         program = command if isinstance(command, str | bytes | os.PathLike) else (command or [""])[0]
         # Python makes too many reads to pass them all through this process, and often outlives the warm-up.
         reads = not os.path.basename(os.fsdecode(program).partition(" ")[0]).startswith("python")

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
+import subprocess
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.transparent.sandbox import kernel, native, overlay
@@ -45,6 +49,19 @@ class _Sandbox:
         self.view.hiding.forget_copies()
         if self.view.overlay is not None:
             self.view.overlay.refresh()
+
+    def start_outside(
+        self, command: Sequence[str], cwd: str, options: dict[str, Any]
+    ) -> subprocess.Popen[bytes]:
+        if self.view.overlay is not None:
+            leave = functools.partial(self.view.overlay.leave_in_child, cwd)
+            return subprocess.Popen(command, preexec_fn=leave, **options)
+        assert self._children is not None
+        self._children.exempt_threads.add(threading.get_ident())
+        try:
+            return subprocess.Popen(command, cwd=cwd, **options)
+        finally:
+            self._children.exempt_threads.discard(threading.get_ident())
 
     def _follow_parent(self) -> None:
         """In a forked child, after its parent has left: relative paths must reach the real files too."""
@@ -133,6 +150,13 @@ def reveal() -> None:
     if _current is not None:
         _current.refresh()
         _current.view.hiding.enabled = False
+
+
+def start_outside(command: Sequence[str], *, cwd: str, **options: Any) -> subprocess.Popen[bytes]:
+    """Like `subprocess.Popen`, but the program starts outside the sandbox, so that it can enter its own."""
+    if _current is None:
+        return subprocess.Popen(command, cwd=cwd, **options)
+    return _current.start_outside(command, cwd, options)
 
 
 def before_leaving(callback: Callable[[], None]) -> None:

@@ -234,6 +234,15 @@ class Overlay:
                 with contextlib.suppress(OSError):
                     self._populate(folder)
 
+    def leave_in_child(self, directory: str) -> None:
+        """Between fork and exec: continue in `directory`, in a copy of the namespace without the view."""
+        with kernel.privileged():
+            posix.fchdir(self._descriptors[0])
+            posix.chroot(".")
+            kernel.call("unshare", kernel.CLONE_NEWNS)
+            kernel.call("umount2", self._places.stage, kernel.MNT_DETACH)
+        posix.chdir(directory)
+
     def leave(self, *, in_use: bool) -> None:
         """Return to the real root directory.
 

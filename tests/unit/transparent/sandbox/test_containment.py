@@ -224,3 +224,16 @@ def test_root_without_mount_rights_falls_back_and_keeps_its_privileges(site):
 def test_invalid_mechanism_is_rejected(site):
     code = "from keepstep.errors import UsageError\nassert fails(UsageError, sandbox.enter) and not sandbox.active()"
     site.run(code, KEEPSTEP_SANDBOX="none")
+
+
+def test_program_started_outside_enters_a_sandbox_of_its_own(site):
+    site.write(FILES)
+    before = site.files()
+    site.run("""
+        sandbox.enter()
+        os.remove("log.txt")
+        code = "import os; from keepstep.transparent import sandbox; sandbox.enter(); exit(os.system('rm -r log.txt out'))"
+        assert sandbox.start_outside([sys.executable, "-c", code], cwd=str(BASE / "work")).wait() == 0
+        assert os.path.exists("out")
+    """)
+    assert site.files() == before
