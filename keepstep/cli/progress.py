@@ -15,7 +15,7 @@ POLL_S = 0.1
 _STAGE_MESSAGES = {
     "asked": "waiting for {waits}",
     "lending": "worker {target} is the target",
-    "preparing": "worker {target} is starting as rank {rank} and copying its state; training continues",
+    "preparing": "worker {target} is preparing to run rank {rank}; training continues",
     "ready": "worker {target} is ready",
     "switching": "all ranks switch at the end of a step",
 }

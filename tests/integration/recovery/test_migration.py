@@ -28,7 +28,7 @@ def migrations(job: Job) -> list[dict[str, Any]]:
     return [body for body in job.ledger("incident_closed") if body["cause"] == "migration"]
 
 
-COPY_PHASE = "copying its state; training continues"
+COPY_PHASE = "is preparing to run rank"
 PACE = ("--step-s", "0.05")
 SINGLE_RANK = ("--parallel", "plain", "--clip", "--scaler", "--augment", "--samples", "4000", "--until", "90")
 CASES = {

@@ -1,0 +1,68 @@
+"""Planned migration of unmodified scripts: no step is repeated or lost."""
+
+from __future__ import annotations
+
+import subprocess
+from collections import Counter
+from itertools import groupby
+from pathlib import Path
+
+from tests.transparent.harness import (
+    Call,
+    Job,
+    Kill,
+    Outcome,
+    assert_equivalent,
+    check,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.launch import KEEPSTEP
+from tests.transparent.harness.outcome import SentKill
+
+COMMAND_TIMEOUT_S = 200
+PACE_S = 0.5  # per step, so that the script outlasts the warm-ups on a busy machine
+
+
+def command(*arguments: str) -> Call:
+    """Return a call of a `keepstep` command, which waits for its migrations."""
+
+    def run(run_dir: Path) -> None:
+        words = [*KEEPSTEP, *arguments, "--run", str(run_dir)]
+        done = subprocess.run(words, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    return Call(4, run, PACE_S)
+
+
+def assert_every_segment_ran_once(outcome: Outcome) -> None:
+    runs = Counter((one.rank, one.step) for one in outcome.announcements if one.place == "step")
+    assert set(runs.values()) == {1}
+
+
+def test_migration_survives_lost_targets_and_the_migrated_rank_stays_protected(tmp_path: Path) -> None:
+    plan = [
+        command("migrate", "--rank", "0"),
+        command("migrate", "--rank", "1"),
+        Kill(ranks=(0,), at="after the update"),
+    ]
+    job = Job("appending.py", ["--doomed", "1"])
+    outcome = run_protected(tmp_path / "protected", job, plan)
+    maps = [generation["ranks"] for generation in outcome.ledger("generation")]
+    workers = [worker for worker, _ in groupby(ranks[1] for ranks in maps)]
+    assert workers[::2] == [1, 1], f"the source must resume when its target dies\n{outcome.describe()}"
+    outcome.kills.append(SentKill(kill=Kill(), workers=(workers[1],), ranks=(1,), step=0, time_s=0.0))
+    assert_equivalent(run_baseline(tmp_path / "baseline", job), outcome)
+    assert_every_segment_ran_once(outcome)
+    assert "was killed by SIGKILL while idle" in outcome.console
+    assert not {0, 1} & set(maps[-1])
+    assert not any(one["steps_lost"] for one in outcome.incidents)
+
+
+def test_drain_moves_a_rank_without_a_replica_to_another_node(tmp_path: Path) -> None:
+    outcome = check(tmp_path, Job("appending.py", ["--sharded"], nodes=2), [command("drain", "node0")])
+    assert_every_segment_ran_once(outcome)
+    [incident] = outcome.incidents
+    assert (incident["resolution"], incident["steps_lost"], incident["steps_recomputed"]) == ("moved", 0, 0)
+    last_nodes = {one.rank: one.node for one in outcome.announcements}
+    assert sorted(last_nodes.values()) == ["node1", "node2"]
