@@ -44,6 +44,7 @@ EMPTY: Any = type("Empty", (), {"__slots__": ()})()
 
 _word = ctypes.c_size_t.from_address
 _object = ctypes.py_object
+_OBJECTS = _object * (1 << 40)  # making an array type for each length would be slow
 
 
 @functools.cache
@@ -75,7 +76,7 @@ def leak(obj: object) -> None:
 
 def objects_at(addresses: array[int]) -> list[Any]:
     """Return the objects at `addresses`, all of which must be alive."""
-    return (_object * len(addresses)).from_buffer(addresses)[:]
+    return _OBJECTS.from_address(addresses.buffer_info()[0])[: len(addresses)]
 
 
 def instance_dict(obj: object) -> dict[str, Any]:

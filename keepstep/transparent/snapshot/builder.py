@@ -1,7 +1,7 @@
 """Builds the objects of an image in this process.
 
 An object that this process has built for itself is restored in place, because native code and libraries may refer
-to it. It is found by its path. Younger objects are built anew.
+to it. It is found by its origin, or else by its path. Younger objects are built anew.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.bulk import Bulk
-from keepstep.transparent.snapshot.comparison import ADOPTED, alike, pairs, paths, routes
+from keepstep.transparent.snapshot.comparison import ADOPTED, Pair, alike, pairs, paths, routes
 from keepstep.transparent.snapshot.image import Image
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
@@ -42,20 +42,30 @@ class Matching:
         # Library singletons and the items of pools have identities that no path overrides.
         self._taken = {key for key, node in own.table.items() if node.home is not None}
         self._taken.update(key for key, _, _ in own.header.aliases)
-        for pair in pairs(image, own):
-            self._match(pair.left, pair.right, pair.adopted or self._is_saved_for_backward(pair.parent))
+        computed, own_computed = _computed(image), _computed(own)
+        by_origin = {origin: key for key, origin in own.origins.items()}
+        for key, origin in image.origins.items():
+            # A result of the last forward pass only seems old if it has the address of an earlier one.
+            if origin in by_origin and key not in computed and by_origin[origin] not in own_computed:
+                self._match(key, by_origin[origin], in_place=False)
+        by_path = list(pairs(image, own, known=dict(self.partners)))
+        for pair in by_path:
+            if self._has_pending_graph(pair) or self._has_pending_graph(pair.parent):
+                self._match(pair.left, pair.right, in_place=True)
+        for pair in sorted(by_path, key=lambda pair: not self.is_established(image.table[pair.left])):
+            self._match(pair.left, pair.right, in_place=pair.adopted)
         self._match_leftovers()
 
     def is_established(self, node: Node) -> bool:
         return node.born <= self._horizon or id(node) in self._in_place
 
-    def _is_saved_for_backward(self, parent: Any) -> bool:
-        if parent is None:
+    def _has_pending_graph(self, pair: Pair | None) -> bool:
+        if pair is None:
             return False
-        ours, theirs = self.image.table[parent.left], self.own.table[parent.right]
+        ours, theirs = self.image.table[pair.left], self.own.table[pair.right]
         return ours.kind == "tensor" and ours.meta[1] is not None and ours.meta == theirs.meta
 
-    def _match(self, key: int, own_key: int, in_place: bool) -> None:
+    def _match(self, key: int, own_key: int, *, in_place: bool) -> None:
         node, own = self.image.table[key], self.own.table[own_key]
         if key in self.partners or node.home is not None or not alike(node, own):
             return
@@ -106,6 +116,12 @@ class Matching:
         }
         wanted = routes(root, table.__getitem__, reasons, adopted=adopted)
         return [f"{path}: {reasons[key]}" for key, path in paths(root, table.__getitem__, wanted).items()]
+
+
+def _computed(image: Image) -> set[int]:
+    """Return the tensors that have a pending graph, and the storages that these hold."""
+    tensors = [key for key, node in image.table.items() if node.kind == "tensor" and node.meta[1] is not None]
+    return {*tensors, *(link for key in tensors for link in links(image.table[key]))}
 
 
 class Builder:

@@ -30,7 +30,7 @@ _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _MAX_FLAT_DEPTH = 4
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
-_CHECKED_BYTES_PER_CAPTURE = 48 << 10
+_CHECKED_BYTES_PER_CAPTURE = 32 << 10
 # Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
 _MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -52,11 +52,18 @@ def alike(a: Node, b: Node) -> bool:
     )
 
 
-def pairs(left: Image, right: Image, *, skip: Callable[[Node], bool] = lambda _: False) -> Iterator[Pair]:
+def pairs(
+    left: Image,
+    right: Image,
+    *,
+    skip: Callable[[Node], bool] = lambda _: False,
+    known: Mapping[int, int] | None = None,
+) -> Iterator[Pair]:
     """Yield the pairs of nodes, shortest path first and adopted globals last. Members of sets have no path.
 
     Args:
         skip: Tells the nodes whose children are not matched.
+        known: Pairs of keys that hold whatever the paths say.
     """
     queue = deque([Pair(left.header.root, right.header.root, None, None, False)])
     later: list[Pair] = []
@@ -65,6 +72,8 @@ def pairs(left: Image, right: Image, *, skip: Callable[[Node], bool] = lambda _:
         if not queue:
             queue, later = deque(later), []
         pair = queue.popleft()
+        if known is not None and pair.left in known:
+            pair = pair._replace(right=known[pair.left])
         if (pair.left, pair.right) in seen:
             continue
         seen.add((pair.left, pair.right))
@@ -206,6 +215,8 @@ def _is_opaque(node: Node) -> bool:
     """Return whether other code restores the node's state, and may hold it in another form."""
     if node.kind == "reduced":
         return not node.name.startswith(("iterator", "builtins.", "itertools.", "numpy.random."))
+    if node.kind == "tensor":
+        return node.meta[1] is not None  # its graph may have been replaced by one that raises
     return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
 
 

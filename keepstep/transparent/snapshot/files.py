@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import glob
 import io
 import os
 import sys
+import weakref
+from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.rules import Rule, UncopyableError, register_rule
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
+_LOCAL_FILE_SYSTEMS = ("btrfs", "ext4", "overlay", "tmpfs", "xfs", "zfs")
 _REOPEN_FIX = "Open it by name, or close it before optimizer.step()."
 
 
@@ -36,6 +41,25 @@ def _seek(file: Any, position: int | None) -> None:
     file.seek(position)
 
 
+def _may_have_other_writers(descriptor: int) -> bool:
+    """Return whether another process has the file open, or could have from another node."""
+    status = os.fstat(descriptor)
+    device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
+    mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+    if not any(mount[2] == device and mount[mount.index("-") + 1] in _LOCAL_FILE_SYSTEMS for mount in mounts):
+        return True
+    path, own = os.readlink(f"/proc/self/fd/{descriptor}"), f"/proc/{os.getpid()}/"
+    for link in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):  # closed meanwhile
+            if (
+                not link.startswith(own)
+                and os.readlink(link) == path
+                and os.path.samestat(os.stat(link), status)
+            ):
+                return True
+    return False
+
+
 def _closed(cls: Any, *arguments: Any) -> Any:
     file = cls(*arguments)
     file.close()
@@ -43,25 +67,32 @@ def _closed(cls: Any, *arguments: Any) -> Any:
 
 
 class _RawFiles(Rule):
-    """The state is (name, mode, position), or None once the file is closed."""
+    """The state is (name, mode, position, whether only this object writes the file), or None once it is closed."""
+
+    def __init__(self) -> None:
+        self._shared: weakref.WeakSet[io.FileIO] = (
+            weakref.WeakSet()
+        )  # those that have once not been at the end
 
     def capture(self, obj: io.FileIO) -> object:
         if obj.closed:
             return None
         descriptor, name = obj.fileno(), obj.name
         if descriptor < len(_STANDARD_STREAMS):
-            return descriptor, obj.mode, None
+            return descriptor, obj.mode, None, False
         position = _position(obj)
         if type(name) is int or not os.path.exists(name):
             name = os.readlink(f"/proc/self/fd/{descriptor}")
         if not os.path.exists(name):
             raise UncopyableError("this open file has no name", _REOPEN_FIX)
-        return os.fspath(name), obj.mode, position
+        if not obj.writable() or position != os.fstat(descriptor).st_size:
+            self._shared.add(obj)
+        return os.fspath(name), obj.mode, position, obj not in self._shared
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
         if state is None:
             return existing if existing is not None and existing.closed else _closed(cls, os.devnull)
-        name, mode, _ = state
+        name, mode, _, _ = state
         if existing is not None and not existing.closed and existing.mode == mode:
             own = existing.fileno() if type(name) is int else existing.name
             if (own if type(own) is int else os.fspath(own)) == name:
@@ -73,8 +104,14 @@ class _RawFiles(Rule):
         )
 
     def restore(self, obj: Any, state: Any) -> None:
-        if state is not None:
-            _seek(obj, state[2])
+        if state is None:
+            return
+        _, _, position, is_alone = state
+        if not is_alone:
+            self._shared.add(obj)
+        elif os.fstat(obj.fileno()).st_size > position and not _may_have_other_writers(obj.fileno()):
+            obj.truncate(position)  # the repeated step will write this part again
+        _seek(obj, position)
 
 
 class _BufferedFiles(Rule):

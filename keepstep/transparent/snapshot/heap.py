@@ -10,7 +10,7 @@ from array import array
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from itertools import chain
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -22,7 +22,8 @@ from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, ro
 from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
-from keepstep.transparent.snapshot.pages import HEADER, pack
+from keepstep.transparent.snapshot.origins import assign_origins
+from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
 from keepstep.transparent.snapshot.process import ProcessState
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
@@ -71,6 +72,8 @@ class Heap:
         self._root, self._site, self._established = 0, "", 1
         self._pages: tuple[bytes, ...] = ()
         self._image: Image | None = None
+        self._origins = ORIGINS + pack({})
+        self._most_native: dict[str, int] = {}  # by site
         self._found_late: deque[list[str]] = deque(maxlen=_CAPTURES_IN_DOUBT)
 
     # ---- capture --------------------------------------------------------------------------------
@@ -94,6 +97,9 @@ class Heap:
                 ]
                 counts = Counter(walker.native.values())
                 native = frozenset(hash((name, i)) for name, count in counts.items() for i in range(count))
+                if not self._isolated and len(native) > self._most_native.get(self._site, -1):
+                    self._most_native[self._site] = len(native)
+                    self._set_origins(assign_origins(self.image()))
                 return Snapshot(self._pages, self._site, tuple(problems), native)
         except Exception as error:
             problem = Problem(
@@ -116,6 +122,13 @@ class Heap:
         with _no_collection():
             missed = self._paths(self._walker.capture.bulk.check_all())
         return [*chain.from_iterable(self._found_late), *missed]
+
+    def _set_origins(self, origins: dict[int, bytes]) -> None:
+        table = self.image().table
+        self._origins = ORIGINS + pack(
+            {key: (one, table[key].born) for key, one in origins.items() if key in table}
+        )
+        self._pages, self._image = (*self._pages[:-1], self._origins), None
 
     def _paths(self, keys: list[int]) -> list[str]:
         return list(paths(self._root, self._walker.node, keys).values()) if keys else []
@@ -146,7 +159,10 @@ class Heap:
         aliases = capture.bulk.aliases(walker.keys())
         header = Header(self._root, self._site, walker.number, self._established, aliases)
         data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
-        self._pages, self._image = (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values()), None
+        self._pages, self._image = (
+            (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values(), self._origins),
+            None,
+        )
         return alive
 
     def _roots(self, frames: Sequence[FrameType], extra: object) -> dict[str, Any]:
@@ -252,6 +268,7 @@ class Heap:
                 f"{one.path}: {one.left!r:.80} became {one.right!r:.80}" for one in found[:_MAX_REPORTED]
             )
             raise RestoreError(f"the restored state differs from the snapshot: {listed}")
+        self._set_origins({id(builder.built[key]): origin for key, origin in image.origins.items()})
         return roots[_EXTRA]
 
     def _import_roots(self, image: Image) -> None:
@@ -266,23 +283,25 @@ class Heap:
 
 
 def _adopted_value(module: str, name: str) -> object:
-    """Return an adopted global. Of a function it is the state that counts, so that is returned."""
+    """Return an adopted global. A library's function would only be named, so its state is added."""
     value = find(module, name)
-    if type(value) is type(_adopted_value):
-        return value.__closure__, value.__defaults__, value.__kwdefaults__, value.__dict__, value
-    return (value,)
+    if type(value) is not FunctionType:
+        return value
+    parts = ("__closure__", "__defaults__", "__kwdefaults__", "__dict__")
+    return Scope("function", {"itself": value} | {part: getattr(value, part) for part in parts})
 
 
 def _set_adopted(module: str, name: str, captured: Any) -> None:
-    value = captured[-1]
+    value = captured.values["itself"] if type(captured) is Scope else captured
     path, _, attribute = name.rpartition(".")
     owner = load(module, path)
     if find(module, name) is value:
         return
     if not isinstance(owner, type):
-        namespace_of(owner).pop(attribute) if value is EMPTY else namespace_of(owner).update(
-            {attribute: value}
-        )
+        if value is EMPTY:
+            del namespace_of(owner)[attribute]
+        else:
+            namespace_of(owner)[attribute] = value
     elif value is EMPTY:
         type.__delattr__(owner, attribute)
     else:

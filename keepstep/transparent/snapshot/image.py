@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot.nodes import Node, Table, links
-from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, unpack
+from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, unpack
 
 DIGEST_BYTES = 16
 
@@ -49,11 +49,17 @@ class Header(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Image:
-    """A decoded snapshot. `data` has the pages of bulk data, by digest."""
+    """A decoded snapshot.
+
+    Attributes:
+        data: The pages of bulk data, by digest.
+        origins: An identity that is equal across processes, for the keys that have one.
+    """
 
     header: Header
     table: Table
     data: dict[bytes, bytes]
+    origins: dict[int, bytes]
 
     @property
     def site(self) -> str:
@@ -67,18 +73,25 @@ def decode(pages: Sequence[bytes]) -> Image:
         RestoreError: If they are not a whole snapshot.
     """
     try:
-        header, encoded, data = None, {}, {}
+        header, encoded, data, origins = None, {}, {}, {}
         for page in pages:
             tag, body = page[:1], memoryview(page)[1:]
             if tag == HEADER:
                 header = Header(*unpack(body))
             elif tag == NODES:
                 encoded.update(unpack(body))
+            elif tag == ORIGINS:
+                origins = unpack(body)
             elif tag == DATA:
                 data[bytes(body[:DIGEST_BYTES])] = page
         if header is None:
             raise ValueError("it has no header")
-        return Image(header, _reachable(header.root, encoded), data)
+        table = _reachable(header.root, encoded)
+        # A younger node has the address of an object that has died.
+        valid = {
+            key: origin for key, (origin, born) in origins.items() if key in table and table[key].born == born
+        }
+        return Image(header, table, data, valid)
     except (EOFError, KeyError, TypeError, ValueError) as error:
         raise RestoreError(f"the snapshot cannot be decoded: {error!r}") from error
 

@@ -101,16 +101,15 @@ class UserModules:
     """The user's modules among those that have been imported."""
 
     def __init__(self) -> None:
-        self._imported: list[object] = []
+        self._version = 0
         self._verdicts: dict[int, tuple[object, bool]] = {}
         self._modules: dict[str, object] = {}
 
     def current(self) -> dict[str, object]:
         """Return them by name. Modules are only examined when `sys.modules` has changed."""
-        imported: list[object] = list(sys.modules.values())
-        if not cpython.same_items(imported, self._imported):
-            self._imported, self._modules = imported, {}
-            for module in imported:
+        if (version := cpython.dict_version(sys.modules)) != self._version:
+            self._version, self._modules = version, {}
+            for module in list(sys.modules.values()):
                 if id(module) not in self._verdicts:
                     self._verdicts[id(module)] = module, is_user_module(module)
                 if self._verdicts[id(module)][1] and (name := module_of(namespace_of(module))):

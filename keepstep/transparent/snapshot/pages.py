@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
-HEADER, NODES, DATA = b"H", b"N", b"D"
+HEADER, NODES, DATA, ORIGINS = b"H", b"N", b"D", b"O"
 _FORMAT = 2  # later formats depend on reference counts, so equal values would not give equal bytes
 _MAX_QUIET_NODES, _MAX_QUIET_BYTES = 64, 8 << 10
 

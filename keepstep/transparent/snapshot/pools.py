@@ -19,7 +19,7 @@ Reducer = Callable[[Any], Any]
 
 _PROTOCOL = 5
 _MIN_FLAT_CHUNK_ITEMS, _MAX_FLAT_CHUNKS = 2048, 64
-_RECORD_CHUNK_BYTES = 32 << 10
+_RECORD_CHUNK_BYTES = 16 << 10
 _SAMPLE_ITEMS = 8
 _MAX_SAMPLE_BYTES = 256 << 20
 _MAX_SEALED_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes

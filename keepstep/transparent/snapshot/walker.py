@@ -14,7 +14,7 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Bulk
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Validity
+from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Validity
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.nodes import Node, split_children
@@ -33,6 +33,7 @@ class _Entry:
 
     Attributes:
         signature: The addresses of its referents, if it is watched.
+        stamp: Its kind and `Kind.stamp`, if it has one.
         token: Returns the object while it lives, if its description holds for that long.
         pins: Objects that are kept alive so that their addresses are not reused.
         batchable_at: The capture from which it may join a batch. Each change doubles the wait.
@@ -48,6 +49,7 @@ class _Entry:
         "pinned",
         "pins",
         "signature",
+        "stamp",
         "token",
         "type_address",
     )
@@ -58,6 +60,7 @@ class _Entry:
         self.links: list[int] = []
         self.signature: bytes | None = None
         self.token: Callable[[], object] | None = None
+        self.stamp: tuple[Kind, object] | None = None
         self.pins: object = None
         self.pinned = False
         self.patience, self.batchable_at = 0, 0
@@ -154,6 +157,9 @@ class Walker:
                 alive.append(now)
                 if number >= entry.batchable_at:
                     quiet.append((key, obj, entry, now))
+            elif entry.stamp is not None and entry.type_address == id(type(obj)):
+                if entry.stamp[0].stamp(obj, self.capture) != entry.stamp[1]:
+                    entry = self._describe(key, obj, entry, births)
             elif entry.token is None or entry.token() is not obj:
                 entry = self._describe(key, obj, entry, births)
             found += entry.links
@@ -165,6 +171,7 @@ class Walker:
 
     def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry:
         watched: list[Any] | None = None
+        stamp = None
         try:
             if key in self.capture.named:
                 description = self._describe_stored(obj)
@@ -176,6 +183,8 @@ class Walker:
                 if kind.watches(obj, self.capture) and rule_for(type(obj)) is None:
                     watched = referents(obj)
                 description = kind.describe(obj, self.capture)
+                if entry is not None and (value := kind.stamp(obj, self.capture)) is not None:
+                    stamp = kind, value
             if entry is None or entry.name != description.name:
                 entry = _Entry(description.name, births.get(key, self.number))
             stored, links = split_children(description.children)
@@ -186,9 +195,9 @@ class Walker:
             known = isinstance(error, UncopyableError)
             why = (error.reason, error.fix) if known else (f"it cannot be captured ({error!r})", _REPORT_BUG)  # type: ignore[attr-defined]
             description = Description("problem", type_name(type(obj)), why)
-            entry, stored, links = _Entry(description.name, self.number), [], []
+            entry, stored, links, stamp = _Entry(description.name, self.number), [], [], None
             node = pack(("problem", description.name, why, [], entry.born, None))
-        self._entries[key], entry.links = entry, links
+        self._entries[key], entry.links, entry.stamp = entry, links, stamp
         entry.kind, entry.type_address = description.kind, id(type(obj))
         self.nodes.put(key, node)
         self._alive.append(description.children)
@@ -243,7 +252,7 @@ class Walker:
         """Have the objects at `keys` described again."""
         for key in keys & self._entries.keys():
             entry = self._entries[key]
-            entry.signature, entry.token, entry.pinned = None, None, False
+            entry.signature, entry.stamp, entry.token, entry.pinned = None, None, None, False
         for batches in self._batches.values():
             batches[:] = [batch for batch in batches if batch.members.isdisjoint(keys)]
 

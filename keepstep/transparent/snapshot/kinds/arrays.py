@@ -121,7 +121,7 @@ class Arrays(Kind):
             base = restore.value(node.children[_HEAD])
             if form == "tensor":
                 torch = sys.modules["torch"]
-                base = torch.empty(0, dtype=torch.uint8).set_(base).numpy()
+                base = torch.empty(0, dtype=torch.uint8, device="cpu").set_(base).numpy()
             if same and _address(existing) == _address(base) + details:
                 return existing
             return _view(cls, base, dtype, shape, strides, details)

@@ -17,7 +17,7 @@ from keepstep.transparent.snapshot.storages import StorageStore
 class Validity(enum.Enum):
     """For how long a description holds."""
 
-    CAPTURE = enum.auto()  # for one capture
+    CAPTURE = enum.auto()  # for one capture, or while the object's stamp stays the same
     REFERENTS = enum.auto()  # while the object refers to the same objects
     PINNED = enum.auto()  # for ever. The object is kept alive, so it must be small and have no finalizer.
     LIFETIME = enum.auto()  # while the object lives
@@ -135,6 +135,10 @@ class Kind:
     def watches(self, obj: Any, capture: Capture) -> bool:
         """Return whether the description of `obj` may have the validity REFERENTS."""
         return False
+
+    def stamp(self, obj: Any, capture: Capture) -> object:
+        """Return a value that is cheaper than the description and changes whenever that does, or None."""
+        return None
 
     def describe(self, obj: Any, capture: Capture) -> Description:
         """Describe `obj` without changing it. The description may be that of another kind."""

@@ -104,6 +104,8 @@ class Named(Kind):
         if name is not None:
             return by_name(name, "")
         name = namespace_of(obj).get("__name__", "")
+        if name in sys.modules and "__spec__" in namespace_of(obj) and type(obj) is not ModuleType:
+            return by_name(name, "")  # a lazy module that another has replaced
         parent, _, attribute = name.rpartition(".")
         return by_name(parent, attribute) if find(parent, attribute) is obj else process_local(obj, name)
 

@@ -67,6 +67,17 @@ class Tensors(Kind):
 
     always_matched = True
 
+    def stamp(self, obj: Any, capture: Capture) -> object:
+        torch = _torch()
+        if (type(obj) is not torch.nn.Parameter and type(obj) is not torch.Tensor) or not obj.is_leaf:
+            return None
+        if obj.layout is not torch.strided or obj.is_nested or obj.is_meta or obj.is_quantized:
+            return None
+        gradient = None if capture.storages.owns_gradient(obj) else obj.grad
+        parts = (_storage(obj, capture), obj.__dict__ or None, gradient, obj._backward_hooks)
+        flags = (obj.requires_grad, obj.is_conj(), obj.is_neg())
+        return *map(id, parts), obj.dtype, obj.storage_offset(), obj.shape, obj.stride(), flags
+
     def describe(self, obj: Any, capture: Capture) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
             form, details, parts = self._parts(obj, capture)
@@ -204,13 +215,16 @@ def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
 class Storages(Kind):
     """An untyped storage."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def stamp(self, obj: Any, capture: Capture) -> object:
         if not capture.with_storages:
-            return Description("storage", "storage")
+            return None
         viewer = capture.viewers.get(id(obj))
         if viewer is None:
             viewer = _torch().empty(0, dtype=_torch().uint8, device=obj.device).set_(obj)
-        return Description("storage", "storage", capture.storages.describe(obj, viewer))
+        return capture.storages.describe(obj, viewer)
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        return Description("storage", "storage", self.stamp(obj, capture))
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
         return restore.storages.materialize(node.meta, existing)

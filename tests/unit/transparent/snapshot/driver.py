@@ -60,16 +60,17 @@ class Driver:
         return value
 
     def restore_in_children(self, stack):
-        for path in sorted(self.folder.glob("*.pages")):
+        """Return in one process for each snapshot: in a child for all but the last."""
+        paths = sorted(self.folder.glob("*.pages"))
+        for path in paths:
             image = decode(marshal.loads(path.read_bytes()))
-            if child := os.fork():
+            if path != paths[-1] and (child := os.fork()):
                 os.waitpid(child, 0)
                 continue
             self.restored = int(path.stem)
             if obstacles := self.heap.obstacles(image):
                 self.report(None, obstacles=obstacles)
             return self.heap.restore(image, stack)
-        os._exit(0)
 
     def report(self, outcome, **more):
         line = {"outcome": repr(outcome), "problems": self.problems, "restored": self.restored, **more}

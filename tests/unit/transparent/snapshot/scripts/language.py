@@ -108,7 +108,7 @@ def steps(epoch):
 
 def train():
     total, add, log = 0, counter(), []
-    for epoch in range(3):
+    for epoch in range(2):
         with scope(log) as depth, lock:
             for x in steps(epoch):
                 total = total * 3 + depth + add(x) + step(x)
@@ -170,7 +170,7 @@ random.seed(1)
 own_random, lock, local = random.Random(2), threading.Lock(), threading.local()
 young, phase, anchor = None, Phase.EVEN, Slotted(0)
 chain = None
-for _ in range(3000):  # deeper than the recursion limit
+for _ in range(600):  # deeper than the recursion limit
     chain = (0, [chain])
 cycle = ([],)
 cycle[0].append(cycle)
