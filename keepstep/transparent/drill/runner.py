@@ -141,7 +141,8 @@ class Drill:
         if inexact := loaders.after_restore():
             self._fail(inexact)
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
-        _log("the snapshot is restored")
+        adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
+        _log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
         return restored
 
     def _compare(self, ours: SavedState) -> NoReturn:
