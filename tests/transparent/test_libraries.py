@@ -49,7 +49,14 @@ def test_accelerate(tmp_path):
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    check(tmp_path, Job("lightning_trainer.py", preload=LIGHTNING, volatile=PICKLES, options=STRICT), plan)
+    job = Job("lightning_trainer.py", preload=LIGHTNING, volatile=(*PICKLES, "*.csv"), options=STRICT)
+    check(tmp_path, job, plan)
+    # The logger reopens its file to append to it, so a repeated step repeats its lines.
+    expected, actual = (
+        set(next(tmp_path.glob(f"{run}/**/metrics.csv")).read_text().splitlines())
+        for run in ("baseline", "protected")
+    )
+    assert actual == expected
 
 
 def test_lightning_fabric(tmp_path):
