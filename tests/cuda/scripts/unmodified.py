@@ -13,11 +13,14 @@ from tests.cuda import hardware
 from tests.cuda.stub import control
 from tests.transparent.scripts.marks import mark
 
+assert torch.cuda.is_available()
+torch.cuda.get_device_capability()  # initializes CUDA, which a spare may do only once it knows its rank
 device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl", device_id=device)
 torch.cuda.set_device(device)
 side = dist.new_group(backend="gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
+assert device.index == rank
 pair = dist.split_group(split_ranks=[[0, 1], list(range(2, size))])
 if hardware.uses_stub():
     control.configure(collective_ms=3, copy_ms=1)  # so that a missing wait reads stale data
