@@ -113,9 +113,13 @@ def all_exited_cleanly(state: JobState) -> bool:
     return all(not workers[number].alive and workers[number].status == 0 for number in state.newest.ranks)
 
 
+def _final_ranks(state: JobState) -> Sequence[int]:
+    """Return the workers that ran the script to its end. In transparent mode, a switch may still be pending."""
+    return state.generations[-2 if state.transparent and state.moves.pending else -1].ranks
+
+
 def advance_finish(state: JobState, now_s: float) -> None:
-    assert state.newest is not None
-    rank_workers = [state.members.workers[number] for number in state.newest.ranks]
+    rank_workers = [state.members.workers[number] for number in _final_ranks(state)]
     all_workers = [*rank_workers, *(state.members.workers[number] for number in state.cut_short.values())]
     if any(worker.alive for worker in all_workers):
         _release_late(state, rank_workers, now_s)
@@ -159,8 +163,7 @@ def _rank_exit(state: JobState, rank: int) -> _RankExit:
     If a worker died before leaving the final commit barrier, only rank 0 is assumed to have had work left.
     For other ranks, only a death inside that code counts as a failure.
     """
-    assert state.newest is not None
-    worker = state.members.workers[state.cut_short.get(rank, state.newest.ranks[rank])]
+    worker = state.members.workers[state.cut_short.get(rank, _final_ranks(state)[rank])]
     code = exit_code_of(worker.status)
     if not code:
         return _RankExit()

@@ -285,7 +285,8 @@ def _switch_timed_out(state: JobState, now_s: float) -> None:
     before, migrations.published_at_timeout = migrations.published_at_timeout, state.published
     if before is None or state.published <= before + 1:  # the barrier of the switch publishes one step
         migrations.switch_until_s = now_s + migrations.switch_timeout_s
-        state.log("the planned switch is waiting for the next optimizer.step()")
+        if before is None:
+            state.log("the planned switch is waiting for the next optimizer.step()")
         return
     migrations.switch_until_s = None
     reason = "the planned switch is abandoned: training continues, but a source cannot store its snapshot"

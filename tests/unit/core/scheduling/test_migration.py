@@ -10,6 +10,7 @@ import pytest
 from keepstep.core.actions import (
     Action,
     Announce,
+    EndJob,
     KillWorker,
     Persist,
     Prepare,
@@ -38,6 +39,7 @@ from keepstep.core.events import (
     SelfCheckFailed,
     UndrainRequested,
     WorkerExited,
+    WorkerFinished,
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -234,6 +236,17 @@ def test_transparent_switch_is_abandoned_if_steps_pass_without_it() -> None:
     job.advance_time(1.0)
     assert (job.generation.ranks, job.generation.donors) == ((0, 1, 2), {})
     assert all(one.ahead for one in of(Announce, job.past) if one.generation.number == 1)
+
+
+def test_transparent_job_that_ends_before_the_switch_waits_for_the_source() -> None:
+    job = transparent_job()
+    ready(job, prepare(job, 1))
+    job.send(WorkerFinished(worker=0, step=6, generation=0))
+    for worker in (0, 2, 3):
+        job.die(worker, status=0)
+    assert not of(EndJob, job.past), "the source may still be running its exit handlers"
+    [end] = of(EndJob, job.die(1, status=3))
+    assert end.exit_code == 3
 
 
 def test_transparent_target_of_a_canceled_migration_is_not_kept_as_a_spare() -> None:
