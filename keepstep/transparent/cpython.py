@@ -10,6 +10,7 @@ import dis
 import functools
 import gc
 import io
+import itertools
 import sys
 import sysconfig
 import types
@@ -110,6 +111,12 @@ def read_cache(wrapper: object) -> tuple[Any, object, dict[Any, Any], list[Any]]
     _, *links, cache, function, mark, _, _, _ = gc.get_referents(wrapper)
     del links[2::3]  # the type of each link
     return function, mark, cache, links
+
+
+def read_batched(batched: object) -> tuple[Any, int, bool]:
+    """Return the iterator (or EMPTY), the size and `strict` of an `itertools.batched`, which cannot be pickled."""
+    iterator, size, strict = (id(batched) + _WORD * i for i in (2, 3, 4))
+    return _read(iterator), _word(size).value, _MINOR >= 13 and ctypes.c_bool.from_address(strict).value
 
 
 def dict_version_address(dictionary: dict[Any, Any]) -> int:
@@ -345,7 +352,14 @@ def self_test() -> str:
     """Return why this interpreter's frames cannot be copied, or "" if they can."""
     if reason := unsupported_build():
         return reason
-    for check in (_check_containers, _check_generators, _check_frames, _check_text_files, _check_caches):
+    for check in (
+        _check_containers,
+        _check_generators,
+        _check_frames,
+        _check_text_files,
+        _check_caches,
+        _check_iterators,
+    ):
         try:
             passed = check()
         except Exception as error:
@@ -429,6 +443,14 @@ def _check_text_files() -> bool:
     second.buffer.seek(first.buffer.tell())
     set_read_ahead(second, *read_ahead(first))
     return list(second) == ["b\r\n"] and text_newline(first) == "\r\n"
+
+
+def _check_iterators() -> bool:
+    if _MINOR == 11:
+        return True
+    source = iter(range(9))
+    batched = itertools.batched(source, 7)  # type: ignore[attr-defined]
+    return _word(id(batched) + 2 * _WORD).value == id(source) and read_batched(batched) == (source, 7, False)
 
 
 def _check_caches() -> bool:

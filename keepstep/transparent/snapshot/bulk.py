@@ -69,19 +69,22 @@ class Bulk:
     Attributes:
         exact: Containers that are walked although they are large, and sealed objects that keep changing.
         in_setup: Whether this is the first capture, whose data a replacement builds itself.
+        unstored: How many later pools were too large to be stored.
     """
 
     def __init__(self, reducer: Reducer | None) -> None:
         self.tracked: dict[int, Tracked] = {}
         self.exact: set[int] = set()
         self.in_setup = True
+        self.unstored = 0
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[Pool, int]] = iter(())
         self._credit_bytes = 0
 
-    @property
-    def _keep_bytes(self) -> int:
-        return _MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES
+    def _encode(self, pool: Pool, previous: Pool | None = None) -> Pool:
+        pool.encode(_MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES, previous)
+        self.unstored += not (self.in_setup or pool.pages)
+        return pool
 
     def pools(self, *contents: Content) -> list[Pool]:
         """Return the pools in use that have one of `contents`."""
@@ -119,24 +122,24 @@ class Bulk:
             return old
         if _is_flat(items):
             previous = old.pool if old is not None and old.pool.content is Content.FLAT else None
-            return Column(items, flat_pool(items).encode(self._keep_bytes, previous))
+            return Column(items, self._encode(flat_pool(items), previous))
         for pool in self.pools(Content.RECORDS) + ([old.pool] if old is not None else []):
             if pool.content is Content.RECORDS and (column := _select(pool, items)) is not None:
                 return column
         if not may_pool or self.reducer is None:
             return None
         try:
-            pool = record_pool(items, self.reducer).encode(self._keep_bytes)
+            pool = self._encode(record_pool(items, self.reducer))
         except Exception:  # any item that cannot be pooled is reported when it is walked
             return None
         pool.checks = FULL_CHECKS
         return Column(items, pool)
 
-    def single(self, obj: object, content: Content, reducer: Reducer | None = None) -> Pool:
+    def single(self, obj: object, content: Content) -> Pool:
         """Return a pool that holds only `obj`."""
         key = id(obj)
         if not self.holds(obj) or key in self.exact:
-            pool = Pool(content, [obj], 1, reducer).encode(self._keep_bytes)
+            pool = self._encode(Pool(content, [obj], 1))
             pool.checks = FULL_CHECKS
             self.tracked[key] = Tracked([Column(pool.items, pool)])
             if content is Content.SEALED and self.reducer is None:

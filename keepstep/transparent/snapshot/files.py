@@ -132,7 +132,7 @@ class _BufferedFiles(Rule):
 
     def restore(self, obj: Any, state: Any) -> None:
         if state is not None and state[1] is not None:
-            obj.seek(0, os.SEEK_END)  # drops what it has buffered, since its raw file has moved
+            type(obj).__init__(obj, state[0])  # drops what it has buffered, since its raw file has moved
             _seek(obj, state[1])
 
 
@@ -178,6 +178,25 @@ class _TextFiles(Rule):
             obj.seek(obj.buffer.tell())  # so that no second byte order mark is written
 
 
+class _Decompressors(Rule):
+    """The raw part of a gzip, bz2 or lzma file that is being read. A restore decompresses up to its position again."""
+
+    def capture(self, obj: Any) -> object:
+        if obj.closed:
+            return None
+        if type(obj).__module__ == "gzip":
+            return (obj._fp.file,), {}, obj._pos
+        return (obj._fp, obj._decomp_factory, obj._trailing_error), obj._decomp_args, obj._pos
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return _closed(io.RawIOBase) if state is None else cls(*state[0], **state[1])
+
+    def restore(self, obj: Any, state: Any) -> None:
+        if state is not None:
+            obj._rewind()
+            obj.seek(state[2])
+
+
 def _cookie(file: Any) -> int | None:
     try:
         return file.tell()
@@ -187,6 +206,7 @@ def _cookie(file: Any) -> int | None:
 
 def register() -> None:
     register_rule(io.FileIO, _RawFiles())
+    register_rule("_compression.DecompressReader", _Decompressors())
     register_rule(io.TextIOWrapper, _TextFiles())
     for cls in (io.BufferedReader, io.BufferedWriter, io.BufferedRandom):
         register_rule(cls, _BufferedFiles())

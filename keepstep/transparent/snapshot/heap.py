@@ -35,6 +35,7 @@ standard_rules.register()
 _EXTRA = "<extra>"
 _MAX_WALKS = 8  # of one capture, which walks again after it has worked around a problem
 _MAX_REPORTED = 8
+_MAX_UNSTORED = 16  # a replacement runs one more segment for each
 _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
 _NOT_COVERED = (None, "named", "local", "problem")
 
@@ -95,8 +96,9 @@ class Heap:
                 problems += [Problem(path, *walker.problems[key]) for key, path in where.items()][
                     :_MAX_REPORTED
                 ]
-                counts = Counter(walker.native.values())
-                native = frozenset(hash((name, i)) for name, count in counts.items() for i in range(count))
+                native = self._native_keys()
+                if walker.capture.bulk.unstored > _MAX_UNSTORED:
+                    problems += self._unstored_problems()
                 if not self._isolated and len(native) > self._most_native.get(self._site, -1):
                     self._most_native[self._site] = len(native)
                     self._set_origins(assign_origins(self.image()))
@@ -122,6 +124,19 @@ class Heap:
         with _no_collection():
             missed = self._paths(self._walker.capture.bulk.check_all())
         return [*chain.from_iterable(self._found_late), *missed]
+
+    def _native_keys(self) -> frozenset[int]:
+        """Count the objects by type, so that one that each step makes anew is not new each time."""
+        counts = Counter(self._walker.native.values())
+        counts["late data"] = self._walker.capture.bulk.unstored  # no earlier version can stand for it
+        return frozenset(hash((name, i)) for name, count in counts.items() for i in range(count))
+
+    def _unstored_problems(self) -> list[Problem]:
+        keys = [key for key in self._walker.native if self._walker.node(key).kind == "pool"]
+        reason = "it is too large for a snapshot, and is changed or built again and again"
+        return [
+            Problem(path, reason, "Shuffle indices instead, or build it once.") for path in self._paths(keys)
+        ]
 
     def _set_origins(self, origins: dict[int, bytes]) -> None:
         table = self.image().table
@@ -157,7 +172,9 @@ class Heap:
             capture.unread, capture.bulk.in_setup = dict, False
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys())
-        header = Header(self._root, self._site, walker.number, self._established, aliases)
+        header = Header(
+            self._root, self._site, walker.number, self._established, capture.bulk.unstored, aliases
+        )
         data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
         self._pages, self._image = (
             (HEADER + pack(tuple(header)), *walker.nodes.pages(), *data.values(), self._origins),
@@ -261,6 +278,7 @@ class Heap:
         del alive
 
         walker.number, self._established = image.header.number, image.header.established
+        walker.capture.bulk.unstored = image.header.unstored
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
         if found := compare(image, self.image(), after_restore=True):

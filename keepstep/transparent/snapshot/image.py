@@ -37,6 +37,7 @@ class Header(NamedTuple):
         root: The key of the node from which all others are reached.
         number: Counts the captures, across replacements.
         established: The last capture whose objects are restored in place.
+        unstored: How many pools that were too large to store have been built since the first capture.
         aliases: (key, pool's key, index) for each node that is also an item of a pool.
     """
 
@@ -44,6 +45,7 @@ class Header(NamedTuple):
     site: str
     number: int
     established: int
+    unstored: int
     aliases: tuple[tuple[int, int, int], ...]
 
 

@@ -21,6 +21,7 @@ _LIBRARIES = frozenset(
     tokenizers torch torchao torchaudio torchdata torchgen torchmetrics torchvision transformer_engine
     transformers transformers_modules triton trl usercustomize wandb xformers _remote_module_non_scriptable""".split()  # noqa: SIM905
 )
+_IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
 _PACKAGE_FOLDERS = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
 
 
@@ -95,6 +96,26 @@ def load(module: str, qualname: str = "") -> Any:
     if (direct := find(module, qualname)) is not EMPTY:
         return direct
     return functools.reduce(getattr, qualname.split("."), found)
+
+
+def find_class(module: str, qualname: str) -> type | None:
+    """Return the class of that name. Many that are defined in C are not in their module, but are the only one."""
+    found = find(module, qualname)
+    if isinstance(found, type):
+        return found
+    matches, seen, pending = [], set(), [object]
+    while pending:
+        cls = pending.pop()
+        if id(cls) not in seen:
+            seen.add(id(cls))
+            pending += type.__subclasses__(cls)
+            if is_defined_in_c(cls) and class_location(cls) == (module, qualname):
+                matches.append(cls)
+    return matches[0] if len(matches) == 1 else None
+
+
+def is_defined_in_c(cls: type) -> bool:
+    return bool(cls.__flags__ & _IMMUTABLE_TYPE) or type(cls).__name__ == "pybind11_type"
 
 
 class UserModules:

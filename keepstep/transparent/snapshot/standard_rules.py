@@ -172,6 +172,15 @@ class _CsvReaders(Rule):
         return reader
 
 
+class _Batched(Rule):
+    def capture(self, obj: Any) -> object:
+        return cpython.read_batched(obj)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        source, size, strict = state
+        return cls(() if source is EMPTY else source, size, **({"strict": True} if strict else {}))
+
+
 class _SharedValues(Rule):
     """A ctypes value, such as an epoch number that a script shares with its loader's workers."""
 
@@ -272,6 +281,7 @@ def register() -> None:
             (weakref.WeakSet, weakref.WeakKeyDictionary, weakref.WeakValueDictionary), _WeakContainers()
         ),
         functools._lru_cache_wrapper: CachedFunctions(),
+        "itertools.batched": _Batched(),
         logging.Logger: _Loggers(),
         "_csv.writer": _CsvWriters(),
         "_csv.reader": _CsvReaders(),

@@ -87,7 +87,7 @@ _MOSTLY_CONSTANT = _names(
 _PICKLED = _names("PIL.Image.Image")
 # Machinery that each process builds for itself. None of it holds state that a training step changes.
 _PROCESS_LOCAL = _names(
-    """keepstep builtins.PyCapsule builtins.property _abc _ctypes.CFuncPtr ctypes.CDLL _contextvars.Token
+    """keepstep builtins.PyCapsule builtins.property _abc _json _ctypes.CFuncPtr ctypes.CDLL _contextvars.Token
     concurrent.futures._base.Executor _multiprocessing multiprocessing.context.BaseContext
     multiprocessing.pool.Pool multiprocessing.synchronize logging.Handler logging.Manager os._Environ
     threading.Thread fsspec.spec.AbstractFileSystem tiktoken.core.Encoding triton

@@ -94,7 +94,7 @@ class Box(Kind):
         items = _items(node, restore)[0] if layout.is_immutable else []
         reusable = existing is not None and type(existing) is layout.cls
         if reusable and layout.is_immutable:
-            reusable = cpython.same_items(layout.items(existing), items)
+            reusable = node.home is not None or cpython.same_items(layout.items(existing), items)
         elif reusable and layout.base is deque:
             reusable = existing.maxlen == node.meta[2]
         return existing if reusable else layout.create(items, node.meta[2])

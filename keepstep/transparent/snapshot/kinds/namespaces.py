@@ -22,7 +22,15 @@ from keepstep.transparent.snapshot.kinds.base import (
     by_name,
     process_local,
 )
-from keepstep.transparent.snapshot.modules import class_location, find, load, module_of, namespace_of
+from keepstep.transparent.snapshot.modules import (
+    class_location,
+    find,
+    find_class,
+    is_defined_in_c,
+    load,
+    module_of,
+    namespace_of,
+)
 from keepstep.transparent.snapshot.nodes import Node
 
 _CLASS = "class "
@@ -129,7 +137,7 @@ class Classes(Kind):
         if is_users and not issubclass(obj, enum.Enum):
             children = gc.get_referents(namespace_of(obj))  # the dict behind the read-only view
             capture.class_dicts[id(children[0])] = name
-        native = module == "__main__" or not found
+        native = module == "__main__" or not (found or is_defined_in_c(obj))
         return Description("class", name, (module, qualname), children, Validity.PINNED, native=native)
 
     def needs(self, node: Node) -> Sequence[Any]:
@@ -140,12 +148,14 @@ class Classes(Kind):
         importable = module not in sys.modules and "<locals>" not in qualname
         return (
             ""
-            if importable or find(module, qualname) is not EMPTY
+            if importable or find_class(module, qualname) is not None
             else f"class {node.name} is not yet defined"
         )
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
-        return load(*node.meta) if existing is None else existing
+        if existing is not None:
+            return existing
+        return find_class(*node.meta) or load(*node.meta)
 
     def fill(self, obj: Any, node: Node, restore: Restore) -> None:
         for variables in restore.values(node.children):

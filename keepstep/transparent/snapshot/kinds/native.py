@@ -12,7 +12,7 @@ import gc
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from types import MappingProxyType, MethodDescriptorType, ModuleType, WrapperDescriptorType
+from types import FunctionType, MappingProxyType, MethodDescriptorType, ModuleType, WrapperDescriptorType
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -36,11 +36,17 @@ _MAX_REDUCED_BYTES = 64 << 10
 _IGNORE_DEPRECATION = ("ignore", None, DeprecationWarning, None, 0)
 # `__setstate__` of these modules' types works on an object that is in use, and may be called again.
 _SETTABLE = ("builtins.", "itertools.", "functools.", "_io.", "array.", "numpy.random.")
+# These types are built from one of their attributes.
+_BY_ATTRIBUTE = {"_struct.Struct": "format", "torch.finfo": "dtype", "torch.iinfo": "dtype"}
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
 
 
 def _dict_view(mapping: dict[Any, Any], name: str) -> Any:
     return getattr(mapping, name)()
+
+
+def _exception(cls: Any, *args: object) -> Any:
+    return cls.__new__(cls, *args)
 
 
 def _read_only(mapping: Any) -> Any:
@@ -65,6 +71,13 @@ def _reduce(obj: Any) -> Any:
         return cls, (obj.__func__,)
     if cls.__name__.endswith(("dict_keys", "dict_values", "dict_items")) and cls.__module__ == "builtins":
         return _dict_view, (gc.get_referents(obj)[0], cls.__name__.rpartition("_")[2])
+    if (name := type_name(cls)) in _BY_ATTRIBUTE:
+        value = getattr(obj, _BY_ATTRIBUTE[name])
+        return cls, (find("torch", value) if name.startswith("torch.") else value,)
+    if type(cls).__name__ == "pybind11_type" and "__members__" in dir(cls):
+        return getattr, (cls, obj.name)
+    if cls.__reduce__ is BaseException.__reduce__ and type(cls.__init__) is FunctionType:
+        return _exception, (cls, *obj.args), namespace_of(obj) or None  # `args` need not fit its constructor
     if cls in copyreg.dispatch_table:
         return copyreg.dispatch_table[cls](obj)
     if cls.__module__ != "itertools":
@@ -131,7 +144,7 @@ class Reduced(Kind):
         if type(parts) is str:
             return _importable(obj, parts) or process_local(obj, parts)
         function, arguments, state, items, pairs = (*parts, None, None, None)[:5]
-        if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11")):
+        if function is getattr and type(arguments[0]).__name__.startswith(("PyCapsule", "pybind11_detail")):
             return process_local(obj, arguments[1])
         if function is getattr and name.startswith("builtins."):
             function = _bind

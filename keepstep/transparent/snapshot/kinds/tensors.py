@@ -39,7 +39,7 @@ def _storage(tensor: Any, capture: Capture) -> Any:
 
 
 def _geometry(tensor: Any) -> tuple[Any, ...]:
-    return str(tensor.dtype), tensor.storage_offset(), tuple(tensor.shape), tensor.stride()
+    return str(tensor.dtype), tensor.storage_offset(), tuple(tensor.size()), tensor.stride()
 
 
 def _dtype(name: str) -> Any:
@@ -96,7 +96,7 @@ class Tensors(Kind):
             sizes = tuple(tensor.shape), tensor.stride()
             if cls.__name__ == "DTensor":
                 return "distributed", sizes, [tensor._local_tensor, tensor.device_mesh, tensor.placements]
-            if hasattr(cls, "__tensor_flatten__"):
+            if hasattr(cls, "__tensor_flatten__") and not tensor.is_nested:
                 names, context = tensor.__tensor_flatten__()
                 return (
                     "wrapper",

@@ -15,6 +15,7 @@ import pathlib
 import queue
 import random
 import re
+import struct
 import threading
 import types
 import weakref
@@ -133,6 +134,7 @@ def step(x):
     local.value = getattr(local, "value", 0) + x
     variable.set(variable.get() + x)
     os.environ["SNAPSHOT_TEST"] = os.environ.get("SNAPSHOT_TEST", "") + str(x)
+    box.event, box.layout = threading.Event(), struct.Struct("i")
     box.later = functools.partial(lambda a, b=x: a + b, box.later())
     writer.writerow([x, "a,b"])
     noisy(x % 5, scale=2).append(x)
@@ -192,5 +194,6 @@ iterators = [
     enumerate(Rewinding()),
     (i * i for i in range(99)),
     rows,
+    getattr(itertools, "batched", lambda items, size: items)(source(60), 2),
 ]
 report(train())
