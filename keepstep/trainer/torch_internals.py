@@ -66,6 +66,7 @@ INTERNALS: dict[str, str] = {
     f"{_DIST}.distributed_c10d.Work": GROUPS,
     f"{_DIST}.distributed_c10d._new_group_with_tag": GROUPS,
     f"{_DIST}.distributed_c10d._check_p2p_op_list": GROUPS,
+    "torch.cuda._lazy_init": NCCL,
     f"{_DIST}.ProcessGroup._start_coalescing": NCCL,
     f"{_DIST}.ProcessGroup._end_coalescing": NCCL,
     "torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced": NCCL,

@@ -110,7 +110,8 @@ def await_restart() -> None:
 def wait_before_cuda_init() -> None:
     """Make the initialization of CUDA wait for the rank. Call it once torch is imported."""
     cuda: Any = sys.modules["torch.cuda"]
-    initialize = cuda._lazy_init
+    if (initialize := getattr(cuda, "_lazy_init", None)) is None:
+        return  # jobs on GPUs are unprotected then; see `torch_internals`
 
     def wait_and_initialize() -> None:
         rank_environment.await_final()

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
 from keepstep.core.replicas.comparison import ComparisonState
+from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling import placement
 from keepstep.core.state.generations import changed_ranks, generation_to_body
@@ -38,7 +39,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""
-        state.comparisons = ComparisonState()
+        state.comparisons, state.fingerprints = ComparisonState(), FingerprintHistory()
         state.verification = state.verification.after_restart()
     state.resumed, state.failure_report, state.waiting = set(), None, None
     state.gather_until_s = state.idle_until_s = None

@@ -87,7 +87,7 @@ class _PendingRank:
                     "select the process that writes checkpoints or logs by run.rank."
                 )
         self.final = rank
-        if not self.own_device and os.environ.__class__ is _GuardedEnviron:
+        if not self.own_device and self is _pending:
             os.environ.__class__ = os._Environ  # nothing is left to intercept
 
     def _local_rank_is_fixed(self) -> bool:

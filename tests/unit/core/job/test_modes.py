@@ -7,6 +7,7 @@ import pytest
 from keepstep.core.actions import EndJob, KillWorker, Log
 from keepstep.core.events import (
     AgentJoined,
+    FingerprintTaken,
     ModeChosen,
     Progressed,
     ScriptEnded,
@@ -156,6 +157,21 @@ def test_max_restarts_restarts_all_ranks_on_their_slots_outside_the_sandbox(star
     job.resume_all(1)
     job.advance_time(1)
     assert starts(job)[before + 2 :] == [(2, "spare")] and job.machine.snapshot()["protection"]["on"]
+
+
+def test_restarted_ranks_are_not_compared_with_their_predecessors() -> None:
+    job = training(max_restarts=1)
+    job.send(FingerprintTaken(worker=1, rank=1, step=2, shard="all", digest="first start"))
+    die_without_a_snapshot(job)
+    for kill in of(KillWorker, job.past):
+        job.die(kill.worker)
+    wait_for_ranks(job)
+    job.send(
+        FingerprintTaken(
+            worker=job.generation.ranks[1], rank=1, step=2, shard="all", digest="from a checkpoint"
+        )
+    )
+    assert job.machine.snapshot()["protection"]["on"]
 
 
 def test_a_job_with_no_way_to_get_a_worker_ends_at_once() -> None:
