@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import weakref
+
 import torch
 
 from keepstep.transparent.tensors import retention, slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 from tests.support import tensor_scripts as scripts
-from tests.support.tensor_ranks import LARGE, Job, assert_recovers, stop_ranks
-
+from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers, stop_ranks
 
 WIDTH = 64
 
@@ -25,6 +26,22 @@ def recover_every_script() -> None:
 
 def test_scripts_recover(lane: Lane) -> None:
     lane.spawn(recover_every_script)
+
+
+def offload() -> None:
+    job = Job(Script, LARGE, "cuda")
+    job.train(3)
+    script = job.survivor.script
+    storage = weakref.ref(script.model[0].weight.untyped_storage())
+    script.model.cpu()
+    torch.cuda.empty_cache()
+    assert storage() is None
+    script.model.cuda()
+    job.assert_continues(job.replace())
+
+
+def test_offloaded_model_frees_its_memory_and_is_still_served(lane: Lane) -> None:
+    lane.spawn(offload)
 
 
 class ManyBuffers(scripts.HoldsBatches):

@@ -109,7 +109,7 @@ def verify(session: Session, source: int, address: str, own: Mapping[str, Tensor
         limit_s = max(VERIFY_TIMEOUT_S, timeout_s(session, "offer"))
         manifest, values = connection.manifest(verification_key(step), limit_s)
     except TransferError as error:
-        return f"its tensors could not be compared with those of worker {source} ({error})"
+        return f"its tensors could not be compared with those of worker {source} ({error})" if own else ""
     theirs = zip(manifest.tensors, values["fingerprints"], strict=True)
     differing = [spec.name for spec, value in theirs if fingerprints.get(spec.name, value) != value]
     if not differing:

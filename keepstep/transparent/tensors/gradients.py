@@ -49,7 +49,7 @@ def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = N
             return func(*args, **(kwargs or {}))
     for value in tree_leaves((args, kwargs)):
         if _unwatch(value) and (kept := _watchers.pop(id(value), None)) is not None:
-            kept.owner.note_use(kept, read=name not in _CLEARING)
+            kept.owner.note_use(kept, value, read=name not in _CLEARING)
     with torch._C.DisableTorchFunctionSubclass():
         return func(*args, **(kwargs or {}))
 
@@ -58,17 +58,17 @@ class WatchedTensor(Tensor):
     """A gradient that has not been used since the update."""
 
     __slots__ = ()
-    __torch_function__ = classmethod(_intercept)  # type: ignore[assignment]
+    __torch_function__: Any = classmethod(_intercept)
 
 
 class WatchedDTensor(DTensor):
     """A sharded gradient that has not been used since the update."""
 
     __slots__ = ()
-    __torch_function__ = classmethod(_intercept)  # type: ignore[assignment]
+    __torch_function__: Any = classmethod(_intercept)
 
 
-_WATCHED: dict[type, type] = {Tensor: WatchedTensor, DTensor: WatchedDTensor}
+_WATCHED: dict[type[Tensor], type[Tensor]] = {Tensor: WatchedTensor, DTensor: WatchedDTensor}
 _BASES = {watched: base for base, watched in _WATCHED.items()}
 
 
@@ -102,17 +102,28 @@ def _version(gradient: Tensor) -> int:
 
 @dataclass(slots=True, weakref_slot=True)
 class _Gradient:
-    """A gradient after the update."""
+    """A gradient after the update.
+
+    Attributes:
+        stepped: Whether the update was its parameter's.
+        missing: Zeros stand in for it.
+        overwritten: The script has read it after autograd had added to it.
+        reference: Set until its first use. `torch.utils.swap_tensors` rejects tensors with weak references.
+    """
 
     owner: Gradients
     name: str
-    parameter: Tensor
-    reference: weakref.ref[Tensor]
     dtype: torch.dtype
+    stepped: bool
+    missing: bool
+    overwritten: bool = False
     version: int = 0
     copy: Tensor | None = None
-    watched: bool = False
-    missing: bool = False  # zeros stand in for it
+    reference: weakref.ref[Tensor] | None = None
+
+    def unused(self) -> Tensor | None:
+        """Return the gradient if it is alive and the script has not used it."""
+        return None if self.reference is None else self.reference()
 
 
 class Gradients:
@@ -132,7 +143,7 @@ class Gradients:
         self._lock = lock
         self._on_copied = on_copied
         self._kept: dict[str, _Gradient] = {}
-        self._stepped: Collection[int] = ()  # ids of the parameters of the last update
+        self._parameters: Mapping[str, Tensor] = {}
         self._current: dict[str, tuple[Tensor, Tensor, Tensor]] = {}  # parameter, gradient, its dense part
         self._in_snapshot: Collection[str] = ()
         self._samples = memory.sample(())
@@ -153,12 +164,17 @@ class Gradients:
 
     def _stop_watching(self) -> None:
         for kept in self._kept.values():
-            gradient = kept.reference()
-            if not kept.watched or gradient is None or not _unwatch(gradient):
-                continue
-            _watchers.pop(id(gradient), None)
-            if kept.parameter.grad is gradient and _version(gradient) != kept.version:
-                self._learn(kept)  # autograd has added to it
+            if (gradient := kept.unused()) is not None and _unwatch(gradient):
+                _watchers.pop(id(gradient), None)
+                if self._is_attached(kept) and _version(gradient) != kept.version:
+                    self._learn(kept)  # autograd has added to it
+
+    def _is_attached(self, kept: _Gradient) -> bool:
+        parameter, gradient = self._parameters.get(kept.name), kept.unused()
+        return parameter is not None and gradient is not None and parameter.grad is gradient
+
+    def forget_parameters(self) -> None:
+        self._parameters = {}
 
     def take_misused(self) -> list[str]:
         """Return the names of the missing gradients that this replacement has used."""
@@ -171,12 +187,11 @@ class Gradients:
         return [
             name
             for name, kept in self._kept.items()
-            if kept.missing and kept.watched and id(kept.parameter) in stepping
-            if (gradient := kept.reference()) is not None and kept.parameter.grad is gradient
+            if kept.missing and self._is_attached(kept) and id(self._parameters[name]) in stepping
         ]
 
     def _learn(self, kept: _Gradient) -> None:
-        (self.needed if id(kept.parameter) in self._stepped else self.carried).add(kept.name)
+        (self.needed if kept.stepped else self.carried).add(kept.name)
         if kept.missing:
             self._misused.append(kept.name)
 
@@ -213,51 +228,47 @@ class Gradients:
 
     def release(self) -> None:
         self._stop_watching()
-        self._kept = {}
+        self._parameters, self._kept = {}, {}
 
     def retain(
         self, parameters: Mapping[str, Tensor], stepped: Collection[int], missing: Collection[str] = ()
     ) -> None:
         """Copy or watch the gradients, right after an update."""
-        self._stepped, self._kept = stepped, {}
+        self._parameters, self._kept = parameters, {}
         found = [
             (name, one, gradient) for name, one in parameters.items() if (gradient := one.grad) is not None
         ]
         size_bytes = sum(local_of(gradient).nbytes for _, _, gradient in found if not gradient.is_sparse)
         small = size_bytes <= retention.ALWAYS_COPIED_BYTES
         for name, parameter, gradient in found:
-            kept = _Gradient(
-                self, name, parameter, weakref.ref(gradient), gradient.dtype, missing=name in missing
-            )
+            kept = _Gradient(self, name, gradient.dtype, id(parameter) in stepped, name in missing)
             self._kept[name] = kept
-            if name in self._in_snapshot and id(parameter) not in stepped:
+            if name in self._in_snapshot and not kept.stepped:
                 continue
             if (small or name in self.needed) and not kept.missing:
                 kept.copy = _copy(gradient)
             if kept.copy is None and name not in self._in_snapshot and type(gradient) in _WATCHED:
-                self._watch(kept, gradient)
+                self._watch(kept, parameter, gradient)
 
-    def _watch(self, kept: _Gradient, gradient: Tensor) -> None:
+    def _watch(self, kept: _Gradient, parameter: Tensor, gradient: Tensor) -> None:
         if gradient._base is not None:
             # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
-            kept.parameter.grad = gradient = gradient.detach()
-            kept.reference = weakref.ref(gradient)
-        kept.version, kept.watched = _version(gradient), True
+            parameter.grad = gradient = gradient.detach()
+        kept.version, kept.reference = _version(gradient), weakref.ref(gradient)
         _watchers[id(gradient)] = kept
         gradient.__class__ = _WATCHED[type(gradient)]
 
-    def note_use(self, kept: _Gradient, *, read: bool) -> None:
+    def note_use(self, kept: _Gradient, gradient: Tensor, *, read: bool) -> None:
         """Handle the script's first use of a watched gradient, before it happens."""
         with self._lock:
-            gradient = kept.reference()
-            assert gradient is not None
-            accumulated = _version(gradient) != kept.version
-            if read or accumulated:
-                self._learn(kept)
-            if read and not accumulated and not kept.missing:
+            kept.reference = None
+            if not read:
+                return
+            self._learn(kept)
+            kept.overwritten = _version(gradient) != kept.version
+            if not (kept.overwritten or kept.missing):
                 kept.copy = _copy(gradient)
                 self._on_copied()
-            kept.watched = accumulated
 
     # ---- as a source ----------------------------------------------------------------------------
 
@@ -271,10 +282,11 @@ class Gradients:
         found, overwritten = {}, []
         live: list[tuple[Tensor, _Gradient]] = []
         for name, kept in self._kept.items():
-            gradient = kept.reference()
             if kept.copy is not None:
                 found[name] = kept.copy
-            elif kept.watched and gradient is not None and not kept.missing:
+            elif kept.overwritten:
+                overwritten.append(name)
+            elif (gradient := kept.unused()) is not None and not kept.missing:
                 with torch._C.DisableTorchFunctionSubclass():
                     if _version(gradient) != kept.version:
                         overwritten.append(name)
@@ -284,10 +296,7 @@ class Gradients:
         dtypes = {name: str(kept.dtype) for name, kept in self._kept.items()}
 
         def valid() -> bool:
-            # Not `watched`, which would miss a write through `.data` after the copy that its use has made.
-            return all(
-                kept.copy is None and kept.watched and _version(one) == kept.version for one, kept in live
-            )
+            return all(kept.unused() is one and _version(one) == kept.version for one, kept in live)
 
         return dtypes, found, overwritten, valid
 

@@ -38,13 +38,14 @@ class Update:
     after: Values | None = None
     encoded: list[Any] | None = None
 
-    def changes(self, layout: Layout) -> list[Any]:
+    def changes(self, layout: Layout | None) -> list[Any]:
         if self.encoded is None:
-            assert self.after is not None
+            assert self.after is not None and layout is not None
             self.encoded = [
                 (owner, _encode(tree, self.before.get(owner, {}), layout))
                 for owner, tree in self.after.trees.items()
             ]
+            self.before, self.after = {}, None
         return self.encoded
 
 
@@ -121,10 +122,17 @@ class Holdings:
         self.gradients.release()
         self.retention, self.slots, self.update = Retention(), Slots(), None
 
+    def spill(self) -> None:
+        """Stay a source without holding on to the optimizers' memory."""
+        if self.update is not None:
+            self.update.changes(self.retention.layout)
+            self.retention.spill()
+            self.gradients.forget_parameters()
+
     def offering(self) -> Offering | None:
         """Return what can be served now. Hold the lock."""
         update, retention, layout = self.update, self.retention, self.retention.layout
-        if update is None or layout is None:
+        if update is None:
             return None
         pieces, live = retention.pieces()
         dtypes, gradients, overwritten, gradients_valid = self.gradients.pieces()
@@ -134,7 +142,7 @@ class Holdings:
             "digests": update.digests,
             "generators": update.generators,
             "optimizers": update.changes(layout),
-            "regions": [region.name for region in layout.regions],
+            "regions": retention.names,
             "samples": retention.expected_samples(),
             "volatile": sorted(retention.volatile),
             "gradients": dtypes,

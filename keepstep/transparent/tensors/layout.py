@@ -61,7 +61,7 @@ def has_storage(tensor: Tensor) -> bool:
         tensor.layout is torch.strided
         and type(tensor).__torch_dispatch__ is Tensor.__torch_dispatch__
         and not (tensor.is_meta or tensor.is_quantized or tensor.is_nested)
-        and not isinstance(tensor, torch.nn.parameter.UninitializedTensorMixin)
+        and not torch.nn.parameter.is_lazy(tensor)
     )
 
 
@@ -98,9 +98,10 @@ class Layout:
         self._counters: list[Tensor] = []  # tensors whose version counters cover the regions
         self._counted: list[Region] = []
         self._locals: list[Tensor] = []
-        self._distributed: list[tuple[Any, Tensor]] = []
+        self._distributed: list[tuple[Any, Tensor, Region]] = []
         for (ordinal, position), tree in values.trees.items():
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
+        self.names = [region.name for region in self.regions]
         self.views = [region.data for region in self.regions]
         self._storages = [region.storage for region in self.regions]
         self._sizes = [data.numel() for data in self.views]
@@ -138,7 +139,7 @@ class Layout:
         self._counters.append(local)
         self._counted.append(region)
         if isinstance(tensor, DTensor):
-            self._distributed.append((tensor, tensor._local_tensor))
+            self._distributed.append((tensor, tensor._local_tensor, region))
 
     def covers(self, values: Values) -> bool:
         """Return whether `values` has the same tensors, in the same memory."""
@@ -146,7 +147,7 @@ class Layout:
             len(values.tensors) == len(self._tensors)
             and list(values.trees) == self._owners
             and all(map(operator.is_, values.tensors, self._tensors))
-            and all(tensor._local_tensor is local for tensor, local in self._distributed)
+            and all(tensor._local_tensor is local for tensor, local, _ in self._distributed)
             and list(map(Tensor.data_ptr, self._locals)) == self.addresses
             and not self.resized()
         )
@@ -171,14 +172,14 @@ class Layout:
 
     def versions(self) -> list[int]:
         counters = versions(self._counters, plain=True)
-        return counters + [tensor._version for tensor, _ in self._distributed]
+        return counters + [tensor._version for tensor, _, _ in self._distributed]
 
     def written_since(self, earlier: Sequence[int]) -> set[Region]:
         """Return the regions whose version counters have moved. Writes through `.data` move none."""
         now = self.versions()
         if now == earlier:
             return set()
-        wrapped = [self.by_storage[id(local.untyped_storage())] for _, local in self._distributed]
+        wrapped = [region for _, _, region in self._distributed]
         counted = zip(self._counted + wrapped, now, earlier, strict=True)
         return {region for region, new, old in counted if new != old}
 

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
@@ -23,7 +23,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
 
 _MAX_NESTED = 4096  # items of one attribute that are searched for inner optimizers
-_SETTLE_STEPS = 2  # a snapshot keeps the objects of the previous commit point alive
+_SETTLE_STEPS = 2  # what is retained for a replacement may refer to a discarded optimizer for a step
 
 
 class _Created:
@@ -115,41 +115,68 @@ def _is_distributed(parameter: Tensor) -> bool:
     )
 
 
+def _storages(parameters: Sequence[Tensor]) -> list[UntypedStorage]:
+    return [
+        one.untyped_storage()
+        for one in parameters
+        if type(one) in (Tensor, nn.Parameter) and not one.is_sparse
+    ]
+
+
 class CommitPoints:
-    """The optimizers whose steps are commit points. They are referenced weakly."""
+    """The optimizers whose steps are commit points. They are referenced weakly.
+
+    All ranks must decide alike, or they would wait for each other. So no decision depends on the garbage collector.
+    """
 
     def __init__(self) -> None:
         self._decided: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._undecided: WeakIdKeyDictionary = (
+            WeakIdKeyDictionary()
+        )  # segment and collectives at the last step
+        # Storages, not parameters: `torch.utils.swap_tensors` rejects tensors that have weak references.
+        self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._stepped: dict[int, weakref.ref[Optimizer]] = {}  # by ordinal
         self._count = 0
+        self._segment = 0
         self._distributed = False  # whether the script uses wrappers or DTensors
         self._collect_in = -1
         self.on_freed: Callable[[], None] = lambda: None
 
-    def includes(self, optimizer: Optimizer) -> bool:
+    def includes(self, optimizer: Optimizer, collectives: int) -> bool:
+        """Return whether this step is a commit point. `collectives` is the number that the rank has issued."""
         decided = self._decided.get(optimizer)
+        if decided is None and optimizer not in self._undecided:
+            decided = self._decide(optimizer)
         if decided is None:
-            decided = self._decided[optimizer] = self._decide(optimizer)
+            # It may exist on this rank only. It does not if it has become the training loop's optimizer:
+            # it steps again, after a collective, and without a commit point in between.
+            segment, earlier = self._undecided.get(optimizer, (-1, 0))
+            self._undecided[optimizer] = (self._segment, collectives)
+            if segment != self._segment or collectives == earlier:
+                return False
+            decided = True
+        self._decided[optimizer] = decided
         return decided
 
-    def _decide(self, optimizer: Optimizer) -> bool:
+    def _decide(self, optimizer: Optimizer) -> bool | None:
         parameters = [one for member in family_of(optimizer) for one in parameters_of(member)]
         known = set(wrapped_names())
         if any(_is_distributed(one) or id(one) in known for one in parameters):
             self._distributed = True
             return True
-        trained = {id(one) for other in self.alive().values() for one in parameters_of(other)}
-        if any(id(one) in trained for one in parameters):
+        if any(storage in self._trained for storage in _storages(parameters)):
             return True
-        if not known and not self._distributed:
-            return True  # the script reduces its gradients itself
-        # Master weights: separate parameters that mirror those of the wrapped model.
+        if self._count:
+            return False if self._distributed else None
+        # Without wrappers, the script reduces its gradients itself. With them, these may be master weights.
         shapes = [one.shape for _, one in _wrapped_parameters() if one.requires_grad]
-        return not trained and sorted(shapes) == sorted(one.shape for one in parameters)
+        return not known or sorted(shapes) == sorted(one.shape for one in parameters)
 
     def note_step(self, optimizer: Optimizer) -> tuple[int, bool]:
         """Return the ordinal of the optimizer at this commit point, and whether it is its first."""
         self._collect_in -= 1
+        self._segment += 1
         for ordinal, reference in self._stepped.items():
             if reference() is optimizer:
                 if self._collect_in == 0:
@@ -163,6 +190,7 @@ class CommitPoints:
 
     def _add(self, ordinal: int, optimizer: Optimizer) -> None:
         self._decided[optimizer] = True
+        self._trained.update((storage, True) for storage in _storages(parameters_of(optimizer)))
         self._stepped[ordinal] = weakref.ref(optimizer, lambda _: self.on_freed())
 
     def _collect(self, stepping: Optimizer) -> None:

@@ -45,7 +45,9 @@ def to_page(value: Any, previous: bytes = b"") -> bytes:
 
 
 def encode_group(rows: Iterable[Row], previous: Sequence[bytes]) -> list[bytes]:
-    listed, packed, pages = [], [], []
+    listed: list[list[Any]] = []
+    packed: list[bytes] = []
+    pages: list[bytes] = []
     for row in rows:
         listed.append([row.slot, row.size_bytes, row.flags, row.fingerprint])
         if row.content is not None:

@@ -142,8 +142,8 @@ class Peers:
 def _derive(contributions: tuple[bytes, ...]) -> bytes:
     by_structure: dict[str, dict[int, bytes]] = {}
     for rank, contribution in enumerate(contributions):
-        structure, _, table = contribution.partition(b" ")
-        by_structure.setdefault(structure.decode(), {})[rank] = table
+        prefix, _, table = contribution.partition(b" ")
+        by_structure.setdefault(prefix.decode(), {})[rank] = table
     sets = []
     for structure, tables in by_structure.items():
         found = derive_sets(decode_all(tables), 0)

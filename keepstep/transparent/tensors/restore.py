@@ -19,7 +19,7 @@ from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import Connection
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD, Update, is_same_state
-from keepstep.transparent.tensors.layout import Binder, Layout, Values
+from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.slots import Entry, Slots
 from keepstep.transparent.tensors.trees import Merger
@@ -173,6 +173,8 @@ class Restore:
         update = Update(values["digests"], values["generators"], encoded=values["optimizers"])
         copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
         if unfilled := sorted(self.binder.storages.keys() - regions.keys()):
+            if any(f"/{Role.PARAMETER.value}/" in name for name in unfilled):
+                raise RestoreError(f"the replica no longer has {list_names(unfilled)}")
             copied.inexact.append(
                 f"the update discarded {list_names(unfilled)}, which the script still holds"
             )
@@ -228,7 +230,7 @@ class Restore:
         offered = {spec.name for spec in manifest.tensors}
         if lost := [one.label for one in self._wanted.values() if HELD + one.fingerprint not in offered]:
             raise RestoreError(
-                f"{list_names(lost)} is too large for a snapshot, differs between ranks, and was not built again "
+                f"{list_names(lost)} is too large for a snapshot, is not on the replica, and was not built again "
                 "by the script. Build it deterministically, for example from a seed that depends on the rank"
             )
         return targets

@@ -30,11 +30,14 @@ class Retention:
 
     Attributes:
         volatile: Names of the regions that the script writes between updates.
+        layout: None during an update, and after `spill`.
+        names: Of all regions after the last update.
     """
 
     def __init__(self) -> None:
         self.volatile: set[str] = set()
         self.layout: Layout | None = None
+        self.names: list[str] = []
         self._versions: list[int] = []
         self._samples = memory.sample(())
         self._copies: dict[str, Tensor] = {}
@@ -57,7 +60,7 @@ class Retention:
 
     def retain(self, layout: Layout) -> None:
         """Call right after an update."""
-        self.layout, self._versions = layout, layout.versions()
+        self.layout, self.names, self._versions = layout, layout.names, layout.versions()
         copied = self._regions_to_copy(layout)
         self._copies = dict(self._buffers)
         memory.copy_all(list(self._buffers.values()), [region.data for region in copied])
@@ -174,13 +177,22 @@ class Retention:
         if layout is None:
             return
         found = layout.regions if storages is None else filter(None, map(layout.by_storage.get, storages))
-        for region in self.intact({one for one in found if one.name not in self._copies}):
-            self._copies[region.name] = region.data.to("cpu", copy=True)
+        regions = self.intact({one for one in found if one.name not in self._copies})
+        if regions and memory.host_has_room(sum(region.data.numel() for region in regions)):
+            self._copies |= {region.name: region.data.to("cpu", copy=True) for region in regions}
+
+    def spill(self) -> None:
+        """Keep only copies on the host, and no reference to the script's tensors."""
+        self.preserve(None)
+        copies = {name: copy.cpu() for name, copy in self._copies.items()}
+        self.release(keep_layout=False)
+        self._copies, self._buffers = copies, {}
 
     def pieces(self) -> tuple[dict[str, Tensor], list[Region]]:
         """Return the bytes of the regions that are still available, and the regions that are served live."""
         layout = self.layout
-        assert layout is not None
+        if layout is None:
+            return dict(self._copies), []
         live = self._live(layout)
         intact = self.intact(live)
         found = dict(self._copies) | {region.name: region.data for region in intact}
@@ -190,7 +202,8 @@ class Retention:
 
     def expected_samples(self) -> dict[str, Any]:
         """Return the samples of the regions that have no copy, against which a replacement checks its own."""
-        assert self.layout is not None
+        if self.layout is None:
+            return {}
         pairs = zip(self.layout.regions, self._samples.values, strict=True)
         return {region.name: value for region, value in pairs if region.name not in self._copies}
 

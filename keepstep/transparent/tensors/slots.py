@@ -6,6 +6,7 @@ fingerprint, a replacement uses its own storage if that matches, and otherwise a
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import weakref
 from collections import deque
@@ -64,7 +65,7 @@ class Entry:
 class Held:
     """A storage that a replacement may ask for, as it was at the last commit point."""
 
-    entry: Entry
+    fingerprint: str
     sample: Segment
     data: Tensor | None  # a copy, or the storage itself; None if it is only referenced weakly
     copied: bool
@@ -75,7 +76,10 @@ class Slots:
 
     def __init__(self) -> None:
         self.next_slot = 0
-        self.held: dict[str, Held] = {}  # by fingerprint
+        self.held: dict[Entry, Held] = {}
+        self._touched: set[Entry] = set()  # since the last `hold`
+        self._strongly_held: set[Entry] = set()
+        self._with_content: set[Entry] = set()
         self._first_capture = True
         self._entries: dict[int, Entry] = {}  # by the storage's id
         self._dead: deque[tuple[int, weakref.ref[UntypedStorage]]] = deque()
@@ -126,7 +130,11 @@ class Slots:
         return entry
 
     def _remove(self, key: int) -> None:
-        slot = self._entries.pop(key).slot
+        entry = self._entries.pop(key)
+        slot = entry.slot
+        self._with_content.discard(entry)
+        if entry in self.held:
+            self._touched.add(entry)
         del self._groups[slot // _GROUP_SLOTS][slot]
         self._dirty.add(slot // _GROUP_SLOTS)
 
@@ -153,9 +161,8 @@ class Slots:
         self._inline, self._guarded = [], []
         room = {False: INLINE_BYTES, True: SPARE_INLINE_BYTES}
         initial, obtainable = int(Flag.INITIAL), int(Flag.INITIAL | Flag.SHARED)
-        for entry in self._entries.values() if len(self._entries) > len(self._reached) else ():
-            if entry.content is not None and entry not in self._reached:
-                room[bool(entry.flags & obtainable)] -= entry.size_bytes
+        for entry in self._with_content - self._reached.keys():
+            room[bool(entry.flags & obtainable)] -= entry.size_bytes
         for entry in sorted(self._reached, key=lambda entry: (entry.size_bytes, entry.slot)):
             spare = bool(entry.flags & obtainable)
             limit = min(room[spare], _MAX_CONSTANT_BYTES) if entry.flags & initial else room[spare]
@@ -182,6 +189,9 @@ class Slots:
         self._fingerprint(list(dict.fromkeys(suspects)))
         for entry, (_, now) in self._reached.items():
             entry.age, entry.version = entry.age + 1, now
+        self._with_content.difference_update(self._guarded)
+        self._with_content.update(self._inline)
+        self._touched.update(self._guarded, self.held.keys() & self._inline)
         self._readings = []
         return self._encode()
 
@@ -245,7 +255,7 @@ class Slots:
         return [page for index in sorted(self._pages) for page in self._pages[index]]
 
     def inline_bytes(self) -> int:
-        return sum(entry.size_bytes for entry in self._entries.values() if entry.content is not None)
+        return sum(entry.size_bytes for entry in self._with_content)
 
     def end(self) -> None:
         """Let go of the captured storages."""
@@ -277,52 +287,61 @@ class Slots:
 
     def hold(self) -> None:
         """Keep the fingerprinted storages available as they are now. Call before the script continues."""
-        old, self.held = self.held, {}
-        buffers = {one.entry: one.data for one in old.values() if one.copied}
+        touched, self._touched = self._touched, set()
         targets, sources = [], []
-        for entry in self._entries.values():
-            storage = entry.reference()
-            if entry.content is not None or not entry.fingerprint or storage is None:
+        for entry in (
+            self._strongly_held - touched
+        ):  # the script has dropped it, or the heap presumes it constant
+            self.held[entry] = dataclasses.replace(self.held[entry], data=None, copied=False)
+        self._strongly_held = set()
+        for entry in touched:
+            storage, known = entry.reference(), self.held.pop(entry, None)
+            if storage is None or entry.content is not None or self.find(storage) is not entry:
                 continue
-            known = old.get(entry.fingerprint)
-            settled = entry.age > _YOUNG_CAPTURES and not entry.flags & Flag.CHANGING
-            if entry.fingerprint in self.held:
+            held = self.held[entry] = Held(entry.fingerprint, entry.sample, None, False)
+            if entry.flags & Flag.INITIAL:
                 continue
-            if known is not None and known.entry is entry and (known.copied != settled or known.data is None):
-                self.held[entry.fingerprint] = known
-            elif entry.flags & Flag.INITIAL:
-                self.held[entry.fingerprint] = Held(entry, entry.sample, None, False)
-            elif settled:
-                self.held[entry.fingerprint] = Held(entry, entry.sample, memory.view_of(storage), False)
-            else:
-                data, buffer = memory.view_of(storage), buffers.get(entry)
-                targets.append(memory.allocate_copy(data) if buffer is None else buffer)
+            self._strongly_held.add(entry)
+            held.data = memory.view_of(storage)
+            if entry.age > _YOUNG_CAPTURES and not entry.flags & Flag.CHANGING:
+                continue
+            data, buffer = held.data, known.data if known is not None and known.copied else None
+            held.data, held.copied = memory.allocate_copy(data) if buffer is None else buffer, True
+            if known is None or buffer is None or known.fingerprint != entry.fingerprint:
+                targets.append(held.data)
                 sources.append(data)
-                self.held[entry.fingerprint] = Held(entry, entry.sample, targets[-1], True)
         memory.copy_all(targets, sources)
+
+    def _live(self) -> list[tuple[Entry, Held, Tensor]]:
+        """Return the held storages that have no copy."""
+        return [
+            (entry, held, memory.view_of(storage))
+            for entry, held in self.held.items()
+            if not held.copied and (storage := entry.reference()) is not None
+            if storage.nbytes() == entry.size_bytes
+        ]
 
     def pieces(self) -> dict[str, Tensor]:
         """Return the bytes of the held storages by fingerprint. The receiver checks them against it."""
-        found = {}
-        for fingerprint, held in self.held.items():
-            storage = held.entry.reference()
-            if held.copied and held.data is not None:
-                found[fingerprint] = held.data
-            elif storage is not None and storage.nbytes() == held.entry.size_bytes:
-                found[fingerprint] = memory.view_of(storage)
-        return found
+        live = self._live()
+        samples = memory.sample([data for _, _, data in live]).values
+        found = {
+            held.fingerprint: data
+            for (_, held, data), now in zip(live, samples, strict=True)
+            if now == held.sample
+        }
+        return found | {
+            one.fingerprint: one.data for one in self.held.values() if one.copied and one.data is not None
+        }
 
     def missed_writes(self) -> list[str]:
         """Check the held constants in full, and name those that changed without the guard noticing."""
-        pieces = self.pieces()
-        names = [name for name in pieces if not self.held[name].copied]
-        views = [pieces[name] for name in names]
-        missed = []
-        for name, value, now in zip(
-            names, memory.sample(views).values, memory.fingerprints(views), strict=True
+        live, missed = self._live(), []
+        views = [data for _, _, data in live]
+        for (entry, held, _), value, now in zip(
+            live, memory.sample(views).values, memory.fingerprints(views), strict=True
         ):
-            entry = self.held[name].entry
-            if now != name and value == self.held[name].sample and entry.fingerprint == name:
+            if now != held.fingerprint and value == held.sample:
                 entry.flags |= int(Flag.UNVERSIONED)
                 missed.append(entry.label)
         return missed
@@ -336,6 +355,7 @@ class Slots:
         """Enter a restored storage under the slot that it had in the snapshot."""
         entry = self.add(storage, row.slot, row.flags)
         entry.content, entry.fingerprint, entry.age = row.content, row.fingerprint, _YOUNG_CAPTURES
+        (self._touched if row.content is None else self._with_content).add(entry)
         entry.label = f"a tensor of {row.size_bytes} bytes"
         return entry
 

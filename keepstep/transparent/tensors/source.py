@@ -151,11 +151,11 @@ class Source:
         with self._lock:
             layout, step = holdings.retention.layout, self._session.machine.step_count
             due = self._at_commit_point and self._verification_asked and self._verification is None
-            if not due or layout is None or self._server is None:
+            if not due or self._server is None:
                 return
             pieces = {
                 region.name: region.data
-                for region in layout.regions
+                for region in (layout.regions if layout else ())
                 if region.name in self._unguarded and region.storage.nbytes() == region.data.numel()
             }
             with holdings.order.reading():

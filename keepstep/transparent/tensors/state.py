@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
+import threading
 import time
 import traceback
 import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -27,15 +28,18 @@ from keepstep.transparent.tensors.capture import Capture, Capturer
 from keepstep.transparent.tensors.download import Connection, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
 from keepstep.transparent.tensors.holdings import Holdings, Update, used_generators
-from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
+from keepstep.transparent.tensors.layout import Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
 from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
+from keepstep.wire.shared_memory import Phase
 
 if TYPE_CHECKING:
     from keepstep.trainer.distributed.store import AgentStore
     from keepstep.trainer.runtime.faults import Faults
     from keepstep.trainer.runtime.session import Session
+
+P = ParamSpec("P")
 
 SMALL_BYTES = 4 << 10  # a smaller CPU storage is its own description
 _ATTEMPTS = 3  # per source, which makes a new offer whenever its script spoils one
@@ -45,7 +49,7 @@ _states: weakref.WeakSet[TensorState] = weakref.WeakSet()
 
 @functools.cache
 def install() -> None:
-    """Start tracking optimizers, wrappers and loaded weights. Call before the script builds anything."""
+    """Start tracking optimizers, wrappers, loaded weights and freed memory. Call before the script builds anything."""
     optimizers.track_optimizers()
     register_watched_classes()
     original = nn.Module.load_state_dict
@@ -58,15 +62,29 @@ def install() -> None:
         return original(self, *args, **kwargs)
 
     nn.Module.load_state_dict = load_state_dict  # type: ignore[method-assign]
+    for module in (torch.cuda, torch.accelerator):
+        module.empty_cache = _freeing_first(module.empty_cache)  # type: ignore[attr-defined]
 
 
-def _never_raises(method: Callable[[TensorState, Any], None]) -> Callable[[TensorState, Any], None]:
+def _freeing_first(original: Callable[[], None]) -> Callable[[], None]:
+    @functools.wraps(original)
+    def empty_cache() -> None:
+        for state in _states:
+            state.free_device_memory()
+        original()
+
+    return empty_cache
+
+
+def _never_raises(
+    method: Callable[Concatenate[TensorState, P], None],
+) -> Callable[Concatenate[TensorState, P], None]:
     """Turn an error into the end of protection. The script is in a call of its own, and must not see it."""
 
     @functools.wraps(method)
-    def guarded(self: TensorState, argument: Any) -> None:
+    def guarded(self: TensorState, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:
-            method(self, argument)
+            method(self, *args, **kwargs)
         except Exception as error:
             session = self._session
             session.log(traceback.format_exc())
@@ -83,6 +101,7 @@ class TensorState:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._commit_points = optimizers.CommitPoints()
+        self._commit_points.on_freed = self.free_device_memory
         self._holdings = Holdings()
         self._source = Source(session, self._holdings)
         self.peers = Peers(session)
@@ -104,9 +123,9 @@ class TensorState:
     # ---- optimizers and replicas ----------------------------------------------------------------
 
     def is_commit_point(self, optimizer: Optimizer) -> bool:
-        """Return whether `optimizer.step()` is a commit point. The first answer for an optimizer stands."""
+        """Return whether `optimizer.step()` is a commit point. Call once per step."""
         self._leave_waypoint()
-        return self._commit_points.includes(optimizer)
+        return self._commit_points.includes(optimizer, self._session.groups.collectives)
 
     def optimizer_key(self, optimizer: Optimizer) -> int:
         """Return the optimizer's creation order."""
@@ -202,6 +221,22 @@ class TensorState:
                     [id(one.untyped_storage()) for one in parts if has_storage(one)]
                 )
 
+    @_never_raises
+    def free_device_memory(self) -> None:
+        """Move what is retained to the host, if the script has discarded or offloaded some of it."""
+        holdings, layout = self._holdings, self.layout
+        if (
+            layout is None
+            or self._capture is not None
+            or threading.current_thread() is not threading.main_thread()
+        ):
+            return
+        if on_device := {id(region.storage) for region in layout.regions if not region.data.is_cpu}:
+            with holdings.lock:
+                if not on_device <= Layout(Values(self._commit_points.alive())).by_storage.keys():
+                    holdings.spill()
+                    self._capturer.layout = None
+
     # ---- StorageStore ---------------------------------------------------------------------------
 
     def named(self) -> Mapping[int, Hashable]:
@@ -221,10 +256,10 @@ class TensorState:
             layout = self._capturer.layout
             return layout is not None and id(tensor) in layout.parameter_ids
         local = local_of(tensor)
-        description = has_storage(local) and self._restore.binder.descriptions.get(
-            id(local.untyped_storage())
-        )
-        return bool(description) and "/params/" in description[1] and tensor.requires_grad
+        if not (has_storage(local) and tensor.requires_grad):
+            return False
+        description = self._restore.binder.descriptions.get(id(local.untyped_storage()))
+        return description is not None and f"/{Role.PARAMETER.value}/" in description[1]
 
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Return a small plain value from which `materialize` gets the storage."""
@@ -367,11 +402,17 @@ class TensorState:
         holdings, unverified, self._unverified = self._holdings, self._unverified, None
         self._source.reach_commit_point()
         reasons = []
-        if unverified is not None and (layout := self.layout) is not None:
+        layout, segment = self.layout, self._session.segment
+        if unverified is not None and layout is None and unverified[2]:
+            reasons.append("the script freed its tensors before they were compared with the replica's")
+        elif unverified is not None and layout is not None:
             source, address, names = unverified
             wanted = set() if layout.resized() else set(names)
             own = {one.name: one.data for one in layout.regions if one.name in wanted}
+            phase = segment.phase
+            segment.enter(Phase.WAITING)  # for the source, which may have more to do in this segment
             reasons.append(verify(self._session, source, address, own))
+            segment.enter(phase)
         with holdings.lock:
             misused = holdings.gradients.take_misused()
         if misused:

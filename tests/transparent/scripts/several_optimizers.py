@@ -22,7 +22,9 @@ def main():
     if rank == 0:
         probe = nn.Linear(WIDTH, 3)
         probe_optimizer = torch.optim.Adam(probe.parameters())
-    generator = DistributedDataParallel(nn.Sequential(nn.Linear(8, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH)))
+    generator = DistributedDataParallel(
+        nn.Sequential(nn.Linear(8, WIDTH), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    )
     critic = DistributedDataParallel(nn.Sequential(nn.Linear(WIDTH, 8), nn.Tanh(), nn.Linear(8, 1)))
     first = torch.optim.Adam(generator.module[0].parameters())
     second = torch.optim.SGD(generator.module[2].parameters(), lr=0.01, momentum=0.9)

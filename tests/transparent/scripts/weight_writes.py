@@ -52,7 +52,9 @@ for step in range(STEPS):
         averaged.data.lerp_(parameter.detach(), 0.1)
     lines.append((step, loss.item(), norm, evaluate_average() if step in EVALUATION_STEPS else None))
 
-net.load_state_dict({name: 0.5 * (one + average.state_dict()[name]) for name, one in net.state_dict().items()})
+net.load_state_dict(
+    {name: 0.5 * (one + average.state_dict()[name]) for name, one in net.state_dict().items()}
+)
 mark("loaded")
 lines.append(validation_loss())
 torch.save([lines, net.state_dict(), average.state_dict()], f"result{rank}.pt")

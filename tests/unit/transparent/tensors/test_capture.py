@@ -112,3 +112,40 @@ def test_malformed_pages_are_rejected(damage):
     job.train(1)
     with pytest.raises(RestoreError, match="malformed"):
         pages.decode(damage(job.lost.snapshot.pages))
+
+
+def test_large_storage_that_the_script_drops_is_freed_after_one_step(monkeypatch):
+    monkeypatch.setattr(slots, "INLINE_BYTES", 0)
+    job = Job(Script)
+    job.train(1)
+    job.lost.script.held["best"] = torch.ones(1 << 19)
+    job.train(6)
+    storage = weakref.ref(job.lost.script.held.pop("best").untyped_storage())
+    job.train(7)
+    assert storage() is None
+
+
+def test_compiled_forward_is_not_affected_by_watched_gradients():
+    class ClearsLate(Script):
+        def build(self):
+            self.forward = torch.compile(self.model, backend="aot_eager", fullgraph=True)
+            return super().build()
+
+        def before(self, step):
+            loss = self.forward(torch.ones(step + 1, self.width)).sum()  # compiled again for the second shape
+            self.model.zero_grad()
+            loss.backward()
+
+        def after(self, step):
+            pass
+
+    job = Job(ClearsLate, LARGE)
+    job.train(3)
+    assert pages.decode(job.lost.snapshot.pages).facts["needed"] == []
+
+
+def test_parameters_and_gradients_can_still_be_swapped(monkeypatch):
+    monkeypatch.setattr(torch.__future__, "_swap_module_params_on_conversion", True)  # as for DTensors
+    job = Job(Script, LARGE)
+    job.train(2)
+    assert job.lost.script.model.double()[0].weight.grad.dtype is torch.float64

@@ -131,7 +131,7 @@ def test_constant_that_differs_by_rank_and_is_not_rebuilt_is_an_error(monkeypatc
     monkeypatch.setattr(DrawsTable, "per_rank", True)
     job = Job(DrawsTable)
     job.train(3)
-    with pytest.raises(RestoreError, match="differs between ranks, and was not built again"):
+    with pytest.raises(RestoreError, match="is not on the replica, and was not built again"):
         job.replace()
 
 
