@@ -126,11 +126,27 @@ class Reducers:
             wanted = state["layouts"].get(str(number))
             if wanted is None or (wanted[0] is not None and wanted[0] == group.layout):
                 continue
+            if wanted[0] is not None and group.layout is None and group.proposal is None:
+                group.layout = wanted[0]
+                _rebuild_before_first_backward(wrapper.reducer)
+                continue
             if any(wanted) or group.layout is not None:
                 wrapper.reducer._reset_state()
             if any(wanted):
                 wrapper.reducer._push_all_rebuilt_params()
             group.layout, group.proposal = wanted
+
+
+def _rebuild_before_first_backward(reducer: Any) -> None:
+    """Rebuild now: the reducer has no gradients to move, and its backward pass may precede the next forward pass."""
+    reducer._push_all_rebuilt_params()
+    try:
+        reducer._rebuild_buckets()
+    except RuntimeError:  # it is waiting for that backward pass, as a GAN's generator is at the other's update
+        reducer._reset_state()
+        reducer._push_all_rebuilt_params()
+        reducer._rebuild_buckets()
+        reducer.prepare_for_backward([])
 
 
 def _accept_pending_works() -> None:

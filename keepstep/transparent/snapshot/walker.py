@@ -87,7 +87,6 @@ class Walker:
         self.known: Collection[int] = ()
         self._entries: dict[int, _Entry] = {}
         self._batches: dict[int, list[Batch]] = {}  # by distance from the root
-        self._alive: list[object] = []
 
     def keys(self) -> Any:
         return self._entries.keys()
@@ -106,7 +105,7 @@ class Walker:
         Args:
             births: `Node.born` for the objects that a restore has built.
         """
-        self._alive = alive = [root]
+        self.capture.held = alive = [root]
         try:
             self._rename(dict(self.capture.storages.named()))
             self._walk(id(root), births or {})
@@ -114,7 +113,7 @@ class Walker:
             self._batches.clear()
             raise
         finally:
-            self._alive = []
+            self.capture.held = []
             self.capture.viewers.clear()
         return alive
 
@@ -128,7 +127,7 @@ class Walker:
             kept = self._batches[depth] = []
             for batch in batches.get(depth, ()):
                 if batch.members <= wave and (checked := batch.check()) is not None:
-                    self._alive.append(checked)
+                    self.capture.held.append(checked)
                     wave -= batch.members
                     reached |= batch.links
                     kept.append(batch)
@@ -143,7 +142,7 @@ class Walker:
         """Check objects one by one, and batch those that have been quiet. Returns what they refer to."""
         found: list[int] = []
         quiet: list[tuple[int, Any, _Entry, list[Any]]] = []
-        entries, alive, number = self._entries, self._alive, self.number
+        entries, alive, number = self._entries, self.capture.held, self.number
         for key, obj in zip(keys, cpython.objects_at(keys), strict=True):
             entry = entries.get(key)
             if entry is None:
@@ -200,7 +199,7 @@ class Walker:
         self._entries[key], entry.links, entry.stamp = entry, links, stamp
         entry.kind, entry.type_address = description.kind, id(type(obj))
         self.nodes.put(key, node)
-        self._alive.append(description.children)
+        self.capture.held.append(description.children)
         self._note(key, description)
         self._set_validity(entry, obj, description, stored, watched)
         return entry

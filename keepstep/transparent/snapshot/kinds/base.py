@@ -83,6 +83,7 @@ class Capture:
         unread: Returns the values of `script_globals` with UNREAD for those that can be left out.
         has_grown: Returns whether the container at an address was of some size in the last capture.
         class_dicts: The name of each of the user's classes, by the address of its attribute dict.
+        held: Objects that must live until the walk ends.
         viewers: A tensor that views it, by the address of each storage.
         array_tensors: A tensor over its memory, by the address of each large array.
     """
@@ -96,6 +97,7 @@ class Capture:
     script_globals: dict[str, Any] | None = None
     unread: Callable[[dict[str, Any]], dict[str, Any]] = dict
     class_dicts: dict[int, str] = field(default_factory=dict)
+    held: list[object] = field(default_factory=list)
     viewers: dict[int, Any] = field(default_factory=dict)
     array_tensors: dict[int, Any] = field(default_factory=dict)
 

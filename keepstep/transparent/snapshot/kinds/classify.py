@@ -93,7 +93,7 @@ _PROCESS_LOCAL = _names(
     threading.Thread fsspec.spec.AbstractFileSystem tiktoken.core.Encoding triton
     torch.Event torch.Stream torch._C._CudaEventBase torch._C._CudaStreamBase torch.Future torch._C.Future
     torch.BufferDict torch.ConcreteModuleType torch.ModuleDict torch.ParameterDict torch.ScriptMethod
-    torch.ScriptObject torch.jit.ScriptFunction torch._C._distributed_c10d torch._dynamo torch._functorch
+    torch._C._SafeKernelFunction torch.ScriptObject torch.jit.ScriptFunction torch._C._distributed_c10d torch._dynamo torch._functorch
     torch._guards torch._inductor torch._library torch._ops torch.autograd.profiler torch.fx torch.library
     torch._C._DispatchModule torch._C._SafeKernelFunction
     torch.profiler torch.distributed._composable torch.distributed._composable_state

@@ -75,6 +75,7 @@ class Tensors(Kind):
             return None
         gradient = None if capture.storages.owns_gradient(obj) else obj.grad
         parts = (_storage(obj, capture), obj.__dict__ or None, gradient, obj._backward_hooks)
+        capture.held.append(parts)
         flags = (obj.requires_grad, obj.is_conj(), obj.is_neg())
         return *map(id, parts), obj.dtype, obj.storage_offset(), obj.shape, obj.stride(), flags
 

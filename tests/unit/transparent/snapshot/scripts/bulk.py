@@ -1,4 +1,5 @@
 """Large containers: constant, shuffled, growing, made anew and changed."""
+# ruff: noqa: F821  (the driver provides `commit` and `report`)
 
 import dataclasses
 import random

@@ -1,4 +1,5 @@
 """Files that stay open across commit points."""
+# ruff: noqa: F821  (the driver provides `commit` and `report`)
 
 import gzip
 import pathlib

@@ -1,4 +1,5 @@
 """State in every place that Python offers, without torch. Each step mixes all of it into the outcome."""
+# ruff: noqa: F821  (the driver provides `commit` and `report`)
 
 import collections
 import contextlib

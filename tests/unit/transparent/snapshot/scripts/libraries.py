@@ -1,4 +1,5 @@
 """TRL's trainer with PEFT, a fast tokenizer, Arrow datasets and evaluation. It builds on Trainer and Accelerate."""
+# ruff: noqa: F821  (the driver provides `commit` and `report`)
 
 import random
 

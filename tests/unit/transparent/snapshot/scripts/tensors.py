@@ -1,4 +1,5 @@
 """Tensors, arrays and their generators, with an autograd graph that spans the commit point."""
+# ruff: noqa: F821  (the driver provides `commit` and `report`)
 
 import copy
 import hashlib
