@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 
 INTERVAL_S = 0.25
 IDLE_S = 1.0  # the device is only queried after the host has made no progress for this long
+DEFERRED_POLL_S = 0.01
 _BLOCKED_RANKS = "blocked-ranks"
 _CAPTURE_MODE_RELAXED = 2
 
@@ -75,10 +76,13 @@ class Monitor:
 
     def _abort(self) -> None:
         session, fabric = self._session, self._fabric
+        while not fabric.may_abort():
+            time.sleep(DEFERRED_POLL_S)
         limit_s = timeout_s(session, "abort")
         if not fabric.abort_communicators(limit_s, float(os.environ[SETUP_TIMEOUT])):
             session.terminate(f"aborting NCCL took more than {limit_s:g} s", status=EXIT_PEER_LOST)
-        if not fabric.drain(limit_s):
+        # Without groups of its own, it could only wait for an older fabric whose abort is deferred.
+        if fabric.groups and not fabric.drain(limit_s):
             text = f"a kernel is stuck: {fabric.device} is still busy {limit_s:g} s after NCCL was aborted"
             fabric.on_device_error(RuntimeError(text))
         fabric.check_device()

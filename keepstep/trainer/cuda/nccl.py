@@ -55,6 +55,7 @@ class NcclFabric(GlooFabric):
         self.polled = 0  # running operations that the host polls, and that no stream waits for
         self.aborting = threading.Event()
         self.monitor: threading.Thread | None = None  # carries out the abort
+        self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
         self.on_device_error: Callable[[Exception], None] = lambda error: None
         self._aborted_flag: torch.Tensor | None = None
 

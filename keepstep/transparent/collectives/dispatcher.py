@@ -281,6 +281,8 @@ class Dispatcher:
         link = self.link
         with self._log.lock:
             link.operations.difference_update(launches)
+            if error is not None:
+                link.failed.append(launches)
         if not link.is_closed and (recorder := link.recorders.get(launches[0].entry.group)) is not None:
             for one in launches:
                 (recorder.ended if error is None else recorder.failed)(one.position)

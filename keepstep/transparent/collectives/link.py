@@ -44,6 +44,7 @@ class Link:
     Attributes:
         barriers: The number of commit barriers passed in this generation.
         operations: Those that were launched, and have not ended. gloo may never end one after a failure.
+        failed: Operations whose buffers NCCL may write to until it is aborted.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Link:
         self.recorders = recorders
         self.inners: dict[str, Any] = {}
         self.operations: set[object] = set()
+        self.failed: list[object] = []
         self.barriers = 0
         self.is_closed = False
         self._changed = changed
@@ -196,6 +198,13 @@ class Link:
             self._changed.notify_all()
         for store in self._stores:
             store.close()
+
+    def finish_abort(self) -> None:
+        """Abort the communicators of a closed link. Call once all members have frozen their logs."""
+        if isinstance(self.fabric, NcclFabric):
+            self.fabric.may_abort = lambda: True
+        self.fabric.wait_aborted()
+        self.failed.clear()
 
     def drop_group(self, key: str) -> None:
         """Free the connections of a group that all members have finished using."""

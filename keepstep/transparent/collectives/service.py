@@ -236,7 +236,11 @@ class Collectives:
     # ---- recovery -------------------------------------------------------------------------------
 
     def disconnect(self) -> None:
-        """Freeze the log and abort the fabric. Safe to call at any time."""
+        """Freeze the log and abort gloo's operations. Safe to call at any time.
+
+        NCCL's are aborted in `connect`. An aborted kernel can pass garbage to a peer that has yet to learn of
+        the failure, and whose log would keep it as a valid result.
+        """
         session = self._session
         with session.lock:
             session.groups.set_state(poisoned=True)
@@ -247,7 +251,6 @@ class Collectives:
                 link.close()
         if session.fabric is not None:
             session.fabric.abort()
-            session.fabric.wait_aborted()
         if dispatcher is not None:
             dispatcher.stop()
         if link is not None:
@@ -260,7 +263,11 @@ class Collectives:
         The caller clears `session.groups.poisoned` afterwards. In a fresh generation, collectives then run
         without `agree` and `start_replay`.
         """
+        for closed in self._closed_links:
+            closed.finish_abort()
         link = self._link = Link(self._session, generation, self._log.lock, self._recorders)
+        if isinstance(link.fabric, NcclFabric):
+            link.fabric.may_abort = self._is_past_recovery
         link.fabric.on_hangup = lambda host: self._on_hangup(link, host)
         if self._watcher.ident is None:
             self._watcher.start()
@@ -269,6 +276,9 @@ class Collectives:
         else:
             with self._log.lock:
                 self._issuer.dispatcher = Dispatcher(link, self._log, _NO_REPLAY)
+
+    def _is_past_recovery(self) -> bool:
+        return self._ended.is_set() or self._session.released or self._session.groups.observing
 
     def _on_hangup(self, link: Link, host: str) -> bool:
         """A peer's exit is only a failure if this rank still needs it. Returns False to be called again."""
@@ -448,6 +458,13 @@ class Collectives:
             self._link.before_exit()
 
     def _before_exit(self, pid: int) -> None:
-        if os.getpid() == pid:
-            self.close()
-            wait_until_idle()
+        if os.getpid() != pid:
+            return
+        if (
+            self._log.pending
+            and isinstance(self._session.fabric, NcclFabric)
+            and not self._is_past_recovery()
+        ):
+            self._session.terminate("the script has failed during a collective", status=1)  # without an abort
+        self.close()
+        wait_until_idle()
