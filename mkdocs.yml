@@ -42,6 +42,7 @@ plugins:
 nav:
   - index.md
   - getting-started.md
+  - modes.md
   - concepts.md
   - limitations.md
   - operations.md
@@ -91,6 +92,16 @@ nav:
       - design/per-rank-state.md
       - design/state-transfer.md
       - design/replica-verification.md
+      - Transparent mode:
+          - design/transparent/overview.md
+          - design/transparent/launch.md
+          - design/transparent/protocol.md
+          - design/transparent/snapshots.md
+          - design/transparent/tensors.md
+          - design/transparent/collectives.md
+          - design/transparent/loaders.md
+          - design/transparent/sandbox.md
+          - design/transparent/verification.md
   - Benchmarks:
       - benchmarks/results.md
       - benchmarks/comparison.md
