@@ -66,7 +66,7 @@ def test_script_that_manages_its_own_files(baseline, mechanism, unprivileged):
 def test_trackers_continue_one_run(tmp_path, framework, preload):
     environment = WANDB_OFFLINE | {"WANDB_CACHE_DIR": str(tmp_path), "WANDB_CONFIG_DIR": str(tmp_path)}
     job = Job("tracked.py", [framework], preload=preload, environment=environment)
-    plan = [Kill(5, ranks=(0,)), Kill(11, ranks=(0,))]
+    plan = [Kill(4, ranks=(0,)), Kill(11, ranks=(0,))]
     outcome = run_protected(tmp_path / "job", job, plan if framework == "plain" else plan[:1])
     assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
     assert [one["steps_lost"] for one in outcome.incidents] == [0] * len(outcome.kills), outcome.describe()

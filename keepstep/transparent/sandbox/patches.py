@@ -18,7 +18,7 @@ from typing import Any
 Handler = Callable[..., Any]
 
 
-class _Wrapper:
+class StandIn:
     """Stands for a built-in function or class. Unlike a Python function, it does not bind as a method."""
 
     def __init__(self, original: Any, handler: Handler, patches: Patches, public_name: str) -> None:
@@ -74,7 +74,7 @@ class Patches:
     def __init__(self, removed_in_child: Callable[[], None] | None = None) -> None:
         self._removed_in_child = removed_in_child
         self._removed = bytearray(1) if removed_in_child is None else mmap.mmap(-1, 1)
-        self._wrappers: list[_Wrapper] = []
+        self._wrappers: list[StandIn] = []
         self._undo: list[Callable[[], object]] = []
 
     @property
@@ -89,7 +89,7 @@ class Patches:
 
     def function(self, module: ModuleType, name: str, handler: Handler) -> None:
         """Replace a function or class of a module."""
-        wrapper = _Wrapper(getattr(module, name), handler, self, f"{module.__name__}:{name}")
+        wrapper = StandIn(getattr(module, name), handler, self, f"{module.__name__}:{name}")
         self._wrappers.append(wrapper)
         setattr(module, name, wrapper)
 

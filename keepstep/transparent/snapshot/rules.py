@@ -36,6 +36,10 @@ class Rule:
         """Return False to have this instance captured as if there were no rule."""
         return True
 
+    def recorded_type(self, obj: Any) -> type:
+        """Return the type to record for `obj`, which may be a stand-in for an object of another type."""
+        return type(obj)
+
     def take_over(self, obj: Any) -> bool:
         """Called if `applies` was False and `obj` holds something that cannot be captured.
 

@@ -26,7 +26,7 @@ from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot.bulk import LARGE
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
-from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_of
+from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.liveness import ANY, live_names
 from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of
@@ -175,7 +175,8 @@ class Stack:
         cls: Any = type(value)
         if cls in (int, float, bool) or value is None:
             return value
-        kind = kind_of(cls)
+        if (kind := kind_of(cls)) is STAND_INS:
+            kind = kind_of(cls := type(value.__wrapped__))
         if kind in _SHAREABLE or (cls is str and len(value) < LARGE):
             return value
         layout = layout_of(cls) if kind is KINDS["box"] else None

@@ -78,9 +78,12 @@ class WandbRuns:
         patches.method(wandb.Run, "_finish", self._finish)
         patches.method(interface, "_publish_partial_history", self._publish_row)
         patches.method(interface, "_publish_metric", self._publish_metric)
-        register_rule(wandb.Run, _RunRule(self))
-        register_rule(sys.modules["wandb.sdk.wandb_config"].Config, _PartRule(self, "config"))
-        register_rule(sys.modules["wandb.sdk.wandb_summary"].Summary, _PartRule(self, "summary"))
+        register_rule(wandb.Run, _RunRule(self, wandb.Run))
+        config = sys.modules["wandb.sdk.wandb_config"].Config
+        summary = sys.modules["wandb.sdk.wandb_summary"].Summary
+        register_rule(config, _PartRule(self, config, "config"))
+        for cls in (summary, "wandb.sdk.lib.disabled.SummaryDisabled"):
+            register_rule(cls, _PartRule(self, summary, "summary"))
         atexit.register(self._join)  # before the library registers its own exit, so that it runs after it
 
     def _disable(self) -> None:
@@ -229,8 +232,11 @@ class WandbRuns:
 
 
 class _RunRule(Rule):
-    def __init__(self, runs: WandbRuns) -> None:
-        self._runs = runs
+    def __init__(self, runs: WandbRuns, cls: type) -> None:
+        self._runs, self._cls = runs, cls
+
+    def recorded_type(self, obj: Any) -> type:
+        return self._cls  # also for the disabled run of a warm-up
 
     def capture(self, obj: Any) -> object:
         return self._runs.identity_of(obj)
@@ -239,11 +245,12 @@ class _RunRule(Rule):
         return existing if existing is not None and not state else self._runs.open(state)
 
 
-class _PartRule(Rule):
+class _PartRule(_RunRule):
     """For a run's `config` or `summary`, which scripts keep in variables."""
 
-    def __init__(self, runs: WandbRuns, name: str) -> None:
-        self._runs, self._name = runs, name
+    def __init__(self, runs: WandbRuns, cls: type, name: str) -> None:
+        super().__init__(runs, cls)
+        self._name = name
 
     def _owner(self, obj: Any) -> Any:
         return next((run for run in self._runs.runs() if getattr(run, self._name) is obj), None)

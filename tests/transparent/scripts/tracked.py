@@ -6,9 +6,11 @@ Rank 0 also writes the losses that the trackers should have to `losses.json`.
 import json
 import os
 import sys
+from os import listdir
 
 import torch
 import torch.distributed as dist
+from safetensors import safe_open  # noqa: F401 - a class that the sandbox replaces
 
 STEPS = 16
 rank = int(os.environ["RANK"])
@@ -24,16 +26,24 @@ def plain():
     optimizer, losses = torch.optim.SGD(model.parameters(), 0.1), []
     if rank == 0:
         writer, run = SummaryWriter(), wandb.init(project="test", config={"scale": 1})
-        config = wandb.config
-    for step in range(STEPS):
+        config, summary = wandb.config, run.summary
+
+    def backward(step):
         loss = model(torch.randn(4, 4)).square().mean()
         loss.backward()
         if rank == 0:
             losses.append(loss.item() * config.scale)
             writer.add_scalar("train/loss", losses[-1], step)
             run.log({"train/loss": losses[-1]})
+
+    for step in range(STEPS // 2):
+        backward(step)
+        optimizer.step()
+    for step in range(STEPS // 2, STEPS):  # a replacement gets here by a restore inside the sandbox
+        backward(step)
         optimizer.step()
     if rank == 0:
+        summary["files"] = len(listdir())
         writer.close()
         run.finish()
     return losses

@@ -46,6 +46,7 @@ KINDS: dict[str, Kind] = {
     "weak": native.WeakReferences(),
 }
 _MEMBERS, _FROZEN, _SEALED = native.Members(), native.Pickled(Content.FROZEN), native.Pickled(Content.SEALED)
+STAND_INS = namespaces.StandIns()
 _ELSEWHERE = native.Problems(
     "has state in another process or thread",
     "Load data with a DataLoader, and wait for other work to finish before optimizer.step().",
@@ -129,6 +130,8 @@ def kind_of(cls: Any) -> Kind:
     ):
         if derives_from(prefix):
             return KINDS[kind]
+    if derives_from("keepstep.transparent.sandbox.patches.StandIn."):
+        return STAND_INS
     if derives_from(*_VALUES):
         return KINDS["value"]
     if derives_from(*_IMMUTABLE):

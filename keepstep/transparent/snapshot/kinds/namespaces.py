@@ -122,6 +122,18 @@ class Named(Kind):
         return restore.globals_of(module) if qualname is None else load(module, qualname)
 
 
+class StandIns(Kind):
+    """The sandbox's replacement for a built-in function or class. It is recorded under the original's name."""
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        module, qualname = obj.__module__, obj.__qualname__
+        if obj == find(module, qualname):
+            return by_name(module, qualname)
+        if isinstance(original := obj.__wrapped__, type):
+            return Classes().describe(original, capture)
+        return process_local(original, original.__name__)
+
+
 class Classes(Kind):
     """A class. It is never built, so a replacement must have run its definition."""
 

@@ -282,10 +282,10 @@ class Ruled(Kind):
     always_matched = True
 
     def describe(self, obj: Any, capture: Capture) -> Description:
-        cls = type(obj)
-        rule = _rule(cls)
+        rule = _rule(type(obj))
         if isinstance(rule, KeepOwn):
             return process_local(obj)
+        cls = rule.recorded_type(obj)
         validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
         state = rule.capture(obj)
         native = rule.needs_existing

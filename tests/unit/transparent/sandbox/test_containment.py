@@ -237,3 +237,28 @@ def test_program_started_outside_enters_a_sandbox_of_its_own(site):
         assert os.path.exists("out")
     """)
     assert site.files() == before
+
+
+@pytest.mark.parametrize("site", ["overlay"], indirect=True)
+def test_file_system_that_rejects_overlays_is_protected_and_cannot_hold_the_scratch_space(site):
+    site.write({"lower/file": "old", "log.txt": "old"})
+    site.run("""
+        import ctypes
+        from keepstep.transparent.sandbox import kernel
+        kernel.call("unshare", kernel.CLONE_NEWNS)
+        kernel.mount("none", "/", flags=kernel.MS_REC | 1 << 18)
+        os.mkdir("layers")
+        kernel.mount("tmpfs", "layers", "tmpfs")
+        for lower, name in (("lower", "first"), ("first", "second")):  # overlays stack only twice
+            for folder in (name, f"layers/{name}-upper", f"layers/{name}-work"):
+                os.mkdir(folder)
+            options = f"lowerdir={lower},upperdir=layers/{name}-upper,workdir=layers/{name}-work"
+            kernel.mount("overlay", name, "overlay", 0, options)
+        os.environ["KEEPSTEP_SANDBOX_DIR"] = "second/scratch"
+        sandbox.enter()
+        assert ctypes.CDLL(None).unlink(b"log.txt") == 0 and ctypes.CDLL(None).unlink(b"second/file") == -1
+        Path("second/file").write_text("new")
+        assert Path("second/file").read_text() == "new"
+        sandbox.leave()
+        assert Path("second/file").read_text() == Path("log.txt").read_text() == "old"
+    """)
