@@ -6,6 +6,7 @@ changed since it was taken, which is little or nothing for most datasets.
 
 from __future__ import annotations
 
+import ctypes
 import dis
 import enum
 import functools
@@ -14,6 +15,7 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Iterable, Mapping
+from multiprocessing.sharedctypes import SynchronizedBase
 from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
@@ -45,12 +47,14 @@ class Inventory:
     Attributes:
         objects: Every object that was reached, by a path that is equal in processes with an equal history.
         shared: The tensors in shared memory, which all processes see alike.
+        shared_values: The ctypes objects, such as that of a `multiprocessing.Value`.
     """
 
     def __init__(self, roots: Mapping[str, object], *, copy_items: int) -> None:
         self.cells: list[Cell] = []
         self.objects: dict[str, Any] = {}
         self.shared: list[torch.Tensor] = []
+        self.shared_values: list[Any] = []
         self._copy_items = copy_items
         self._seen: set[object] = set()
         self._waiting: deque[tuple[str, Any, bool]] = deque()
@@ -91,6 +95,10 @@ class Inventory:
             self._add(path, value, "", sampled)
         elif is_array(value):
             self._enter_array(path, value, sampled)
+        elif issubclass(kind, SynchronizedBase):
+            self.shared_values.append(value.get_obj())
+        elif issubclass(kind, (ctypes._SimpleCData, ctypes.Array, ctypes.Structure)):
+            self.shared_values.append(value)
         elif kind is FunctionType:
             self._enter_function(path, value, sampled)
         elif issubclass(kind, type):

@@ -6,10 +6,12 @@ A worker does not see what the script changes after starting it, such as `datase
 from __future__ import annotations
 
 import contextlib
+import ctypes
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from keepstep.transparent.loaders import cells
+from keepstep.transparent.loaders.checksums import memory_checksum, memory_of
 from keepstep.transparent.loaders.inventory import Inventory
 
 COPY_ITEMS = 4_000_000
@@ -29,13 +31,19 @@ class Origin:
     ) -> None:
         self._cells: list[cells.Cell] = []
         self._shared: tuple[Any, ...] = ()
+        self._shared_values: list[Any] = []
         self._doubt = doubt
         try:
             inventory = Inventory(roots, copy_items=COPY_ITEMS)
             self._cells = [cell for cell in inventory.cells if not ignored(cell)]
-            self._shared = tuple(inventory.shared)
+            self._shared, self._shared_values = tuple(inventory.shared), inventory.shared_values
         except Exception as error:  # an unusual object must not stop the training
             self._doubt = f"its dataset could not be inspected ({error!r})"
+
+    def shared_checksums(self) -> list[int]:
+        """Return checksums of the memory that the workers share with this process."""
+        values = [(ctypes.addressof(value), ctypes.sizeof(value)) for value in self._shared_values]
+        return [memory_checksum(*memory) for memory in (*map(memory_of, self._shared), *values) if memory]
 
     def rewind(self) -> Rewind:
         """Return what `rewound` needs to go back from the present."""

@@ -67,6 +67,7 @@ class WorkerPool:
         self._origin: Origin | None = None
         self._rewind: Rewind = ((), (), "")
         self._catching_up: set[int] = set()
+        self._shared_checksums: list[int] = []
         self._doubt = self._unpackable = ""
         self._has_warned = False
 
@@ -217,6 +218,8 @@ class WorkerPool:
                 if not alive or time.monotonic() > deadline_s:
                     self._doubt = self._doubt or "its workers did not repeat their last batches"
                     break
+        if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:
+            self._doubt = self._doubt or "its workers write to shared memory, and have done so again"
         unordered = (
             "" if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
         )
@@ -229,10 +232,11 @@ class WorkerPool:
         processes = self._create_processes()
         assert self._loop is not None
         with rewound(self._rewind):
+            self._origin = Origin(roots_of(self._workers[0].arguments), self._rewind[2])
+            self._shared_checksums = self._origin.shared_checksums()
             for number, worker in enumerate(self._workers):
                 if worker.progress is not None:
                     processes.start(number, self._loop, worker.arguments, worker.progress.state())
-            self._origin = Origin(roots_of(self._workers[0].arguments), self._rewind[2])
         processes.watch()
         self._catching_up = set(processes.workers)
         for number, message, _ in self._pending:

@@ -47,6 +47,8 @@ arguments = transformers.TrainingArguments(
     save_total_limit=2,
     load_best_model_at_end=True,
     report_to="none",
+    dataloader_num_workers=2 if "--workers" in sys.argv else 0,
+    dataloader_persistent_workers="--workers" in sys.argv,
 )
 trainer = Trainer(
     model,

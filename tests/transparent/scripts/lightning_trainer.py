@@ -1,6 +1,7 @@
 """Lightning's Trainer with accumulation, clipping, a scheduler, metrics, validation and the best checkpoints."""
 
 import os
+import sys
 
 import lightning
 import torch
@@ -45,12 +46,19 @@ class Classifier(lightning.LightningModule):
         return [optimizer], [{"scheduler": scheduler, "interval": "step"}]
 
 
+def add_noise(rows):
+    points, labels = torch.utils.data.default_collate(rows)
+    return points + 0.1 * torch.randn_like(points), labels
+
+
 def loader(count, **options):
     points = torch.randn(count, 32)
+    if "--workers" in sys.argv:
+        options |= {"num_workers": 2, "persistent_workers": True, "collate_fn": add_noise}
     return DataLoader(TensorDataset(points, points[:, :4].argmax(1)), batch_size=8, **options)
 
 
-lightning.seed_everything(3)
+lightning.seed_everything(3, workers=True)
 model, best = Classifier(), ModelCheckpoint(monitor="val", save_top_k=2)
 trainer = lightning.Trainer(
     accelerator="cpu",

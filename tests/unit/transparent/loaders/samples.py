@@ -100,6 +100,16 @@ class NativeCache(Augmented):
         return super().__getitem__(index) + self.cache[index].digest()[0]
 
 
+class SharedCounter(Augmented):
+    def __init__(self, log=None):
+        super().__init__(log)
+        self.loaded = torch.zeros(()).share_memory_()
+
+    def __getitem__(self, index):
+        self.loaded += 1
+        return super().__getitem__(index)
+
+
 class Unseeded(Augmented):
     def __getitem__(self, index):
         return super().__getitem__(index) + np.random.default_rng().random()

@@ -121,6 +121,12 @@ def test_unrepeatable_batches_are_reported_and_training_continues():
     assert "DataLoader of Unseeded" in doubts[0] and "came out differently" in doubts[0]
 
 
+def test_workers_that_write_to_shared_memory_are_reported():
+    with patched():
+        _, doubts = read(loader_of(samples.SharedCounter), epochs=1, restore_at=(5,), limit=6)
+    assert "write to shared memory" in doubts[0]
+
+
 def test_unordered_loader_gives_every_batch_and_is_reported():
     with patched():
         make = lambda: DataLoader(range(50), 2, num_workers=2, in_order=False)  # noqa: E731
