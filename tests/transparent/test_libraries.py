@@ -30,7 +30,7 @@ def test_hugging_face_trainer(tmp_path):
 
 
 def test_hugging_face_trainer_with_peft(tmp_path):
-    job = Job("hf_trainer.py", ["--peft"], preload=LIBRARIES, volatile=PICKLES, options=STRICT)
+    job = Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=PICKLES, options=STRICT)
     check(tmp_path, job, random_kills(2, steps=25, ranks=2))
 
 
@@ -49,7 +49,9 @@ def test_accelerate(tmp_path):
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    job = Job("lightning_trainer.py", preload=LIGHTNING, volatile=(*PICKLES, "*.csv"), options=STRICT)
+    job = Job(
+        "lightning_trainer.py", ["--workers"], preload=LIGHTNING, volatile=(*PICKLES, "*.csv"), options=STRICT
+    )
     check(tmp_path, job, plan)
     # The logger reopens its file to append to it, so a repeated step repeats its lines.
     expected, actual = (

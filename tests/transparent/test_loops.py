@@ -39,6 +39,7 @@ def test_two_ranks_at_once(tmp_path):
 
 def test_second_phase_with_a_new_optimizer_and_wrapper(tmp_path):
     plan = [
+        Kill(0, ranks=(0,)),
         Kill(5, ranks=(1,)),
         Kill(ranks=(0,), at="between the phases"),
         Kill(18, ranks=(1,)),

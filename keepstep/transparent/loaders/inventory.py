@@ -174,7 +174,7 @@ class Inventory:
             self._reach([(module.__name__, function.__globals__)], sampled=False)
             return
         for name in variables:
-            if name not in vars(module) and name in function.__builtins__:  # type: ignore[attr-defined]
+            if name not in vars(module) and name in function.__builtins__:
                 continue
             self._add_variable(f"{module.__name__}.{name}", module, name, False)
             other = vars(module).get(name)

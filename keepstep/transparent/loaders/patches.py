@@ -38,7 +38,7 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
     Patches().on_import({streams.MODULE: lambda module: streams.patch(module, applies)})
 
     def on_subclass(cls: type, /, **options: Any) -> None:
-        super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[arg-type]
+        super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[misc]
         _patch(cls, applies)
 
     _BaseDataLoaderIter.__init_subclass__ = classmethod(on_subclass)  # type: ignore[assignment,method-assign]
@@ -47,7 +47,8 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
 
 
 def _subclasses(cls: type) -> Iterator[type]:
-    for subclass in cls.__subclasses__():
+    subclasses: list[type] = cls.__subclasses__()
+    for subclass in subclasses:
         yield subclass
         yield from _subclasses(subclass)
 
