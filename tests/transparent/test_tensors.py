@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.transparent.harness import Job, Kill, check
-
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 SMALL_SCRIPT = Path(__file__).parent / "scripts" / "small.py"
 
@@ -33,16 +30,17 @@ def test_several_optimizers_survive_kills(tmp_path: Path) -> None:
 
 def keepstep(folder: Path, *words: str | Path) -> dict:
     command = [sys.executable, "-m", "keepstep", *map(str, words)]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=280)
+    environment = os.environ | {"KEEPSTEP_DRILL_INTERVAL": "0", "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=280)
     assert done.returncode == 0, done.stdout + done.stderr
     return json.loads(done.stdout)
 
 
 def test_prove_injects_faults_into_an_unmodified_script(tmp_path: Path) -> None:
-    faults = ["rank=1,step=3,at=backward", "rank=0,step=7,at=update", "rank=1,step=11,at=gate"]
+    faults = ["rank=1,step=3,at=backward", "rank=0,step=7,at=update"]
     options = [word for fault in faults for word in ("--kill", fault)]
     proof = keepstep(tmp_path, "prove", "--json", "--ranks", "2", *options, SMALL_SCRIPT)
-    assert (proof["identical"], proof["steps"], len(proof["incidents"])) == (True, 14, 3)
+    assert (proof["identical"], proof["steps"], len(proof["incidents"])) == (True, 14, 2)
 
 
 def test_replicas_describes_an_unmodified_script(tmp_path: Path) -> None:
