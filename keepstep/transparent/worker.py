@@ -53,7 +53,8 @@ class Worker:
         self._rank = self._choose_rank(generation)
         set_rank_environment(self._rank)
 
-        tensors, collectives = TensorState(session), Collectives(session)
+        tensors = TensorState(session)
+        collectives = Collectives(session, tensors.peers.shards)
         tensors.inject(faults)
         script = self._script = ScriptState(Heap(tensors), tensors, collectives)
         session.checks.on_disabled = self._stop_protecting

@@ -38,13 +38,11 @@ class Agreement:
     """The outcome of the exchange.
 
     Attributes:
-        shards: The shard of each rank.
         batched: The NCCL groups on which some rank has launched batches.
         expected: By channel. Only a replacement has it.
     """
 
     plan: ReplayPlan
-    shards: Sequence[str] = ()
     batched: frozenset[str] = frozenset()
     expected: Mapping[str, Expected] = field(default_factory=dict)
     has_replacements: bool = False
@@ -90,7 +88,6 @@ def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: C
         report = {
             "channels": {name: [one.completed, one.retained_from, one.issued] for name, one in own.items()},
             "problem": str(next(iter(log.problems.values()))) if keeps and log.problems else "",
-            "shard": session.machine.shard,
             "replacement": is_replacement,
             "batched": sorted(batched),
         }
@@ -112,7 +109,6 @@ def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: C
             expected[name] = (count, key)
     return Agreement(
         plan,
-        [one["shard"] for one in reports],
         frozenset(key for one in reports for key in one["batched"]),
         {
             name: Expected(count, *json.loads(store.get_within(key, limit_s)))

@@ -38,6 +38,7 @@ class BucketGroup(ForwardingGroup):
     Attributes:
         layout: The layout that the ranks have agreed on. The next rebuild uses it without communicating.
         proposal: What this rank contributes to the next rebuild, in place of its reducer's own order.
+        has_reduced: The reducer has run a backward pass.
     """
 
     def __init__(self, group: LoggedGroup) -> None:
@@ -45,6 +46,7 @@ class BucketGroup(ForwardingGroup):
         self._group = group
         self.layout: Layout | None = None
         self.proposal: Layout | None = None
+        self.has_reduced = False
         self._parts: Layout = []  # of the current rebuild
         self._is_probing = False
 
@@ -53,6 +55,7 @@ class BucketGroup(ForwardingGroup):
             return self._broadcast_part(*arguments)
         # The reducer expects its map of used parameters, which has integers, to be reduced in place.
         is_bucket = name == "allreduce" and arguments[0][0].is_floating_point()
+        self.has_reduced = True
         mode = Mode.BUCKET if is_bucket else Mode.SINGLE
         return self._group.issue(self._group, [(name, arguments, options)], mode)
 
@@ -126,7 +129,7 @@ class Reducers:
             wanted = state["layouts"].get(str(number))
             if wanted is None or (wanted[0] is not None and wanted[0] == group.layout):
                 continue
-            if wanted[0] is not None and group.layout is None and group.proposal is None:
+            if wanted[0] is not None and not group.has_reduced:
                 group.layout = wanted[0]
                 _rebuild_before_first_backward(wrapper.reducer)
                 continue
@@ -142,7 +145,9 @@ def _rebuild_before_first_backward(reducer: Any) -> None:
     reducer._push_all_rebuilt_params()
     try:
         reducer._rebuild_buckets()
-    except RuntimeError:  # it is waiting for that backward pass, as a GAN's generator is at the other's update
+    except (
+        RuntimeError
+    ):  # it is waiting for that backward pass, as a GAN's generator is at the other's update
         reducer._reset_state()
         reducer._push_all_rebuilt_params()
         reducer._rebuild_buckets()

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -91,7 +91,8 @@ class Log:
     """The channels of the current segment. Hold `lock` to use it.
 
     Attributes:
-        shards: Each rank's shard. None before the first commit point, when nothing can be recovered anyway.
+        find_shards: Returns each rank's shard. It is empty in the first steps, which cannot be recovered anyway.
+        in_setup: This is the job's first segment.
         pending: The number of entries whose works have not been finished.
         retains: False once no replay can happen.
         unlogged: By channel, the number of collectives that were passed through since then.
@@ -101,7 +102,8 @@ class Log:
         self.lock = threading.Condition(threading.RLock())
         self.pool = Pool()
         self.channels: dict[str, Channel] = {}
-        self.shards: Sequence[str] | None = None
+        self.find_shards: Callable[[], Mapping[int, str]] = dict
+        self.in_setup = True
         self.problems: dict[str, Problem] = {}
         self.pending = 0
         self.retains = True
@@ -119,17 +121,13 @@ class Log:
             found = self.channels[name] = Channel(name, self._is_trimmable(name))
         return found
 
-    def set_shards(self, shards: Sequence[str]) -> None:
-        """Record which ranks are replicas. It applies to channels that have not been used yet."""
-        self.shards, self._trimmable = shards, {}
-
     def _is_trimmable(self, name: str) -> bool:
-        if self.shards is None:
-            return True
         key = name.rpartition("/")[0]  # scripts may use a new tag in every step
         if key not in self._trimmable:
-            ranks = channels.members(name)
-            self._trimmable[key] = len({self.shards[rank] for rank in ranks}) == len(ranks)
+            ranks, shards = channels.members(name), self.find_shards()
+            if not shards:
+                return True
+            self._trimmable[key] = len({shards.get(rank) for rank in ranks}) == len(ranks)
         return self._trimmable[key]
 
     def append(self, entry: Entry) -> None:
@@ -247,6 +245,7 @@ class Log:
         self.pool.age()
         self.channels, self.problems = {}, {}
         self.unlogged.clear()
+        self.in_setup = False
         self._bytes = {True: 0, False: 0}
 
 

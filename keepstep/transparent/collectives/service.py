@@ -8,7 +8,7 @@ import functools
 import json
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
@@ -74,12 +74,15 @@ def install() -> None:
 class Collectives:
     """This process's groups and its collective log. Create it before the script can create a group.
 
+    Args:
+        find_shards: Returns each rank's shard, which is equal on replicas, or nothing while that is unknown.
+
     Attributes:
         misaligned: The ranks reach different numbers of commit points, so barriers must not be used again.
         on_diverged: Called on any thread if this replacement's collectives differ from the lost rank's.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, find_shards: Callable[[], Mapping[int, str]] = dict) -> None:
         self.misaligned = False
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
         self._session = session
@@ -87,6 +90,7 @@ class Collectives:
         self._issuer = Issuer(
             session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
         )
+        self._log.find_shards = find_shards
         self._alignment = AlignmentCheck(self._log, self._table)
         self._link: Link | None = None
         self._closed_links: list[Link] = []
@@ -229,7 +233,7 @@ class Collectives:
     def go_live(self) -> None:
         """End the warm-up, and clear `session.groups.solo`. Call after `load_state` and before `start_replay`."""
         self._results.clear()
-        self._is_replacement = True
+        self._is_replacement, self._log.in_setup = True, False
         with self._session.lock:
             self._session.groups.set_state(solo=False)
 
@@ -286,7 +290,7 @@ class Collectives:
             with contextlib.suppress(*LINK_ERRORS):
                 if was_found_misaligned(link):  # without the barrier at exit, a peer may simply have finished
                     self._on_misaligned()
-        if not self._log.pending and (self._ended.is_set() or self._log.shards is None):
+        if not self._log.pending and (self._ended.is_set() or self._log.in_setup):
             return False
         link.fail(f"lost the connection to a rank at {host}")
         return self._session.groups.poisoned or self._session.groups.observing
@@ -312,7 +316,6 @@ class Collectives:
         link, log, table = self._link, self._log, self._table
         assert link is not None
         with log.lock:
-            log.set_shards(self._agreement.shards)
             self._issuer.agreement = self._agreement
             mismatch = next(filter(None, map(self._agreement.mismatch, log.entries())), "")
             if not mismatch:
@@ -386,14 +389,9 @@ class Collectives:
                 log.lock.wait(POLL_S)
         if interrupted() or (final and not link.await_exits(interrupted)):
             return None
-        learns_shards = log.shards is None and not final
-        if learns_shards:
-            link.store.set(f"shard/{link.rank}", self._session.machine.shard)
         largest = link.reduce(world.key, pending, interrupted)
         if largest is None or link.is_broken:
             return None
-        if learns_shards:
-            log.set_shards([one.decode() for one in link.store.gather("shard/", len(link.generation.ranks))])
         with log.lock:
             link.barriers += 1
             if dispatcher is self._issuer.dispatcher:
@@ -419,9 +417,7 @@ class Collectives:
 
     def problems(self) -> tuple[Problem, ...]:
         """Return why the current segment could not be replayed."""
-        own = (
-            () if self._log.shards is None else self._log.problems.copy().values()
-        )  # setup is never replayed
+        own = () if self._log.in_setup else self._log.problems.copy().values()  # setup is never replayed
         return (*self._issuer.lasting_problems.values(), *own)
 
     # ---- in the background ----------------------------------------------------------------------

@@ -60,6 +60,10 @@ class Peers:
         own = self.own
         return self.structure if own is None else own["shard"]
 
+    def shards(self) -> dict[int, str]:
+        """Return every rank's shard, or nothing while the sets are unknown."""
+        return {rank: one["shard"] for one in self._sets for rank in one["ranks"]}
+
     def _store(self) -> AgentStore | None:
         session = self._session
         return session.store if session.live and not session.groups.solo else None

@@ -23,15 +23,14 @@ DEADLINE_S = 30.0
 class Rank:
     """One worker. `world` is its default group, and `diverged` lists what `on_diverged` was called with."""
 
-    def __init__(self, server: StoreServer, rank: int, size: int, shard: str) -> None:
+    def __init__(self, server: StoreServer, rank: int, shards: Sequence[str]) -> None:
         self.rank = rank
         self.session: Any = SimpleNamespace(
             worker=rank,
             lock=threading.Condition(threading.RLock()),
-            groups=GroupRegistry(size),
+            groups=GroupRegistry(len(shards)),
             segment=SimpleNamespace(workload=Workload(), collectives=0),
             link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
-            machine=SimpleNamespace(shard=shard),
             directory=SimpleNamespace(dial_store=lambda _: server.dial),
             store=None,
             fabric=None,
@@ -40,7 +39,7 @@ class Rank:
             retired_stores=[],
             log=print,
         )
-        self.collectives = Collectives(self.session)
+        self.collectives = Collectives(self.session, lambda: dict(enumerate(shards)))
         self.diverged: list[str] = []
         self.collectives.on_diverged = self.diverged.append
         self.world: LoggedGroup
@@ -68,7 +67,7 @@ class Cluster:
         self._threads = ThreadPoolExecutor(32, thread_name_prefix="keepstep-test")
         self._number = -1
         self._retired: set[Rank] = set()
-        self.ranks = [Rank(self._server, rank, len(shards), shard) for rank, shard in enumerate(shards)]
+        self.ranks = [Rank(self._server, rank, shards) for rank in range(len(shards))]
         self._connect()
         self.each(self._create_world)
         self.commit()
@@ -89,7 +88,7 @@ class Cluster:
         """Replace ranks by workers that have run `setup` alone, and start the replay if no rank must restart."""
         self._disconnect()
         for number in lost:
-            rank = self.ranks[number] = Rank(self._server, number, len(self.ranks), self._shards[number])
+            rank = self.ranks[number] = Rank(self._server, number, self._shards)
             rank.session.groups.set_state(solo=True)
             self._create_world(rank)
             setup(rank)
