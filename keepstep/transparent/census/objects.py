@@ -33,7 +33,7 @@ _class_name = type.__dict__["__qualname__"].__get__
 _class_module = type.__dict__["__module__"].__get__
 _class_flags = type.__dict__["__flags__"].__get__
 _class_bases = type.__dict__["__mro__"].__get__
-module_variables = types.ModuleType.__dict__["__dict__"].__get__
+module_variables = vars(types.ModuleType)["__dict__"].__get__
 
 
 class Kind(enum.Enum):

@@ -26,6 +26,9 @@ START, SEGMENTS = "drill/start", "drill/segments"
 SEGMENT_COUNT = 2
 OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
 COPY_TIMEOUT_S = 600.0
+# The rank's refusal if its two snapshots have different roots. That is common early on, and the drill asks again.
+ADOPTED_MEANWHILE = "the census adopted more state meanwhile"
+MAX_REQUESTS = 3
 
 
 class NoCaseError(KeepstepError):
@@ -50,7 +53,9 @@ def pack_segments(
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
     index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
     parts = (index, codec.encode(welcome), *records)
-    buffers = [memoryview(bytearray(part)) for part in parts]  # the server takes the address of writable ones only
+    buffers = [
+        memoryview(bytearray(part)) for part in parts
+    ]  # the server takes the address of writable ones only
     buffers += [output for call in calls for output in call.outputs]
     specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
     return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers
@@ -63,8 +68,12 @@ def pack_refusal(step: int, reason: str) -> tuple[Manifest, list[memoryview]]:
 
 def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None) -> Case:
     """Fetch a fresh case from the rank. Raises NoCaseError, TransferError or RestoreError."""
-    manifest, tensors = _fetch(address, token, START, tls)
-    contents, buffers = _fetch(address, token, SEGMENTS, tls)
+    for _ in range(MAX_REQUESTS):
+        manifest, tensors = _fetch(address, token, START, tls)
+        contents, buffers = _fetch(address, token, SEGMENTS, tls)
+        if contents.values != ADOPTED_MEANWHILE.encode():
+            break
+        tensors.clear()
     if not buffers:
         raise NoCaseError(contents.values.decode(errors="replace"))
     index, welcome, first, last = map(bytes, buffers[:4])

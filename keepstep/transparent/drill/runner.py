@@ -133,6 +133,8 @@ class Drill:
         _log("the warm-up has ended")
         sandbox.reveal()
         restored = self._warm_up.restore(point, self._case.first.state)
+        for (module, name), reason in self._script.heap.abandoned.items():
+            self._fail(f"{module}.{name} cannot be restored: {reason}")
         tls = None if self._tls is None else self._tls.server()
         with contextlib.closing(StateServer("127.0.0.1", self._identity.token, tls=tls)) as server:
             server.offer(case.START, self._case.manifest, self._case.tensors)

@@ -70,7 +70,7 @@ class DrillSource:
         try:
             if self._recording is not None:
                 self._continue_recording(self._server, self._recording)
-            elif self._withdraw_s is not None and time.monotonic() > self._withdraw_s:
+            elif self._withdraw_s is not None and time.monotonic() > max(self._withdraw_s, self._progress_s + STALL_S):
                 self._withdraw(self._server)
         except Exception:
             self._give_up()
@@ -116,7 +116,7 @@ class DrillSource:
         elif recording.generation != self._session.generation_number:
             refusal = "the job was interrupted"
         elif recording.adoptions != len(self._script.heap.adopted):
-            refusal = "the census adopted more state meanwhile"
+            refusal = case.ADOPTED_MEANWHILE
         elif not (refusal := recording.recorder.failure) and record.state.step < step + case.SEGMENT_COUNT:
             return
         self._recording = self._script.collectives.tap = None

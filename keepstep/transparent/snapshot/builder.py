@@ -107,15 +107,27 @@ class Matching:
         Args:
             adopted: False leaves out those that only adopted globals lead to.
         """
-        table, root = self.image.table, self.image.header.root
-        reasons = {
+        table, root, reasons = self.image.table, self.image.header.root, self._reasons()
+        wanted = routes(root, table.__getitem__, reasons, adopted=adopted)
+        return [f"{path}: {reasons[key]}" for key, path in paths(root, table.__getitem__, wanted).items()]
+
+    def blocked_adoptions(self) -> dict[tuple[str, str], str]:
+        """Return the adopted globals that lead to nodes that cannot be built, with the reason."""
+        reasons, blocked = self._reasons(), {}
+        for key, route in routes(self.image.header.root, self.image.table.__getitem__, reasons).items():
+            if (label := route[0][1]).startswith(ADOPTED):
+                module, _, name = label.removeprefix(ADOPTED).partition(":")
+                blocked[module, name] = reasons[key]
+        return blocked
+
+    def _reasons(self) -> dict[int, str]:
+        table = self.image.table
+        return {
             key: reason
             for key, node in table.items()
             if (key not in self.partners or node.kind == "problem") and node.home is None
             if (reason := KINDS[node.kind].obstacle(node))
         }
-        wanted = routes(root, table.__getitem__, reasons, adopted=adopted)
-        return [f"{path}: {reasons[key]}" for key, path in paths(root, table.__getitem__, wanted).items()]
 
 
 def _computed(image: Image) -> set[int]:

@@ -19,7 +19,7 @@ from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot import standard_rules
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
-from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode
+from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode, without_roots
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.origins import assign_origins
@@ -265,6 +265,11 @@ class Heap:
         walker = self._walker
         alive = self._walk(frames, None, with_storages=False)
         matching = Matching(image, self.image())
+        while blocked := matching.blocked_adoptions():  # often a cache, which must not cost the recovery
+            self.adopted.difference_update(blocked)
+            self.abandoned.update(blocked)
+            image = without_roots(image, {f"{ADOPTED}{module}:{name}" for module, name in blocked})
+            matching = Matching(image, self.image())
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
         builder = Builder(matching, self._storages, walker.capture.bulk, walker.capture.script_globals)
@@ -292,6 +297,7 @@ class Heap:
     def _import_roots(self, image: Image) -> None:
         """Import the modules that the captured process had imported later, so that their objects can be matched."""
         self.adopted.update(adoptions(image))
+        self.abandoned = {key: reason for key, reason in self.abandoned.items() if key not in self.adopted}
         variables = [
             node.name for node in image.table.values() if node.kind == "variables" and " " not in node.name
         ]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -96,6 +96,22 @@ def decode(pages: Sequence[bytes]) -> Image:
         return Image(header, table, data, valid)
     except (EOFError, KeyError, TypeError, ValueError) as error:
         raise RestoreError(f"the snapshot cannot be decoded: {error!r}") from error
+
+
+def without_roots(image: Image, labels: Collection[str]) -> Image:
+    """Return `image` without these roots, and without the nodes that only they lead to."""
+    root = image.table[image.header.root]
+    kept = {
+        label: child for label, child in zip(root.meta, root.children, strict=True) if label not in labels
+    }
+    table = {image.header.root: root._replace(meta=tuple(kept), children=list(kept.values()))}
+    pending = links(table[image.header.root])
+    while pending:
+        if (key := pending.pop()) not in table:
+            table[key] = image.table[key]
+            pending += links(table[key])
+    origins = {key: origin for key, origin in image.origins.items() if key in table}
+    return Image(image.header, table, image.data, origins)
 
 
 def _reachable(root: int, encoded: dict[int, bytes]) -> Table:

@@ -10,17 +10,7 @@ from keepstep.transparent import census as package
 from keepstep.transparent.census import Census, inventory, service
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.modules import UserModules
-
-
-class InlineStorages:
-    def named(self):
-        return {}
-
-    def owns_gradient(self, tensor):
-        return False
-
-    def describe(self, storage, tensor):
-        return bytes(storage)
+from tests.unit.transparent.snapshot.driver import InlineStorages
 
 
 class Rank:
@@ -190,6 +180,25 @@ def test_adopted_state_that_becomes_uncopyable_fails_the_census_but_not_the_snap
     library.state.append(library.hashlib.md5())
     rank.commit(2)
     assert [passed for passed, _ in rank.reports] == [True, False]
+
+
+def test_adoption_that_a_replacement_cannot_build_fails_its_census_but_not_its_restore(rank, monkeypatch):
+    source = "import threading; calls, worker = 0, None"
+    library = rank.install(source)
+    rank.commit()
+    library.calls, library.worker = 7, library.threading.Thread()
+    rank.commit()
+    assert rank.adopted == {"calls", "worker"}
+
+    replacement = Rank(monkeypatch)
+    library = replacement.install(source)
+    replacement.heap.capture((), replacement.held)
+    replacement.heap.restore(rank.heap.image(), ())
+    replacement.census.restored(0)
+    replacement.commit(2)
+    assert (library.calls, library.worker) == (7, None)
+    ((passed, reason),) = replacement.reports
+    assert not passed and reason.startswith("library.worker changes")
 
 
 @pytest.mark.parametrize("after_capture", [False, True])
