@@ -6,7 +6,7 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -42,14 +42,16 @@ NOT_REPLAYABLE = (
 CAPTURED = ("it is captured in a CUDA graph", "Keep collectives outside the graph.")
 
 
-class Tap(Protocol):
+class Tap:
     """Sees a live rank's collectives, or answers those of a drill."""
 
     def issued(self, channel: str, op: str, inputs: list[Tensor]) -> Callable[[list[Tensor]], None]:
         """Return a function that gets the valid outputs, before the script can see them."""
+        return lambda outputs: None
 
     def answer(self, channel: str, op: str, inputs: list[Tensor], outputs: list[Tensor]) -> bool:
         """Fill `outputs` in a warm-up, or return False."""
+        return False
 
 
 class _FakedWork(DoneWork):

@@ -70,7 +70,9 @@ class DrillSource:
         try:
             if self._recording is not None:
                 self._continue_recording(self._server, self._recording)
-            elif self._withdraw_s is not None and time.monotonic() > max(self._withdraw_s, self._progress_s + STALL_S):
+            elif self._withdraw_s is not None and time.monotonic() > max(
+                self._withdraw_s, self._progress_s + STALL_S
+            ):
                 self._withdraw(self._server)
         except Exception:
             self._give_up()

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from keepstep.trainer.replicas.checksums import as_bytes, checksums
 from keepstep.transfer.buffers import memory_of
+from keepstep.transparent.collectives.issuer import Tap
 
 
 @dataclass(slots=True)
@@ -29,7 +30,7 @@ def _checksums(tensors: Sequence[Tensor]) -> list[int]:
     return [sums[str(index)] for index in range(len(tensors))]
 
 
-class Recorder:
+class Recorder(Tap):
     """The tap of a live rank's collectives. It never raises.
 
     Attributes:
@@ -68,7 +69,7 @@ class Recorder:
         self.failure, self.calls = reason, []
 
 
-class Player:
+class Player(Tap):
     """The tap of a drill's collectives. `diverged` gets the first departure from the recording."""
 
     def __init__(self, calls: Sequence[Call], diverged: Callable[[str], NoReturn]) -> None:
