@@ -73,13 +73,15 @@ class Overlay:
         kernel.mount("none", "/", flags=kernel.MS_REC | kernel.MS_SLAVE)
         self._mounts = _mount_types()
         stage = self._places.stage
-        kernel.mount("tmpfs", stage, "tmpfs", options="size=25%,mode=700")
+        kernel.mount("tmpfs", stage, "tmpfs", options="size=4k,mode=700")
         kernel.mount("none", stage, flags=kernel.MS_UNBINDABLE)
         self._descriptors = [os.open(path, os.O_PATH) for path in ("/", stage, self._places.data)]
         # These prefixes are valid on both sides of the chroot, and need no escaping in mount options.
-        self._real, memory, disk = (f"/proc/self/fd/{descriptor}" for descriptor in self._descriptors)
+        self._real, stage, disk = (f"/proc/self/fd/{descriptor}" for descriptor in self._descriptors)
+        self._root, memory = f"{stage}/root", f"{stage}/memory"
         self._stores = (disk, memory)
-        self._root = f"{memory}/root"
+        os.mkdir(memory)  # a mount of its own, because an unbindable one cannot hold an upper layer
+        kernel.mount("tmpfs", memory, "tmpfs", options="size=25%,mode=700")
         self._uppers: dict[str, str | None] = {}  # by mount point; None where there is no overlay
         self._split: dict[str, int] = {}  # the device number of each directory that `_populate` fills
         self._layers = 0
@@ -110,6 +112,9 @@ class Overlay:
                 return
             self._bind(path)
             kernel.make_read_only(self._root + path)
+            # Its subdirectories may still accept overlays.
+            inside = (os.path.relpath(folder, path) for folder in self._likely if paths.within(folder, path))
+            below += [os.path.join(path, folder.partition("/")[0]) for folder in inside if folder != "."]
         nested = {point for point in (*below, *_BOUND) if point != path and paths.within(point, path)}
         for point in sorted(nested):
             if paths.enclosing(point, nested - {point}) is None and paths.status(self._real + point):
