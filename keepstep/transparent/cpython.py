@@ -28,6 +28,7 @@ _INSTRUCTION, _STACK_TOP, _IS_ENTRY, _OWNER, _SLOTS = 56, 64, 68, 70, 72
 _OWNED_BY_C = 3
 _GENERATOR_EXCEPTION, _GENERATOR_STATE, _GENERATOR_FRAME = (48, 75, 80) if _MINOR == 11 else (40, 67, 72)
 _ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyTupleObject.ob_item, PyDictObject.ma_version_tag
+_SET_FILL, _SET_MASK, _SET_TABLE, _SET_FINGER, _SET_SMALL_TABLE, _SET_SMALL_SLOTS = 16, 32, 40, 56, 64, 8
 _REFERENT = 16  # PyWeakReference.wr_object
 _DECODER, _NEWLINE, _TELLING = 56, 64, 95  # textio
 _DECODED, _DECODED_USED = 120, 128
@@ -44,7 +45,7 @@ DICTS_HIDE_VALUES = _MINOR >= 13
 EMPTY: Any = type("Empty", (), {"__slots__": ()})()
 
 _word = ctypes.c_size_t.from_address
-_object = ctypes.py_object
+_object, _SIZE = ctypes.py_object, ctypes.c_size_t
 _OBJECTS = _object * (1 << 40)  # making an array type for each length would be slow
 
 
@@ -140,7 +141,7 @@ def item_addresses(items: list[Any]) -> bytes:
 
 def holds_items(address: int, items: list[Any]) -> bool:
     """Return whether the pointers at `address` are those of `items`."""
-    compare = _api("memcmp", ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_size_t)
+    compare = _api("memcmp", ctypes.c_int, _SIZE, _SIZE, _SIZE)
     return not compare(address, _word(id(items) + _ITEMS).value, len(items) * _WORD)
 
 
@@ -148,11 +149,63 @@ def same_items(sequence: Any, items: list[Any]) -> bool:
     """Return whether a list or tuple holds the very objects of `items`, which no other thread uses."""
     if issubclass(type(sequence), tuple):
         return tuple.__len__(sequence) == len(items) and holds_items(id(sequence) + _ITEMS, items)
-    compare = _api("memcmp", ctypes.c_int, ctypes.c_size_t, ctypes.c_size_t, ctypes.c_size_t)
+    compare = _api("memcmp", ctypes.c_int, _SIZE, _SIZE, _SIZE)
     theirs, ours, length = _word(id(sequence) + _ITEMS), _word(id(items) + _ITEMS), len(items)
     size = ctypes.c_ssize_t.from_address(id(sequence) + 2 * _WORD)
     # Threads switch only at calls and loops, so none can resize the list between these reads and the comparison.
     return size.value == length and not compare(theirs.value, ours.value, length * _WORD)
+
+
+# ---- sets ---------------------------------------------------------------------------------------
+
+#: Where `pop` looks next, and for each slot of the hash table: whether it has been used, and its hash.
+SetTable = tuple[int, bytes, bytes]
+
+
+def _set_slots(items: object) -> array[int]:
+    """Return the address and the hash in each slot. A slot whose item has been removed has the hash -1."""
+    table, mask = _word(id(items) + _SET_TABLE), _word(id(items) + _SET_MASK)
+    return array(
+        "q",
+        _api("PyBytes_FromStringAndSize", _object, _SIZE, _SIZE)(table.value, (mask.value + 1) * 2 * _WORD),
+    )
+
+
+def read_set_table(items: object) -> SetTable:
+    """Return what decides the order of a set, which depends on all that it has ever held."""
+    slots = _set_slots(items)
+    return _word(id(items) + _SET_FINGER).value, bytes(map(bool, slots[::2])), slots[1::2].tobytes()
+
+
+def write_set_table(items: object, ordered: list[Any], table: SetTable) -> None:
+    """Move the items of a set, all of which are in `ordered`, to their slots, unless their hashes have changed."""
+    finger, used, hashes = table[0], table[1], array("q", table[2])
+    old = _set_slots(items)
+    own = {
+        address: hashed
+        for address, hashed in zip(old[::2], old[1::2], strict=True)
+        if address and hashed != -1
+    }
+    places = [i for i, hashed in enumerate(hashes) if used[i] and hashed != -1]
+    if own.keys() != set(map(id, ordered)) or [own[id(one)] for one in ordered] != [
+        hashes[i] for i in places
+    ]:
+        return
+    removed = _SIZE.in_dll(ctypes.pythonapi, "_PySet_Dummy").value
+    slots = array("q", [word for i, hashed in enumerate(hashes) for word in (used[i] and removed, hashed)])
+    for place, one in zip(places, ordered, strict=True):
+        slots[2 * place] = id(one)
+    built_in, previous = id(items) + _SET_SMALL_TABLE, _word(id(items) + _SET_TABLE).value
+    size_bytes = len(slots) * _WORD
+    memory = built_in if len(used) == _SET_SMALL_SLOTS else _api("PyMem_Malloc", _SIZE, _SIZE)(size_bytes)
+    if not memory:
+        raise MemoryError
+    ctypes.memmove(memory, slots.buffer_info()[0], size_bytes)
+    fields = (_SIZE * 4).from_address(id(items) + _SET_FILL)
+    fields[:] = sum(used), len(ordered), len(used) - 1, memory
+    _word(id(items) + _SET_FINGER).value = finger
+    if previous != built_in:
+        _api("PyMem_Free", None, _SIZE)(previous)
 
 
 # ---- bytecode -----------------------------------------------------------------------------------
@@ -358,6 +411,7 @@ def self_test() -> str:
         _check_frames,
         _check_text_files,
         _check_caches,
+        _check_sets,
         _check_iterators,
     ):
         try:
@@ -451,6 +505,20 @@ def _check_iterators() -> bool:
     source = iter(range(9))
     batched = itertools.batched(source, 7)  # type: ignore[attr-defined]
     return _word(id(batched) + 2 * _WORD).value == id(source) and read_batched(batched) == (source, 7, False)
+
+
+def _check_sets() -> bool:
+    small, shrunk = {3}, set(range(40))
+    if _word(id(small) + _SET_TABLE).value != id(small) + _SET_SMALL_TABLE:
+        return False
+    if _word(id(small) + _SET_MASK).value != _SET_SMALL_SLOTS - 1:
+        return False
+    for item in range(40):
+        if item not in (7, 33):
+            shrunk.remove(item)
+    clone = {33, 7}
+    write_set_table(clone, list(shrunk), read_set_table(shrunk))
+    return list(clone) == list(shrunk) and 33 in clone and 8 not in clone
 
 
 def _check_caches() -> bool:

@@ -46,10 +46,11 @@ class Column:
 
 @dataclass(slots=True)
 class Tracked:
-    """The columns of a container: one, or a mapping's keys and values. `version` is a dict's version tag."""
+    """The columns of a container (one, or a mapping's keys and values), a dict's version tag, and `Layout.shape`."""
 
     columns: list[Column]
     version: int = 0
+    shape: Any = None
 
 
 def _is_flat(items: list[Any]) -> bool:

@@ -224,6 +224,8 @@ def _essence(node: Node) -> object:
     """Return the part of `meta` that is equal for equal objects."""
     if node.kind in SCOPES or node.kind == "code":
         return None
+    if node.kind in BOXES and node.meta[0] == "set":
+        return node.meta[:2]  # the hashes of objects differ between processes
     return node.meta[0] if node.kind in ("pool", "tensor") else node.meta
 
 

@@ -160,10 +160,10 @@ class _TextFiles(Rule):
         buffer, options, _, mode, _ = state
         if existing is not None and existing.buffer is buffer:
             return existing
-        file = io.TextIOWrapper.__new__(cls)
+        file: Any = io.TextIOWrapper.__new__(cls)
         io.TextIOWrapper.__init__(file, buffer, *options)
         if mode is not None:
-            file.mode = mode  # type: ignore[misc]
+            file.mode = mode
         return file
 
     def restore(self, obj: Any, state: Any) -> None:

@@ -5,7 +5,6 @@ Only the methods of the built-in base are used, so none of the object's own code
 
 from __future__ import annotations
 
-import functools
 import gc
 import sys
 from collections import OrderedDict, defaultdict, deque
@@ -16,7 +15,8 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot.modules import namespace_of, type_name
+from keepstep.transparent.snapshot.modules import namespace_of, per_class, type_name
+from keepstep.transparent.snapshot.nodes import is_inline
 
 _SCALAR_BASES: dict[type, Any] = {
     str: str.__str__,
@@ -29,6 +29,7 @@ _CONTAINERS = (OrderedDict, defaultdict, dict, list, set, deque, tuple, frozense
 BASES: dict[str, Any] = {base.__name__: base for base in (*_CONTAINERS, *_SCALAR_BASES, object)}
 _VARIABLE_SIZE = (tuple, int, bytes)
 _POINTER_BYTES = 8
+_MAX_ORDERED_SET_ITEMS = 1 << 18
 _SIMPLE_KEYS = frozenset({str, int})
 
 
@@ -52,6 +53,12 @@ class Layout:
 
     def length(self, obj: Any) -> int:
         return 0 if self.base is object or self.base in _SCALAR_BASES else self.base.__len__(obj)
+
+    def shape(self, obj: Any) -> Any:
+        """Return what the items do not tell: a deque's `maxlen`, or the hash table of a set."""
+        if self.base is set:
+            return cpython.read_set_table(obj) if 0 < set.__len__(obj) <= _MAX_ORDERED_SET_ITEMS else None
+        return vars(deque)["maxlen"].__get__(obj) if self.base is deque else None
 
     def head(self, obj: Any) -> list[Any]:
         """Return the class, the attribute dict and the slots. The first two are None for built-in types."""
@@ -108,7 +115,7 @@ class Layout:
         hashed = items[::2] if self.is_mapping else items if base is set else []
         # An object's hash may have changed with its attributes.
         stable = _SIMPLE_KEYS.issuperset(map(type, hashed))
-        if stable and (cpython.same_items(old, items) or (base is set and set(items) == set(old))):
+        if cpython.same_items(old, items) and (stable or all(map(is_inline, hashed))):
             return
         if not self.is_mapping:
             base.clear(obj)
@@ -141,7 +148,7 @@ def _ordered_items(mapping: Any) -> list[Any]:
     return list(chain.from_iterable(by_key[key] for key in order if key in by_key))
 
 
-@functools.cache
+@per_class
 def layout_of(cls: Any) -> Layout | None:
     """Return the layout of `cls`, or None if its instances have fields that only C code can see."""
     base: Any = next(base for base in BASES.values() if issubclass(cls, base))

@@ -7,12 +7,15 @@ import importlib
 import os
 import sys
 import sysconfig
+from collections.abc import Callable
 from types import ModuleType
-from typing import Any
+from typing import Any, TypeVar
 
 import keepstep
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
+
+_T = TypeVar("_T")
 
 # These count as libraries even if they run from a checkout. The census adopts whatever state they have.
 _LIBRARIES = frozenset(
@@ -34,6 +37,11 @@ def _is_user_file(path: str) -> bool:
         and not any(folder in path for folder in _PACKAGE_FOLDERS)
         and not path.startswith(tuple(os.path.realpath(folder) + os.sep for folder in libraries))
     )
+
+
+def per_class(function: Callable[[Any], _T]) -> Callable[[Any], _T]:
+    """Cache a function of a class. Type checkers do not take classes for hashable."""
+    return functools.cache(function)
 
 
 def is_user_namespace(namespace: dict[str, Any]) -> bool:

@@ -90,7 +90,7 @@ class _Pickler(pickle.Pickler):
         super().__init__(sink, _PROTOCOL)
         self.fast = not shared  # without a memo, equal values give equal bytes
         if reducer is not None:
-            self.reducer_override = reducer  # type: ignore[method-assign, assignment]
+            self.reducer_override = reducer  # type: ignore[method-assign]
 
 
 def dumps(obj: object) -> bytes:
@@ -200,7 +200,7 @@ def record_pool(items: list[Any], reducer: Reducer) -> Pool:
         UnpoolableError: If the items share a large object, which would be serialized once for each.
     """
     sample = items[:: max(1, len(items) // _SAMPLE_ITEMS)]
-    sizes = []
+    sizes: list[int] = []
     for shared in (True, False):
         sink = _Sink(0, 4 * sizes[0] + 4096 if sizes else _MAX_SAMPLE_BYTES)
         try:

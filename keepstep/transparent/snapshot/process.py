@@ -66,7 +66,7 @@ class ProcessState:
 
     def capture(self) -> dict[str, Any]:
         """Return the state, by labels that are no module's name."""
-        state: dict[str, Any] = {"<random>": random._inst, "<environment>": self._changes()}  # type: ignore[attr-defined]
+        state: dict[str, Any] = {"<random>": random._inst, "<environment>": self._changes()}
         if (legacy := sys.modules.get("numpy.random.mtrand")) is not None:
             state["<numpy.random>"] = legacy._rand
         if (torch := sys.modules.get("torch")) is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 from typing import Any
 
 from keepstep.errors import KeepstepError
@@ -87,14 +88,17 @@ def register_rule(cls: type | str, rule: Rule) -> None:
         rule: The rule. Register it in every process, before an instance is captured.
     """
     _rules[cls] = rule
-    rule_for.cache_clear()
+    _nearest_rule.cache_clear()
 
 
 @functools.cache
-def rule_for(cls: type) -> Rule | None:
-    """Return the rule of the nearest base class that has one."""
+def _nearest_rule(cls: type) -> Rule | None:
     for base in cls.__mro__:
         rule = _rules.get(base) or _rules.get(type_name(base))
         if rule is not None:
             return rule
     return None
+
+
+#: Returns the rule of the nearest base class that has one.
+rule_for: Callable[[Any], Rule | None] = _nearest_rule

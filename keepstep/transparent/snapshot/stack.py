@@ -38,7 +38,7 @@ _SHAREABLE = [
 ]
 # C functions that call Python code once, and so have no progress of their own.
 _CALL_ONCE = (builtins.exec, builtins.eval, builtins.__import__, operator.call, Context.run)
-_RESUME_GENERATOR = (builtins.next, GeneratorType.send, GeneratorType.__next__)  # type: ignore[misc]
+_RESUME_GENERATOR = (builtins.next, GeneratorType.send, GeneratorType.__next__)
 _NATIVE_CALLABLES = (BuiltinFunctionType, MethodDescriptorType, MethodWrapperType, type(object.__init__))
 
 

@@ -11,6 +11,7 @@ import functools
 import gc
 import itertools
 import logging
+import sys
 import threading
 import weakref
 from array import array
@@ -44,7 +45,7 @@ class _PythonGenerators(Rule):
         return array("I", _random.Random.getstate(obj)).tobytes(), namespace_of(obj)
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
-        return _random.Random.__new__(cls) if existing is None else existing  # type: ignore[type-var]
+        return _random.Random.__new__(cls) if existing is None else existing
 
     def restore(self, obj: Any, state: Any) -> None:
         _random.Random.setstate(obj, tuple(array("I", state[0])))
@@ -95,7 +96,7 @@ class _ThreadLocals(Rule):
         return _thread._local.__getattribute__(obj, "__dict__")
 
     def create(self, cls: type, state: Any, existing: Any) -> object:
-        return _thread._local.__new__(cls) if existing is None else existing  # type: ignore[type-var]
+        return _thread._local.__new__(cls) if existing is None else existing
 
     def restore(self, obj: Any, state: Any) -> None:
         own = _thread._local.__getattribute__(obj, "__dict__")
@@ -246,8 +247,12 @@ class _FastTokenizers(Rule):
         padding, truncation, obj.encode_special_tokens, size = state
         if obj.get_vocab_size(with_added_tokens=False) != size:
             raise ValueError("the script's start-up has built another vocabulary")
-        obj.no_padding() if padding is None else obj.enable_padding(**dict(padding))
-        obj.no_truncation() if truncation is None else obj.enable_truncation(**dict(truncation))
+        obj.no_padding()
+        obj.no_truncation()
+        if padding is not None:
+            obj.enable_padding(**dict(padding))
+        if truncation is not None:
+            obj.enable_truncation(**dict(truncation))
 
 
 class _ScriptModules(Rule):
@@ -256,9 +261,8 @@ class _ScriptModules(Rule):
     needs_existing = True
 
     def capture(self, obj: Any) -> object:
-        import torch
-
-        tensors = (*torch._C.ParameterDict(obj).items(), *torch._C.BufferDict(obj).items())
+        native = sys.modules["torch"]._C
+        tensors = (*native.ParameterDict(obj).items(), *native.BufferDict(obj).items())
         return dict(tensors) | ({"training": obj.getattr("training")} if obj.hasattr("training") else {})
 
     def restore(self, obj: Any, state: Any) -> None:
@@ -273,7 +277,7 @@ def register() -> None:
         _random.Random: _PythonGenerators(),
         "torch._C.Generator": _TorchGenerators(),
         _thread.LockType: _Locks(),
-        _thread.RLock: _Locks(),  # type: ignore[attr-defined]
+        _thread.RLock: _Locks(),
         threading.Condition: _Conditions(),
         _thread._local: _ThreadLocals(),
         contextvars.ContextVar: _ContextVariables(),

@@ -33,7 +33,7 @@ def _is_dense(array: Any) -> bool:
 
 def _byte_tensor(array: Any) -> Any:
     memory = (ctypes.c_char * array.nbytes).from_address(_address(array))
-    memory.owner = array  # type: ignore[attr-defined]
+    memory.owner = array
     torch = sys.modules["torch"]
     return torch.frombuffer(memory, dtype=torch.uint8)
 

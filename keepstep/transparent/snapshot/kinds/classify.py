@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-import functools
 import sys
 import types
 import weakref
@@ -13,9 +12,11 @@ from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds import arrays, containers, functions, namespaces, native, tensors
 from keepstep.transparent.snapshot.kinds.base import Kind, Marker, Scope
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
-from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.modules import per_class, type_name
 from keepstep.transparent.snapshot.pools import Content, Pool, UnpoolableError
 from keepstep.transparent.snapshot.rules import rule_for
+
+_MAX_POOLED_TENSOR_BYTES = 1 << 20
 
 _BOX = containers.Box()
 #: By `Node.kind`.
@@ -109,7 +110,7 @@ _IN_ANOTHER_PROCESS = _names(
 )
 
 
-@functools.cache
+@per_class
 def kind_of(cls: Any) -> Kind:
     """Return the kind of the instances of `cls` to which no rule applies."""
     if cls in _BY_TYPE:
@@ -154,9 +155,6 @@ def kind_for(obj: object) -> Kind:
     return KINDS["rule"] if rule is not None and rule.applies(obj) else kind_of(cls)
 
 
-_MAX_POOLED_TENSOR_BYTES = 1 << 20
-
-
 def reduce_record(obj: Any) -> Any:
     """Tell `pickle` how to serialize a part of a pool's item. Only data qualifies, and none of its code runs.
 
@@ -168,12 +166,8 @@ def reduce_record(obj: Any) -> Any:
     if kind is _BOX and not hasattr(cls, "_call_impl"):  # a module's tensors change
         layout = layout_of(cls)
         assert layout is not None
-        return rebuild, (
-            cls,
-            layout.head(obj),
-            layout.items(obj),
-            getattr(obj, "maxlen", None) if layout.base.__name__ == "deque" else None,
-        )
+        maxlen = None if layout.base is set else layout.shape(obj)
+        return rebuild, (cls, layout.head(obj), layout.items(obj), maxlen)
     if kind is KINDS["tensor"] and cls is sys.modules["torch"].Tensor:
         is_data = obj.is_cpu and not obj.requires_grad and not obj.is_sparse
         if is_data and obj.nbytes <= _MAX_POOLED_TENSOR_BYTES:

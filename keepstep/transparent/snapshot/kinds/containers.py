@@ -38,7 +38,7 @@ def describe_columns(tracked: Tracked) -> tuple[tuple[bytes | None, ...], list[P
     """Return the digests of the columns' orders, their pools, and the pages of those orders."""
     orders = [column.order for column in tracked.columns]
     return (
-        tuple(order and order.digest for order in orders),
+        tuple(None if order is None else order.digest for order in orders),
         [column.pool for column in tracked.columns],
         tuple(order.page for order in orders if order is not None and order.page is not None),
     )
@@ -60,7 +60,10 @@ def restore_columns(orders: Sequence[bytes | None], pools: Sequence[Any], restor
 
 
 class Box(Kind):
-    """An object that has a `Layout`. The items of a large one are columns."""
+    """An object that has a `Layout`. `meta` is (base, slot names, `Layout.shape`).
+
+    The items of a large one are columns, whose orders follow in `meta`.
+    """
 
     def watches(self, obj: Any, capture: Capture) -> bool:
         return _layout(type(obj)).length(obj) < LARGE or id(obj) in capture.bulk.exact
@@ -72,17 +75,15 @@ class Box(Kind):
         if cls is tuple and is_inline(obj):
             return Description("plain", "", obj, validity=Validity.PINNED)
         layout = _layout(cls)
-        meta = (
-            layout.base.__name__,
-            layout.slot_names,
-            deque.maxlen.__get__(obj) if layout.base is deque else None,
-        )  # type: ignore[attr-defined]
+        meta = (layout.base.__name__, layout.slot_names)
         head, home = layout.head(obj), home_of(obj)
         if not self.watches(obj, capture) and (tracked := _track(obj, layout, capture)) is not None:
             orders, pools, pages = describe_columns(tracked)
-            return Description("large", layout.name, (*meta, orders), head + pools, home=home, pages=pages)
+            large = (*meta, tracked.shape, orders)
+            return Description("large", layout.name, large, head + pools, home=home, pages=pages)
         capture.bulk.tracked.pop(id(obj), None)
-        return Description("box", layout.name, meta, head + layout.items(obj), Validity.REFERENTS, home)
+        children = head + layout.items(obj)
+        return Description("box", layout.name, (*meta, layout.shape(obj)), children, Validity.REFERENTS, home)
 
     def needs(self, node: Node) -> Sequence[Any]:
         if node.kind == "large" or _layout(BASES[node.meta[0]]).is_immutable:
@@ -103,10 +104,12 @@ class Box(Kind):
         items, columns = _items(node, restore)
         layout = _layout(type(obj))
         layout.fill(obj, restore.values(node.children[: 2 + len(node.meta[1])]), items)
+        if layout.base is set and node.meta[2] is not None:
+            cpython.write_set_table(obj, items, node.meta[2])
         # The next capture must describe the object in the same way.
         restore.bulk.forget({id(obj)})
         if columns:
-            restore.bulk.tracked[id(obj)] = Tracked(columns)
+            restore.bulk.tracked[id(obj)] = Tracked(columns, shape=node.meta[2])
         elif layout.length(obj) >= LARGE:
             restore.bulk.exact.add(id(obj))
 
@@ -121,10 +124,14 @@ def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
         if is_sequence and cpython.same_items(obj, tracked.columns[0].items):
             return tracked
     items = layout.items(obj)
+    if tracked is not None and layout.base is set and cpython.same_items(items, tracked.columns[0].items):
+        return tracked
     sequences = [items[::2], items[1::2]] if layout.is_mapping else [items]
     tracked = capture.bulk.track(id(obj), sequences, has_grown=capture.has_grown(id(obj)))
     if tracked is not None:
         tracked.version = version
+        # A replacement has built a large set of the first capture in the same way.
+        tracked.shape = None if layout.base is set and capture.bulk.in_setup else layout.shape(obj)
     return tracked
 
 

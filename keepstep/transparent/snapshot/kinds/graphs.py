@@ -11,13 +11,13 @@ import hashlib
 from typing import Any
 
 from keepstep.errors import KeepstepError
-from keepstep.transparent.snapshot.modules import namespace_of
+from keepstep.transparent.snapshot.modules import namespace_of, per_class
 
 _MAX_NODES = 20_000
 _RAW, _SAVED = "_raw_saved_", "_saved_"
 
 
-@functools.cache
+@per_class
 def _saved_names(cls: type) -> tuple[list[str], list[str]]:
     """Return the names under which a node type saves tensors, and those of its other saved values."""
     names = dir(cls)

@@ -64,7 +64,7 @@ def _bind(owner: Any, name: str) -> Any:
 
 def _reduce(obj: Any) -> Any:
     """Return what `pickle` would build `obj` from. A few types that it rejects are no harder than others."""
-    cls = type(obj)
+    cls: Any = type(obj)
     if cls is MappingProxyType:
         return _read_only, tuple(gc.get_referents(obj))
     if cls in (staticmethod, classmethod):
@@ -107,7 +107,7 @@ def _is_bulky(value: object, depth: int = 0) -> bool:
 def _importable(obj: Any, name: str | None = None) -> Description | None:
     """Describe a function or constant of an extension module by its name, if that leads to it."""
     cls = type(obj)
-    names = [name, name.rpartition(".")[2]] if name else []
+    names: list[object] = [name, name.rpartition(".")[2]] if name else []
     modules = [class_location(cls)[0], class_location(cls)[0].partition(".")[0]]
     if callable(obj) and "__getattr__" not in dir(cls):
         names += [getattr(obj, attribute, None) for attribute in ("__qualname__", "__name__")]

@@ -68,6 +68,7 @@ def restore(script, folder, python=sys.executable):
 
 def assert_restorable(script, folder, python=sys.executable):
     original = record(script, folder, python)
-    assert original["problems"] == []
+    assert original["problems"] == [], original["problems"]
     count = len(list(folder.glob("*.pages")))
-    assert restore(script, folder, python) == [original | {"restored": number} for number in range(count)]
+    for number, report in zip(range(count), restore(script, folder, python), strict=True):
+        assert report == original | {"restored": number}, f"{report}\ninstead of {original}"

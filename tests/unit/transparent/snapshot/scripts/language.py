@@ -139,8 +139,12 @@ def step(x):
     box.later = functools.partial(lambda a, b=x: a + b, box.later())
     writer.writerow([x, "a,b"])
     noisy(x % 5, scale=2).append(x)
+    remaining.discard(x * 64)
+    remaining.add(x * 129)
     parts = [
         phase,
+        remaining.pop(),
+        list(remaining),
         Slotted.created,
         sorted(map(repr, table.items())),
         by_id[id(anchor)],
@@ -175,6 +179,7 @@ young, phase, anchor = None, Phase.EVEN, Slotted(0)
 chain = None
 for _ in range(600):  # deeper than the recursion limit
     chain = (0, [chain])
+remaining = set(range(0, 1280, 64))
 cycle = ([],)
 cycle[0].append(cycle)
 table, by_id, ordered = collections.Counter(), collections.defaultdict(int), collections.OrderedDict()
