@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import ctypes
+import operator
 import random
 import sys
 from collections import OrderedDict, deque
-from itertools import chain, islice
+from itertools import chain, compress, islice
 from types import ModuleType
 from typing import Any
 
@@ -180,10 +181,8 @@ def _as_dict(contents: Contents) -> dict[Any, Any]:
 def _same(first: Contents, second: Contents) -> bool:
     if len(first) != len(second):
         return False
-    for one, other in zip(first, second, strict=True):
-        if one is not other and not (type(one) is type(other) and type(one) in SCALARS and one == other):
-            return False
-    return True
+    distinct = compress(zip(first, second, strict=True), map(operator.is_not, first, second))
+    return all(type(one) is type(other) and type(one) in SCALARS and one == other for one, other in distinct)
 
 
 def _generator_state(generator: Any) -> bytes:

@@ -6,8 +6,11 @@ repeated that batch, and with it has opened the same files and handles.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
-from collections.abc import Hashable, Mapping
+import sys
+from collections.abc import Hashable, Iterator, Mapping
+from types import FunctionType
 from typing import Any
 
 import torch
@@ -21,6 +24,7 @@ from keepstep.transparent.snapshot import Heap, decode
 MAX_BYTES = 32 << 20
 COPY_ITEMS = 100_000  # copying a container touches its items, whose pages the worker shares with its parent
 LONG_REPETITION_S = 5.0  # above this, a checkpoint without the dataset's caches is better than none
+_SPAWNED_MAIN = "__mp_main__"
 _FETCHER_FIELDS = ("dataset_iter", "ended")
 _DELTA_BASE = "incremental_worker_state"  # torchdata's record of the state that it has already reported
 
@@ -82,7 +86,8 @@ class Checkpoints:
         if pages:
             heap = Heap(InlineStorages(self._objects), isolated=True)
             heap.capture((), None)
-            state: Any = heap.restore(decode(pages), ())
+            with _spawned_main_module():
+                state: Any = heap.restore(decode(pages), ())
             changes, position, delta_base = state
             vars(loop["fetcher"]).update(position)  # first, because closing the old iterator runs its code
             if delta_base is not None:
@@ -104,7 +109,8 @@ class Checkpoints:
             raise CheckpointError(f"it changes {large.path}, which is too large to save")
         changes = [(cell.path, cells.read(cell.target, cell.name)) for cell in changed]
         storages = InlineStorages(self._objects)
-        snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
+        with _spawned_main_module():
+            snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
         if storages.copied_bytes + sum(map(len, snapshot.pages)) > MAX_BYTES:
             raise CheckpointError(f"its state is larger than {MAX_BYTES >> 20} MiB")
         if snapshot.problems:
@@ -112,6 +118,33 @@ class Checkpoints:
         if snapshot.native:
             raise CheckpointError("it holds a native object that cannot be copied")
         return snapshot.pages
+
+
+class _Namespace:
+    """Stands in for a module. Unlike one, it can be given an existing dict."""
+
+
+@contextlib.contextmanager
+def _spawned_main_module() -> Iterator[None]:
+    """In a spawned worker, let a snapshot find the script's code by name.
+
+    `multiprocessing` keeps only a copy of the globals that the script's functions use.
+    """
+    module = sys.modules.get(_SPAWNED_MAIN)
+    values = list(vars(module).values()) if module is not None and module.__name__ == _SPAWNED_MAIN else []
+    values += [member for value in values if issubclass(type(value), type) for member in vars(value).values()]
+    namespaces = (value.__globals__ for value in values if type(value) is FunctionType)
+    namespace = next((one for one in namespaces if one.get("__name__") == _SPAWNED_MAIN), None)
+    if module is None or namespace is None:
+        yield
+        return
+    stand_in: Any = _Namespace()
+    stand_in.__dict__ = namespace
+    sys.modules[_SPAWNED_MAIN] = stand_in
+    try:
+        yield
+    finally:
+        sys.modules[_SPAWNED_MAIN] = module
 
 
 class InlineStorages:

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-BLOCKS, BLOCK_BYTES = 32, 512
+BLOCKS, BLOCK_BYTES = 16, 1024
 MAX_VALUES = 256  # visited per batch
 MAX_WIDTH = 32  # visited per container
 MAX_GATHERED_ITEMS = 1 << 18  # of an array that must be copied because it is not contiguous
