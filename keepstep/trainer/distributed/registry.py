@@ -89,6 +89,7 @@ class GroupRegistry(Generic[Group]):
         self.forked = False  # this is a child of the training process
         self.open = False  # the fast path: live, healthy, and collectives are allowed here
         self.collectives = self.poisoned_collectives = 0
+        self.faked_collectives = 0  # in transparent mode's warm-up
         self.waits = WaitTimer()
         self.outstanding: deque[Operation] = deque()
         self.replay_log: ReplayLog | None = None

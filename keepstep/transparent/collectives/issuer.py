@@ -104,6 +104,7 @@ class Issuer:
         if sample is not None and (sample.is_meta or isinstance(sample, FakeTensor)):
             return DoneWork(tensors_in(arguments[0]))
         if groups.solo:
+            groups.faked_collectives += len(calls)
             return _one_work([self._fake(group, mode, *call) for call in calls])
         if group.spec.key not in self._table.specs:
             raise RuntimeError(f"{name}: the process group was destroyed before the last optimizer step")

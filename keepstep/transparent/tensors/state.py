@@ -125,7 +125,8 @@ class TensorState:
     def is_commit_point(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer.step()` is a commit point. Call once per step."""
         self._leave_waypoint()
-        return self._commit_points.includes(optimizer, self._session.groups.collectives)
+        groups = self._session.groups
+        return self._commit_points.includes(optimizer, groups.collectives + groups.faked_collectives)
 
     def optimizer_key(self, optimizer: Optimizer) -> int:
         """Return the optimizer's creation order."""
