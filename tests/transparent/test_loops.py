@@ -45,7 +45,8 @@ def test_second_phase_with_a_new_optimizer_and_wrapper(tmp_path):
         Kill(18, ranks=(1,)),
         Kill(26, ranks=(0,)),
     ]
-    check(tmp_path, Job("phases.py"), plan)
+    outcome = check(tmp_path, Job("phases.py"), plan)
+    assert not [one["inexact_reason"] for one in outcome.incidents if "inexact_reason" in one]
 
 
 def test_compiled_model(tmp_path):

@@ -6,7 +6,9 @@ An entry is safe only if a process that lacks the change computes the same resul
 from __future__ import annotations
 
 import functools
+import inspect
 import sys
+from types import FunctionType
 
 _COMPILER = "compiler state and caches: a replacement compiles again"
 _CONSOLE = "console output"
@@ -93,6 +95,13 @@ def is_exempt_module(name: str) -> bool:
     if package:
         return is_exempt_module(package)
     return name in sys.stdlib_module_names and name not in WATCHED_STANDARD_MODULES
+
+
+def is_step_wrapper(name: str, old: object, new: object) -> bool:
+    """Return whether PyTorch has wrapped an optimizer's `step`, as it does for the first instance of a class."""
+    if name != "step" or type(old) is not FunctionType or type(new) is not FunctionType:
+        return False
+    return vars(new).get("hooked") is True and inspect.unwrap(new, stop=lambda one: one is old) is old
 
 
 def is_special(name: object) -> bool:
