@@ -6,7 +6,6 @@ An entry is safe only if a process that lacks the change computes the same resul
 from __future__ import annotations
 
 import functools
-import inspect
 import sys
 from types import FunctionType
 
@@ -97,11 +96,9 @@ def is_exempt_module(name: str) -> bool:
     return name in sys.stdlib_module_names and name not in WATCHED_STANDARD_MODULES
 
 
-def is_step_wrapper(name: str, old: object, new: object) -> bool:
+def is_step_wrapper(name: str, value: object) -> bool:
     """Return whether PyTorch has wrapped an optimizer's `step`, as it does for the first instance of a class."""
-    if name != "step" or type(old) is not FunctionType or type(new) is not FunctionType:
-        return False
-    return vars(new).get("hooked") is True and inspect.unwrap(new, stop=lambda one: one is old) is old
+    return name == "step" and type(value) is FunctionType and vars(value).get("hooked") is True
 
 
 def is_special(name: object) -> bool:

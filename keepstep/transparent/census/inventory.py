@@ -228,7 +228,7 @@ class Inventory:
             variable = Variable(namespace.module, namespace.prefix + name)
             if exemptions.is_special(name) or str(variable) in exemptions.NAMES:
                 continue
-            if not _is_import(namespace, old, new) and not exemptions.is_step_wrapper(name, old, new):
+            if not _is_import(namespace, old, new) and not exemptions.is_step_wrapper(name, new):
                 changes.append(Change(variable))
         return changes
 
