@@ -170,5 +170,5 @@ def _accept_pending_works() -> None:
         else:
             register_builtin(wrapper, kind)
 
-    dist.Reducer._set_forward_pass_work_handle = set_forward_pass_work_handle  # type: ignore[method-assign]
-    DistributedDataParallel._register_builtin_comm_hook = register_builtin_comm_hook  # type: ignore[method-assign, assignment]
+    dist.Reducer._set_forward_pass_work_handle = set_forward_pass_work_handle  # type: ignore[method-assign, assignment]
+    DistributedDataParallel._register_builtin_comm_hook = register_builtin_comm_hook  # type: ignore[method-assign]
