@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import functools
 import gc
+import importlib
 import inspect
 import io
 import os
@@ -184,6 +185,14 @@ def _flush_files() -> None:
             file.flush()
 
 
+def _fix_composable_keys() -> None:
+    """FSDP2 keeps its state in attributes with random names, which must be equal in a rank and its replacement."""
+    with contextlib.suppress(ImportError):
+        variables = vars(importlib.import_module("torch.distributed._composable.contract"))
+        for name in variables.keys() & {"STATE_KEY", "REGISTRY_KEY"}:
+            variables[name] = f"__composable_api_{name.lower()}"
+
+
 def _start_worker(backend: str | None) -> ScriptObserver:
     from keepstep.transparent.worker import Worker  # not needed by a script that never communicates
 
@@ -217,6 +226,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
         return with_step_hooks(hooks.wrap_step(update))
 
     Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
+    _fix_composable_keys()
     collectives.install()
     tensors.install()
     loaders.install(launch.applies)

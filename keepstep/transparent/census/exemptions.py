@@ -40,6 +40,11 @@ NAMES = {
     "torch._logging": _CONSOLE,
     "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
     "torch.utils.hooks.RemovableHandle.next_id": "only has to be unique within the process",
+    **{
+        f"torch.{device}.{name}": "calls that are queued for a kind of device that is not in use"
+        for device in ("cuda", "xpu", "mtia")
+        for name in ("_lazy_seed_tracker", "_queued_calls")
+    },
     "torch.multiprocessing": "handles of this process's shared memory",
     "transformers.conversion_mapping._checkpoint_conversion_mapping_cache": "a table, built at the first save",
     "tqdm": _CONSOLE,

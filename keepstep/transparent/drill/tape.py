@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
@@ -13,6 +13,7 @@ from torch import Tensor
 from keepstep.trainer.replicas.checksums import as_bytes, checksums
 from keepstep.transfer.buffers import memory_of
 from keepstep.transparent.collectives.issuer import Tap
+from keepstep.transparent.collectives.scratch import copy_all
 
 
 @dataclass(slots=True)
@@ -25,9 +26,34 @@ class Call:
     outputs: list[memoryview] = field(default_factory=list)
 
 
+def _dense_parts(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the tensors, with the indices and values in place of a sparse one."""
+    return [
+        part.detach()
+        for tensor in tensors
+        for part in ((tensor._indices(), tensor._values()) if tensor.is_sparse else (tensor,))
+    ]
+
+
 def _checksums(tensors: Sequence[Tensor]) -> list[int]:
-    sums = checksums({str(index): tensor.detach() for index, tensor in enumerate(tensors)})
-    return [sums[str(index)] for index in range(len(tensors))]
+    named = {str(index): part for index, part in enumerate(_dense_parts(tensors))}
+    sums = checksums(named)
+    return [sums[name] for name in named]
+
+
+def _from_bytes(data: memoryview, dtype: torch.dtype) -> Tensor:
+    return torch.frombuffer(data, dtype=dtype) if data.nbytes else torch.empty(0, dtype=dtype, device="cpu")
+
+
+def _recorded(output: Tensor, parts: Iterator[memoryview]) -> Tensor:
+    """Return the next recorded result, in the shape of `output`. Raises RuntimeError if it has another size."""
+    if not output.is_sparse:
+        return _from_bytes(next(parts), output.dtype).view(output.shape)
+    indices = _from_bytes(next(parts), torch.int64).view(output.sparse_dim(), -1)
+    values = _from_bytes(next(parts), output.dtype).view(
+        indices.shape[1], *output.shape[output.sparse_dim() :]
+    )
+    return torch.sparse_coo_tensor(indices, values, output.shape, check_invariants=False).coalesce()
 
 
 class Recorder(Tap):
@@ -57,11 +83,12 @@ class Recorder(Tap):
         if self.failure:
             return
         try:
+            outputs = _dense_parts(outputs)
             self._left_bytes -= sum(output.nbytes for output in outputs)
             if self._left_bytes < 0:
                 self._abandon("the results of the rank's collectives do not fit into its node's free memory")
                 return
-            call.outputs = [memory_of(as_bytes(output.detach()).to("cpu", copy=True)) for output in outputs]
+            call.outputs = [memory_of(as_bytes(output).to("cpu", copy=True)) for output in outputs]
         except Exception as error:
             self._abandon(f"the results of {call.op} cannot be copied: {error}")
 
@@ -85,15 +112,14 @@ class Player(Tap):
         call = self._channels[channel].popleft()
         if call.op != op:
             self._diverged(f"it called {op} where the rank called {call.op}")
-        if [output.nbytes for output in outputs] != [data.nbytes for data in call.outputs]:
+        try:
+            parts = iter(call.outputs)
+            results = [_recorded(output, parts) for output in outputs]
+        except (RuntimeError, ValueError, StopIteration):
             self._diverged(f"its {op} has other sizes than the rank's")
         if _checksums(inputs) != call.inputs:
             self._diverged(f"it computed other inputs for {op} than the rank")
-        with torch.inference_mode():  # outputs may be inference tensors
-            for output, data in zip(outputs, call.outputs, strict=True):
-                if data.nbytes:
-                    values = torch.frombuffer(data, dtype=torch.uint8).view(output.dtype)
-                    output.data.copy_(values.view(output.shape))
+        copy_all(outputs, results)
         return True
 
     def check_exhausted(self) -> None:

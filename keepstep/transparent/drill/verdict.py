@@ -22,8 +22,11 @@ _CLOCK_TYPES = ("datetime.", "time.struct_time")
 # The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
 _FILE_TYPES = ("_io.",)
 _FLOAT_TYPES = ("numpy.float",)
-# Progress bars and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
-_EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__", "torch")))
+# Consoles and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
+_EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__", "torch", "tqdm")))
+# A progress bar also holds the iterator over the data, so only its own values may differ.
+_PROGRESS_BAR = re.compile("tqdm|progress_?bar", re.IGNORECASE)
+_CONTAINERS = ("builtins.dict", "builtins.list", "builtins.tuple", "collections.deque", "cell")
 
 
 def matters(difference: Difference) -> bool:
@@ -31,7 +34,8 @@ def matters(difference: Difference) -> bool:
     owners = difference.owners
     if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES + _FILE_TYPES) for owner in owners):
         return False
-    if owners[-1].startswith(_FLOAT_TYPES):
+    holder = next((owner for owner in reversed(owners) if owner not in _CONTAINERS), "")
+    if _PROGRESS_BAR.search(holder) or holder.startswith(_FLOAT_TYPES):
         return False
     if difference.kind not in ("box", "scope", "variables", "cell", "generator"):
         return True

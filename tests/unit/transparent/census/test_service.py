@@ -5,6 +5,7 @@ import textwrap
 import types
 
 import pytest
+import torch
 
 from keepstep.transparent import census as package
 from keepstep.transparent.census import Census, inventory, service
@@ -34,6 +35,9 @@ class Rank:
         self._monkeypatch.setitem(sys.modules, name, module)
         exec(textwrap.dedent(source), vars(module))
         return module
+
+    def watch(self, module):
+        self._modules[module.__name__] = module
 
     def commit(self, count=1):
         for _ in range(count):
@@ -125,6 +129,15 @@ def test_caches_are_not_adopted(rank, source, change):
     rank.commit(2)
     assert not rank.adopted
     assert rank.reports == [(True, "")]
+
+
+def test_seeding_torch_is_not_a_change(rank):
+    rank.watch(torch.cuda)
+    rank.commit()
+    with torch.random.fork_rng():
+        torch.manual_seed(1)
+    rank.commit()
+    assert not rank.adopted
 
 
 def test_objects_that_the_script_holds_are_watched_only_once_it_drops_them(rank):

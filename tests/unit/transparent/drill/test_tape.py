@@ -56,3 +56,11 @@ def test_recording_is_dropped_at_its_limit():
         recorder.issued("world", "allreduce", [])([torch.ones(4)])
     assert "free memory" in recorder.failure
     assert not recorder.calls
+
+
+@pytest.mark.parametrize("result", [torch.eye(3), torch.zeros(3, 3)])
+def test_sparse_result_may_have_other_entries_than_the_input(result):
+    recorder, tensor = Recorder(1 << 20), torch.ones(3, 3).to_sparse(1)
+    recorder.issued("world", "allreduce", [tensor])([result.to_sparse(1)])
+    Player(recorder.calls, diverged).answer("world", "allreduce", [tensor], [tensor])
+    assert tensor.to_dense().equal(result)

@@ -17,8 +17,12 @@ class NoStorages:
         return {}
 
 
-def bar(printed):
-    progress = tqdm(file=io.StringIO(), disable=True)
+class Tqdm(tqdm):
+    pass
+
+
+def bar(printed, data=None):
+    progress = Tqdm(data, file=io.StringIO(), disable=True)
     progress.last_print_n = printed
     return progress
 
@@ -51,6 +55,7 @@ def test_timings_and_progress_bars_do_not_matter(left, right):
         ({"phase": "train"}, {"phase": "eval"}),
         ([(1, 0.5)], [(2, 0.5)]),
         ([0.5], [0.5, 0.5]),
+        (bar(1, iter(range(3))), bar(1, iter(range(1, 3)))),
         ([random.Random(1)], [random.Random(2)]),
         ([iter(range(3))], [iter(range(1, 3))]),
     ],
