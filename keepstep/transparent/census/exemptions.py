@@ -38,6 +38,7 @@ NAMES = {
     "torch._library": "the operator registry",
     "torch.library": "the operator registry",
     "torch._logging": _CONSOLE,
+    "torch.utils._stats": "call counters for debugging",
     "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
     "torch.utils.hooks.RemovableHandle.next_id": "only has to be unique within the process",
     **{
