@@ -65,7 +65,7 @@ class Driver:
         for path in paths:
             image = decode(marshal.loads(path.read_bytes()))
             if path != paths[-1] and (child := os.fork()):
-                os.waitpid(child, 0)
+                assert os.waitpid(child, 0)[1] == 0, f"the restore of {path.name} has crashed"
                 continue
             self.restored = int(path.stem)
             if obstacles := self.heap.obstacles(image):
