@@ -37,6 +37,7 @@ NAMES = {
     "torch.ops": "operators, looked up on first use",
     "torch._library": "the operator registry",
     "torch.library": "the operator registry",
+    "torch.distributed.tensor._redistribute._planner_cache": "redistribution plans, made on first use",
     "torch._logging": _CONSOLE,
     "torch.utils._stats": "call counters for debugging",
     "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
