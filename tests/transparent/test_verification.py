@@ -54,7 +54,7 @@ def test_library_state_is_adopted_and_recoveries_are_verified_after_a_drill(tmp_
         hold_for_drill(6),
         Kill(ranks=(0,)),
         hold_for_drill(12),
-        Call(13, await_drill_result, pace_s=2.0),
+        Call(13, await_drill_result, pace_s=0.5),
         Kill(ranks=(1,)),
     ]
     outcome = check(tmp_path, Job("library_state.py", options=DRILLS), plan)
@@ -66,7 +66,7 @@ def test_library_state_is_adopted_and_recoveries_are_verified_after_a_drill(tmp_
 
 
 def test_native_state_fails_the_drill_and_training_continues(tmp_path):
-    plan = [hold_for_drill(3), Call(4, await_drill_result, pace_s=2.0), Kill()]
+    plan = [hold_for_drill(3), Call(4, await_drill_result, pace_s=0.5), Kill()]
     outcome = run_protected(tmp_path, Job("library_state.py", ["native"], options=DRILLS), plan)
 
     assert outcome.exit_code == 0, outcome.describe()

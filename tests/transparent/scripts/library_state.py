@@ -12,7 +12,7 @@ from torch import nn
 sys.path.append(os.path.join(os.path.dirname(__file__), "site-packages"))
 import counting
 
-STEPS = 70
+STEPS = 80
 
 
 def scale():
