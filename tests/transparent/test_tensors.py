@@ -8,8 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.transparent.harness import Job, Kill, check
+from tests.transparent.harness import Job, Kill, check, run_protected
 
+INEXACT = "is not verified as bit-exact"
 SMALL_SCRIPT = Path(__file__).parent / "scripts" / "small.py"
 
 
@@ -20,12 +21,19 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
         Kill(12, ranks=(0,), at="swapped"),
         Kill(18, ranks=(1,), at="loaded"),
     ]
-    check(tmp_path, Job("weight_writes.py"), kills)
+    assert INEXACT not in check(tmp_path, Job("weight_writes.py"), kills).console
 
 
 def test_several_optimizers_survive_kills(tmp_path: Path) -> None:
     kills = [Kill(4, at="between"), Kill(9, ranks=(0,), at="critic"), Kill(14, ranks=(0,), at="probed")]
-    check(tmp_path, Job("several_optimizers.py"), kills)
+    assert INEXACT not in check(tmp_path, Job("several_optimizers.py"), kills).console
+
+
+def test_corrupted_replica_is_outvoted_and_rebuilt(tmp_path: Path) -> None:
+    outcome = run_protected(tmp_path, Job("corrupted.py", ranks=3, options=["--replica-check-steps", "4"]))
+    assert outcome.exit_code == 0, outcome.describe()
+    [incident] = outcome.incidents
+    assert incident["resolution"] == "rebuilt" and "optimizer0/params/weight" in incident["reason"]
 
 
 def keepstep(folder: Path, *words: str | Path) -> dict:
