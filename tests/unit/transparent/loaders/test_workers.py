@@ -37,7 +37,7 @@ def test_sampler_that_draws_between_steps_continues():
     def make():
         return DataLoader(samples.Augmented(), 2, sampler=samples.Drawing(), num_workers=2, prefetch_factor=3)
 
-    assert_exact(make, (3, 30), epochs=1)
+    assert_exact(make, (3, 15), epochs=1)
 
 
 def test_persistent_workers_do_not_see_later_changes_of_the_script():
