@@ -1,3 +1,5 @@
+"""Frees the ranks of each test."""
+
 from __future__ import annotations
 
 import pytest
