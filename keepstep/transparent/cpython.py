@@ -202,7 +202,7 @@ def write_set_table(items: object, ordered: list[Any], table: SetTable) -> None:
         raise MemoryError
     ctypes.memmove(memory, slots.buffer_info()[0], size_bytes)
     fields = (_SIZE * 4).from_address(id(items) + _SET_FILL)
-    fields[:] = sum(used), len(ordered), len(used) - 1, memory
+    fields[:] = [sum(used), len(ordered), len(used) - 1, memory]
     _word(id(items) + _SET_FINGER).value = finger
     if previous != built_in:
         _api("PyMem_Free", None, _SIZE)(previous)

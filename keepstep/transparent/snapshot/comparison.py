@@ -63,17 +63,22 @@ def pairs(
 
     Args:
         skip: Tells the nodes whose children are not matched.
-        known: Pairs of keys that hold whatever the paths say.
+        known: Pairs of keys that take precedence over what the paths say.
     """
     queue = deque([Pair(left.header.root, right.header.root, None, None, False)])
     later: list[Pair] = []
-    seen = set()
+    seen: set[tuple[int, int]] = set()
+    postponed: dict[int, Pair] = {}
     while queue or later:
         if not queue:
             queue, later = deque(later), []
         pair = queue.popleft()
-        if known is not None and pair.left in known:
-            pair = pair._replace(right=known[pair.left])
+        partner = pair.right if known is None else known.get(pair.left, pair.right)
+        if partner != pair.right and id(pair) not in postponed:
+            # The path's own pair still comes last, in case the object merely has the address of a known one.
+            postponed[id(pair)] = pair
+            later.append(pair)
+            pair = pair._replace(right=partner)
         if (pair.left, pair.right) in seen:
             continue
         seen.add((pair.left, pair.right))

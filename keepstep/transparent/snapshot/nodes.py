@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 _SCALARS = frozenset({type(None), bool, int, float, complex, type(...)})
 MAX_INLINE_TEXT = 8192
 _MAX_INLINE_ITEMS, _MAX_INLINE_DEPTH = 16, 3
-_MIN_ADDRESS = 1 << 32
+_MIN_ADDRESS, _MAX_ADDRESS, _ALIGNMENT = 1 << 32, 1 << 48, 8
 
 #: Kinds that describe an object by its class, attributes, slots and items.
 BOXES = ("box", "large")
@@ -81,6 +81,13 @@ def has_address(value: object, table: Table) -> bool:
     return is_address(value, table)
 
 
+def _may_hold_address(key: object) -> bool:
+    """Unlike `has_address`, this is the same in two tables when the key is the `id()` of a dead object."""
+    if type(key) is tuple:
+        return any(map(_may_hold_address, key))
+    return type(key) is int and _MIN_ADDRESS <= key < _MAX_ADDRESS and key % _ALIGNMENT == 0
+
+
 def edges(node: Node, table: Table) -> dict[Any, Any]:
     """Return the node's children by labels that are equal across processes.
 
@@ -96,14 +103,14 @@ def edges(node: Node, table: Table) -> dict[Any, Any]:
     if node.kind == "large":
         labelled.update((("part", i), pool) for i, pool in enumerate(items))
     elif base in ("set", "frozenset"):
-        objects = [item for item in items if type(item) is list or has_address(item, table)]
+        objects = [item for item in items if type(item) is list or _may_hold_address(item)]
         labelled.update((("member", i), item) for i, item in enumerate(objects))
         labelled.update(
-            (("key", item), True) for item in items if type(item) is not list and not has_address(item, table)
+            (("key", item), True) for item in items if type(item) is not list and not _may_hold_address(item)
         )
     elif base in ("dict", "OrderedDict", "defaultdict"):
         for i, (key, value) in enumerate(zip(items[::2], items[1::2], strict=True)):
-            if type(key) is list or has_address(key, table) or key != key:
+            if type(key) is list or _may_hold_address(key) or key != key:
                 labelled["nth key", i], labelled["nth value", i] = key, value
             elif base == "OrderedDict" and type(key) is int and _is_hook(value, table):
                 labelled["nth value", i] = value
