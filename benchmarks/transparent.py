@@ -87,7 +87,8 @@ def compare(folder: Path, size: Size, *, drills: bool) -> dict[str, float]:
         wait_for_spare(protected)
         plain.advance_to(verified_step)
         print(f"timing steps from step {verified_step}", flush=True)
-        plain_s, protected_s, snapshots_ms = [], [], []
+        plain_s: list[float] = []
+        protected_s, snapshots_ms = [], []
         while len(plain_s) < size.timed or plain.step % SAVE_STEPS != SAVE_STEPS // 2:
             saves = plain.step % SAVE_STEPS == 0  # the checkpoint is written after a step's report
             times_s = plain.advance(), protected.advance()
