@@ -143,6 +143,8 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
 def main(options: Options) -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     os.environ["OMP_NUM_THREADS"] = "1"
+    # Otherwise torchrun's restarted ranks may read their predecessors' gloo addresses from its store.
+    os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     size = QUICK if options.quick else FULL
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

@@ -72,7 +72,7 @@ class SteppedJob:
             with contextlib.suppress(TimeoutError):
                 return self._listener.accept()[0]
         output = (self.folder / "output").read_text(errors="replace")
-        raise RuntimeError(f"the job did not finish step {self.step}:\n{output[-4000:]}")
+        raise RuntimeError(f"the job did not finish step {self.step}:\n{output[-12000:]}")
 
 
 @contextlib.contextmanager

@@ -92,6 +92,7 @@ def main() -> None:
         save_total_limit=1,
     )
     time_snapshots()
+    os.makedirs("checkpoints", exist_ok=True)
     trainer = transformers.Trainer(
         model, arguments, train_dataset=rows, callbacks=[Reporter(options.address)]
     )
