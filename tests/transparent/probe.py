@@ -70,7 +70,17 @@ def _before_step(optimizer, args, kwargs):
     _announce_weights("step", _parameters(optimizer))
 
 
-def _at_exit(pid, parameters):
+def _stock_groups():
+    """Return PyTorch's own process groups, which must outlive the script.
+
+    A gloo group's destructor joins its threads. If DDP drops the last reference, that happens with the GIL held,
+    and deadlocks with a thread that still has to release the last collective's Python objects.
+    """
+    c10d = sys.modules["torch"].distributed.distributed_c10d
+    return [group for group in c10d._world.pg_map if type(group) is c10d.ProcessGroup]
+
+
+def _at_exit(pid, parameters, groups):
     if os.getpid() == pid:
         _announce_weights("exit", parameters)
 
@@ -81,7 +91,7 @@ def _instrument(module):
     @functools.wraps(original)
     def init(self, *args, **kwargs):
         original(self, *args, **kwargs)
-        atexit.register(_at_exit, os.getpid(), _parameters(self))
+        atexit.register(_at_exit, os.getpid(), _parameters(self), _stock_groups())
 
     module.Optimizer.__init__ = init
     module.register_optimizer_step_pre_hook(_before_step)
