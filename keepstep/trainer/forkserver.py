@@ -62,7 +62,15 @@ def serve(agent: socket.socket) -> dict[str, Any]:
             os.waitpid(pid, 0)
         else:
             children.add(pid)
-        agent.send(json.dumps({"error": problem} if problem else {"pid": pid}).encode())
+        _reply(agent, {"error": problem} if problem else {"pid": pid})
+
+
+def _reply(agent: socket.socket, message: Mapping[str, Any]) -> None:
+    """Send `message`, or exit if the agent has stopped meanwhile."""
+    try:
+        agent.send(json.dumps(message).encode())
+    except ConnectionError:
+        os._exit(0)
 
 
 def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error_fd: int) -> None:
@@ -113,15 +121,15 @@ def main(agent: socket.socket, modules: str) -> None:
             try:
                 importlib.import_module(name)
             except Exception as error:
-                agent.send(json.dumps({"error": f"{name}: {type(error).__name__}: {error}"}).encode())
+                _reply(agent, {"error": f"{name}: {type(error).__name__}: {error}"})
                 return
             if _cuda_is_initialized():
-                agent.send(json.dumps({"unsafe": f"importing {name} initializes CUDA"}).encode())
+                _reply(agent, {"unsafe": f"importing {name} initializes CUDA"})
                 return
     preload_transparent_mode()
     gc.freeze()  # keeps a worker's garbage collector from writing to shared pages
     gc.enable()
-    agent.send(json.dumps({"ready": True}).encode())
+    _reply(agent, {"ready": True})
     inherited = keep_inherited()
     request = serve(agent)
     for name in sorted(early_readers):

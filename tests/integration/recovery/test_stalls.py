@@ -46,4 +46,5 @@ def test_slow_and_resumed_ranks_are_not_replaced(tmp_path: Path) -> None:
     jobs = run_scenarios(tmp_path, {"slow": (), "gil": SHORT_TIMEOUT})
     for job in jobs.values():
         assert job.status == 0 and not job.ledger("incident"), job.output
-    assert list(jobs["gil"].run_dir.glob("evidence/worker-*/stacks.txt")), "the hang timeout never expired"
+    # The signal for the stack dump resumes the rank, so the job may end before the dump is collected.
+    assert list(jobs["gil"].run_dir.glob("evidence/worker-*")), "the hang timeout never expired"

@@ -1,3 +1,5 @@
+"""Fixtures for the tests of the collective log."""
+
 import pytest
 
 from tests.unit.transparent.collectives.cluster import Cluster
