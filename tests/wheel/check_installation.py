@@ -145,7 +145,9 @@ def test_gpu_test_workload_is_installed(installed: Installation) -> None:
 
 
 def test_quick_start_recovers_exactly(installed: Installation) -> None:
-    assert "identical" in installed.run("keepstep prove --ranks 2 --kill rank=1,step=7 unmodified.py")
+    assert "Identical: 48 steps" in installed.run(
+        "keepstep prove --ranks 2 --kill rank=1,step=7 unmodified.py"
+    )
 
 
 def test_model_aware_script_survives_a_kill(installed: Installation, baseline: dict[Any, float]) -> None:
