@@ -5,8 +5,8 @@ from tests.transparent.harness import CATCH_UP, EXIT, RESTORE, WARM_UP, Job, Kil
 
 def test_module_level_loop(tmp_path):
     plan = [
-        Kill(1, ranks=(1,)),
-        Kill(5, ranks=(0,)),
+        Kill(2, ranks=(1,)),  # the earliest failure that a spare recovers
+        Kill(6, ranks=(0,)),
         Kill(at=WARM_UP),
         Kill(10, ranks=(0,), at="evaluation"),
         Kill(at=CATCH_UP),
@@ -39,7 +39,6 @@ def test_two_ranks_at_once(tmp_path):
 
 def test_second_phase_with_a_new_optimizer_and_wrapper(tmp_path):
     plan = [
-        Kill(0, ranks=(0,)),
         Kill(5, ranks=(1,)),
         Kill(ranks=(0,), at="between the phases"),
         Kill(18, ranks=(1,)),

@@ -50,9 +50,12 @@ class Call:
 
 
 def random_kills(count: int, *, steps: int, ranks: int, seed: int = 0) -> list[Kill]:
-    """Return `count` kills spread over a job of `steps` steps. The ranks take turns, rank 0 first."""
+    """Return `count` kills spread over a job of `steps` steps. The ranks take turns, rank 0 first.
+
+    None precedes the second commit, when a failure still restarts all ranks.
+    """
     generator = random.Random(seed)
     width = (steps - 2) // max(count, 1)
     if width < 4:
         raise ValueError(f"{steps} steps are too few for {count} kills")
-    return [Kill(1 + n * width + generator.randrange(width - 3), ranks=(n % ranks,)) for n in range(count)]
+    return [Kill(2 + n * width + generator.randrange(width - 3), ranks=(n % ranks,)) for n in range(count)]
