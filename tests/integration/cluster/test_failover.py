@@ -24,10 +24,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 FAST_FAILOVER = ("--takeover-timeout", "2")
 
 
-def controller_dir(folder: Path, term: int = 2) -> RunDirectory | None:
-    """Return the run directory of the controller for `term`, if any. The first controller has term 1."""
-    found = [path.parent for path in folder.rglob(f"controller-{term}-*/controller.json")]
-    return RunDirectory(found[0]) if found else None
+def controller_dir(folder: Path, number: int = 2) -> RunDirectory | None:
+    """Return the run directory of the second or a later controller, if any. A split vote skips a term."""
+    found = [path.parent for path in folder.rglob("controller-*-*/controller.json")]
+    found.sort(key=lambda path: int(path.name.split("-")[1]))
+    return RunDirectory(found[number - 2]) if len(found) > number - 2 else None
 
 
 def console(run_dir: RunDirectory) -> str:
