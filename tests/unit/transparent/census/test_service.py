@@ -22,7 +22,9 @@ class Rank:
         self._modules = {}
         monkeypatch.setattr(inventory, "sys", types.SimpleNamespace(modules=self._modules))
         monkeypatch.setattr(service, "SLICE_S", 1.0)
-        monkeypatch.setattr(UserModules, "current", lambda self: {})  # the test modules are not the subject
+        # Other test modules, and any threads that they left running, are not part of this "script".
+        monkeypatch.setattr(UserModules, "current", lambda self: {})
+        monkeypatch.setattr("keepstep.transparent.snapshot.stack._user_threads", list)
         self.heap = Heap(InlineStorages())
         self.reports = []
         self.census = Census(self.heap, lambda *verdict: self.reports.append(verdict))
