@@ -131,16 +131,17 @@ class Overlay:
             for store, feature in ((store, feature) for store in self._stores for feature in features):
                 self._layers += 1
                 layer = f"{store}/layer-{os.getpid()}-{self._layers}"
+                workdir = f"{layer}/workdir"
                 try:
-                    paths.make_directories(f"{layer}/work")
+                    paths.make_directories(workdir)
                     self._make_upper(path, f"{layer}/upper")
                     # Without `volatile`, unmounting would wait for the whole scratch disk to be synced.
-                    options = f"lowerdir=/proc/self/fd/{lower},upperdir={layer}/upper,workdir={layer}/work"
+                    options = f"lowerdir=/proc/self/fd/{lower},upperdir={layer}/upper,workdir={workdir}"
                     kernel.mount("overlay", self._root + path, "overlay", 0, f"{options},{feature},volatile")
                 except OSError:
                     continue
-                with contextlib.suppress(OSError):  # lets the agent remove it
-                    posix.chmod(f"{layer}/work/work", 0o700)
+                with contextlib.suppress(OSError):  # lets the agent remove the directory that overlayfs made
+                    posix.chmod(os.path.join(workdir, "work"), 0o700)
                 self._uppers[path] = f"{layer}/upper"
                 return True
             return False

@@ -36,23 +36,23 @@ def job(command):
 
 
 class Site:
-    """`work` is the working directory. `home`, `tmp` and `other` are also the job's."""
+    """`cwd` is the working directory. `home`, `tmp` and `other` are also the job's."""
 
     def __init__(self, base: Path, mechanism: str, user: bool) -> None:
         self.base, self.mechanism, self.user = base, mechanism, user
-        self.work = base / "work"
-        for name in ("work", "home", "tmp", "other", "sockets", "run"):
+        self.cwd = base / "cwd"
+        for name in ("cwd", "home", "tmp", "other", "sockets", "run"):
             (base / name).mkdir()
 
     def write(self, files: dict[str, str]) -> None:
         for name, text in files.items():
-            (self.work / name).parent.mkdir(parents=True, exist_ok=True)
-            (self.work / name).write_text(text)
+            (self.cwd / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.cwd / name).write_text(text)
 
     def files(self) -> dict[str, object]:
-        paths = (path for name in ("work", "home", "tmp", "other") for path in (self.base / name).rglob("*"))
+        paths = (path for name in ("cwd", "home", "tmp", "other") for path in (self.base / name).rglob("*"))
         return {
-            os.path.relpath(path, self.work): (path.lstat().st_mode, path.is_file() and path.read_bytes())
+            os.path.relpath(path, self.cwd): (path.lstat().st_mode, path.is_file() and path.read_bytes())
             for path in paths
         }
 
@@ -79,10 +79,10 @@ class Site:
                 give_to_user(self.base)
         with tempfile.TemporaryFile("w+") as errors:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": errors, "text": True}
-            with subprocess.Popen(command, cwd=self.work, env=environment, **pipes) as process:
+            with subprocess.Popen(command, cwd=self.cwd, env=environment, **pipes) as process:
                 for line in process.stdout:
                     if line.startswith("JOB "):
-                        subprocess.run(line[4:], shell=True, cwd=self.work, check=True, timeout=30)
+                        subprocess.run(line[4:], shell=True, cwd=self.cwd, check=True, timeout=30)
                         if self.user and own:
                             give_to_user(self.base)
                         print(file=process.stdin, flush=True)

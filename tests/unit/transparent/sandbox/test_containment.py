@@ -54,8 +54,8 @@ sys.modules["posix"].remove(BASE / "tmp/shared")
 
 os.chdir("out/deep")
 Path("../relative").touch()
-assert os.getcwd() == f"{BASE}/work/out/deep" and os.path.exists(BASE / "work/out/relative")
-os.chdir(BASE / "work")
+assert os.getcwd() == f"{BASE}/cwd/out/deep" and os.path.exists(BASE / "cwd/out/relative")
+os.chdir(BASE / "cwd")
 if os.fork() == 0:
     os.remove("log.txt")
     os._exit(0)
@@ -129,7 +129,7 @@ def test_overlay_contains_unknown_native_code_on_other_mounts(site):
     if os.geteuid() != 0:
         pytest.skip("needs root")
     site.write(FILES)
-    (site.work / "mounted").mkdir()
+    (site.cwd / "mounted").mkdir()
     before, user, site.user = site.files(), site.user, False
     site.run(f"""
         from keepstep.transparent.sandbox import kernel
@@ -233,7 +233,7 @@ def test_program_started_outside_enters_a_sandbox_of_its_own(site):
         sandbox.enter()
         os.remove("log.txt")
         code = "import os; from keepstep.transparent import sandbox; sandbox.enter(); exit(os.system('rm -r log.txt out'))"
-        assert sandbox.start_outside([sys.executable, "-c", code], cwd=str(BASE / "work")).wait() == 0
+        assert sandbox.start_outside([sys.executable, "-c", code], cwd=str(BASE / "cwd")).wait() == 0
         assert os.path.exists("out")
     """)
     assert site.files() == before

@@ -28,8 +28,8 @@ def test_open_files_and_maps_continue_on_the_real_files(site):
         assert own[:] == b"kept" and reader.read() == b"ta"
         os.mkdir("made", dir_fd=folder)
     """)
-    assert (site.work / "log.txt").read_text() == (site.work / "append.txt").read_text() == "job\nafter\n"
-    assert (site.work / "map").read_text() == "job!"
+    assert (site.cwd / "log.txt").read_text() == (site.cwd / "append.txt").read_text() == "job\nafter\n"
+    assert (site.cwd / "map").read_text() == "job!"
     assert sorted(site.files()) == ["append.txt", "data", "log.txt", "made", "map"]
 
 
@@ -79,14 +79,14 @@ def test_another_host_gets_the_directories_and_files_of_the_rank(site):
     site.run("""
         from keepstep.transparent.sandbox.history import History
         sandbox.enter()
-        out = f"{BASE}/work/out"
+        out = f"{BASE}/cwd/out"
         sandbox.load_history(History(1, 2, frozenset(), (out,), "elsewhere", (f"{out}/log",)).encode())
         os.mkdir("out")
         log = open("out/log", "w")
         sandbox.leave()
         print("after", file=log, flush=True)
     """)
-    assert (site.work / "out/log").read_text() == "after\n"
+    assert (site.cwd / "out/log").read_text() == "after\n"
 
 
 def test_large_array_is_mapped_without_a_copy(site):
@@ -97,7 +97,7 @@ def test_large_array_is_mapped_without_a_copy(site):
         sandbox.enter()
         array = numpy.memmap("data", offset=5000)
         array[0] = 1
-        assert f"{BASE}/work/data" in Path("/proc/self/maps").read_text().split()
+        assert f"{BASE}/cwd/data" in Path("/proc/self/maps").read_text().split()
         assert os.stat("data").st_blocks == 0
         sandbox.leave()
         array[1] = 2
@@ -111,7 +111,7 @@ def test_children_of_the_warm_up_follow_to_the_real_files(site):
         sandbox.enter()
         pool = multiprocessing.get_context("fork").Pool(1)
         pool.apply(Path("early").touch)
-        program = subprocess.Popen(["sh", "-c", "read line; touch $BASE/work/program"], stdin=subprocess.PIPE)
+        program = subprocess.Popen(["sh", "-c", "read line; touch $BASE/cwd/program"], stdin=subprocess.PIPE)
         sandbox.leave()
         pool.apply(Path("forked").touch)
         program.communicate(b"\\n")
