@@ -13,7 +13,7 @@ import torch
 import keepstep
 
 # These forward a call for the script, so their exceptions would also be raised without Keepstep.
-_FORWARDING_MODULES = frozenset({"process_group", "work", "ddp", "nccl", "passthrough"})
+_FORWARDING_MODULES = frozenset({"forwarding", "process_group", "work", "ddp", "nccl", "passthrough"})
 _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
 )
