@@ -10,18 +10,16 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 import torch
-import torch._dynamo  # the first optimizer takes half a second to import it: a spare has that behind it
 import torch.distributed as dist
 
-from keepstep.core.actions import CheckSpare, ServeMigration
-from keepstep.core.events import KeepPerRank, ModeChosen, WorkerIdle
+from keepstep.core.actions import ServeMigration
+from keepstep.core.events import KeepPerRank, WorkerIdle
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.worker.events import Connected
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer import passthrough
 from keepstep.trainer.data.factory import cursor_for
-from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.distributed import ddp
 from keepstep.trainer.distributed.process_group import BACKEND_NAME, register
 from keepstep.trainer.distributed.registry import Place
@@ -33,23 +31,27 @@ from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.parallel.pipelines import patch_pipeline_schedules
 from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
 from keepstep.trainer.rank_state.recorder import check_per_rank
-from keepstep.trainer.recovery.joining import configure_nccl, connect_new_group, rank_in, start_fresh
+from keepstep.trainer.recovery.joining import (
+    configure_nccl,
+    connect_new_group,
+    rank_in,
+    start_fresh,
+    start_session,
+)
 from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
-from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import devices, mode, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
 from keepstep.trainer.runtime.error_origin import caller_location
-from keepstep.trainer.runtime.faults import Faults, read_check_faults
+from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
-from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
+from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.shutdown import ExitHooks, has_invalid_results
+from keepstep.trainer.runtime.shutdown import has_invalid_results
 from keepstep.trainer.step import Step
 from keepstep.trainer.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.trainer.unregistered.watch import watch_unregistered
 from keepstep.trainer.validation.update_inputs import track_schedulers
-from keepstep.wire.messages import DumpStacks
 from keepstep.wire.shared_memory import Phase
 
 SPAWNED = (
@@ -154,21 +156,10 @@ def _init_protected(
         Faults.from_environment(session),
         MigrationSource(session),
     )
-    spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
-    exit_hooks = ExitHooks(session, progress)
-    session.on_device_error = exit_hooks.device_failed
-    session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
-    session.subscribe(CheckSpare, lambda _: spare_check.recheck())
     session.subscribe(ServeMigration, lambda message: migration_source.begin(message.target))
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
-    session.start()
-    session.link.send(ModeChosen(worker=session.worker, mode=MODEL_AWARE))
-    enter_init(session)
-    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)
+    spare_check = start_session(session, progress, MODEL_AWARE)
     track_schedulers()
-    torch._dynamo.trace_rules.add(
-        "keepstep"
-    )  # compiled code calls Keepstep's groups and hooks, which Dynamo must not trace
     if dist.is_initialized():
         raise UsageError(mode.ALREADY_INITIALIZED)
     session.device_type = "cuda" if backend is not None and "nccl" in backend else "cpu"

@@ -16,9 +16,7 @@ from keepstep.trainer import torch_internals
 
 def load(name: str) -> Any:
     """Return `init` or `Run` from the selected implementation."""
-    missing = [
-        piece for piece in torch_internals.missing() if piece.purpose not in torch_internals.OPTIONAL_FEATURES
-    ]
+    missing = torch_internals.missing_required()
     if missing:
         from keepstep.trainer import fallback
 

@@ -206,6 +206,11 @@ def missing() -> list[Missing]:
     return found
 
 
+def missing_required() -> list[Missing]:
+    """Return the missing internals without which no job can be protected."""
+    return [piece for piece in missing() if piece.purpose not in OPTIONAL_FEATURES]
+
+
 def unavailable(feature: str) -> str | None:
     """Return why one of OPTIONAL_FEATURES is disabled, or None if it works."""
     pieces = [piece for piece in missing() if piece.purpose == feature]

@@ -9,10 +9,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import functools
-import gc
 import importlib
 import inspect
-import io
 import os
 import sys
 import threading
@@ -26,12 +24,12 @@ from torch.optim import Optimizer
 
 from keepstep.errors import ProtectionError
 from keepstep.trainer import torch_internals
+from keepstep.trainer.runtime.forked_exit import flush_open_files
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.warmup import Restored
 
 _BACKENDS = frozenset({"gloo", "nccl"})
-_WRITERS = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
@@ -164,7 +162,7 @@ class _Hooks:
         if self._observer is None or self._ended or os.getpid() != self._pid:
             return
         self._ended = True
-        _flush_files()  # once all ranks have ended, nobody would write their contents again
+        flush_open_files()  # once all ranks have ended, nobody would write their contents again
         self._observer.script_ended(succeeded=succeeded)
 
 
@@ -176,13 +174,6 @@ def _obstacle(options: dict[str, Any]) -> str:
     if options.get("world_size", -1) not in (-1, None, int(os.environ["WORLD_SIZE"])):
         return "the world_size of init_process_group() differs from WORLD_SIZE."
     return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or ""
-
-
-def _flush_files() -> None:
-    # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
-    for file in [one for one in gc.get_objects() if type(one) in _WRITERS]:
-        with contextlib.suppress(OSError, ValueError, AttributeError):
-            file.flush()
 
 
 def _fix_composable_keys() -> None:
@@ -211,9 +202,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     global _hooks
     if _hooks is not None or not dist.is_available():
         return
-    missing = [
-        one for one in torch_internals.missing() if one.purpose not in torch_internals.OPTIONAL_FEATURES
-    ]
+    missing = torch_internals.missing_required()
     if reason := torch_internals.explain(missing) if missing else cpython.self_test():
         raise ProtectionError(reason)
     if not sandbox.active():

@@ -7,22 +7,18 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-import torch._dynamo
 from torch.optim import Optimizer
 
-from keepstep.core.actions import CheckSpare
-from keepstep.core.events import CensusTaken, ModeChosen, WorkerIdle
+from keepstep.core.events import CensusTaken, WorkerIdle
+from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.trainer.data.loader_workers import configure_multiprocessing
-from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh
-from keepstep.trainer.recovery.spare_check import SpareCheck
+from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.trainer.runtime import output
 from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.trainer.runtime.faults import Faults, read_check_faults
+from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
-from keepstep.trainer.runtime.rank_environment import enter_init, set_rank_environment
-from keepstep.trainer.runtime.shutdown import ExitHooks
+from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.collectives import Collectives
@@ -36,7 +32,6 @@ from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored
-from keepstep.wire.messages import DumpStacks
 from keepstep.wire.shared_memory import Phase
 
 
@@ -90,18 +85,7 @@ class Worker:
     def _await_generation(self, progress: Progress) -> Generation | None:
         """Report to the agent and wait for a rank. Returns None in the target of a migration."""
         session = self._session
-        spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
-        exit_hooks = ExitHooks(session, progress)
-        session.on_device_error = exit_hooks.device_failed
-        session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
-        session.subscribe(CheckSpare, lambda _: spare_check.recheck())
-        session.start()
-        session.link.send(ModeChosen(worker=session.worker, mode="transparent"))
-        enter_init(session)
-        configure_multiprocessing(
-            os.path.dirname(session.identity.socket_path), session.identity.segment_path
-        )
-        torch._dynamo.trace_rules.add("keepstep")  # compiled code calls Keepstep, which must not be traced
+        spare_check = start_session(session, progress, TRANSPARENT)
         if session.device_type == "cuda":
             configure_nccl(session)
         session.segment.enter(Phase.PARKED)

@@ -20,10 +20,10 @@ from keepstep.errors import ProtectionError
 from keepstep.trainer.rank_state.gradients import gradients_of
 from keepstep.trainer.recovery.device_transfer import uses_nccl
 from keepstep.trainer.recovery.manifests import build_manifest, state_checksums
+from keepstep.trainer.runtime.state_server import start_state_server
 from keepstep.trainer.state.tensors import local_part
 from keepstep.transfer import StateServer
 from keepstep.transfer.pinned import Buffer
-from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
     from keepstep.trainer.rank_state.recorder import Recorder
@@ -78,13 +78,7 @@ class MigrationSource:
         """Let `target` copy this rank's state from the next step on. A repeated call resends the address."""
         session = self._session
         if self._server is None:
-            tls = TlsFiles.from_environment()
-            self._server = StateServer(
-                session.link.welcome.advertise,
-                session.identity.token,
-                tls=None if tls is None else tls.server(),
-                on_note=self._on_target_report,
-            )
+            self._server = start_state_server(session, on_note=self._on_target_report)
         if target != self._target:
             self._target, self._keys = target, MigrationKeys(target)
             self._held_step, self._forced, self._waits_left = None, False, MAX_COPY_WAITS

@@ -1,21 +1,49 @@
-"""A worker's first steps in a job, in either mode: NCCL settings, its rank, and a generation that starts afresh."""
+"""How a worker joins a job, in either mode: its session, NCCL settings, its rank, and a fresh generation."""
 
 from __future__ import annotations
 
 import math
-from typing import Any
+import os
+from typing import Any, Literal
 
+import torch._dynamo  # the first optimizer takes half a second to import it, which a spare does in advance
 import torch.distributed as dist
 
+from keepstep.core.actions import CheckSpare
+from keepstep.core.events import ModeChosen
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
 from keepstep.trainer.cuda import nccl
+from keepstep.trainer.data.loader_workers import configure_multiprocessing
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.recovery.recovery import connect_group, open_fabric, rendezvous
+from keepstep.trainer.recovery.spare_check import SpareCheck
 from keepstep.trainer.runtime import devices
+from keepstep.trainer.runtime.faults import read_check_faults
+from keepstep.trainer.runtime.progress import Progress
+from keepstep.trainer.runtime.rank_environment import enter_init
 from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.shutdown import ExitHooks
 from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.wire.messages import DumpStacks
+
+
+def start_session(
+    session: Session, progress: Progress, mode: Literal["model-aware", "transparent"]
+) -> SpareCheck:
+    """Install the exit hooks, start receiving messages and report the mode. Returns the spare check, not yet run."""
+    spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
+    exit_hooks = ExitHooks(session, progress)
+    session.on_device_error = exit_hooks.device_failed
+    session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
+    session.subscribe(CheckSpare, lambda _: spare_check.recheck())
+    session.start()
+    session.link.send(ModeChosen(worker=session.worker, mode=mode))
+    enter_init(session)
+    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)
+    torch._dynamo.trace_rules.add("keepstep")  # compiled code calls Keepstep, which Dynamo must not trace
+    return spare_check
 
 
 def configure_nccl(session: Session) -> None:

@@ -27,6 +27,7 @@ from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.state_server import start_state_server
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
 from keepstep.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
@@ -74,13 +75,7 @@ class StateExchange:
         if session.worker not in sources:
             return
         if self._server is None:
-            tls = None if self._tls is None else self._tls.server()
-            self._server = StateServer(
-                session.link.welcome.advertise,
-                session.identity.token,
-                tls=tls,
-                on_chunk=self._faults.as_source,
-            )
+            self._server = start_state_server(session, on_chunk=self._faults.as_source)
         tensors = session.protected.tensors()
         waits = any(tensor.is_cuda for tensor in tensors.values())
         try:

@@ -46,8 +46,7 @@ def run_and_exit(work: Callable[[], None], inherited: Collection[str]) -> NoRetu
     threading._shutdown()  # type: ignore[attr-defined]  # waits for all threads but daemons
     atexit._run_exitfuncs()
     threading.excepthook = lambda _: None  # daemon threads may find their modules gone, as at any exit
-    # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
-    _flush([obj for obj in gc.get_objects() if type(obj) in _WRITERS])
+    flush_open_files()
     _tear_down_modules(inherited)
     _flush((sys.stdout, sys.stderr))  # __del__ may have printed
     write_status(code)
@@ -59,6 +58,12 @@ def _exit_code(end: SystemExit) -> int:
         return (end.code or 0) & 0xFF
     print(end.code, file=sys.stderr)
     return 1
+
+
+def flush_open_files() -> None:
+    """Flush every buffered file of this process."""
+    # Compare types, because isinstance would look up `__class__` on third-party proxy objects.
+    _flush([obj for obj in gc.get_objects() if type(obj) in _WRITERS])
 
 
 def _flush(files: Iterable[Any]) -> None:

@@ -19,6 +19,7 @@ from keepstep.transparent.census.watches import (
     ObjectGroup,
     Variable,
 )
+from keepstep.transparent.snapshot.modules import class_location
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
 MAX_CONTAINER_ITEMS = 100_000  # of a larger one, only the length is watched
@@ -125,7 +126,7 @@ class Inventory:
             elif f"{module}.{prefix}{name}" in exemptions.NAMES:
                 self._exclude([value])
             elif kind is Kind.CLASS and _is_importable(value):
-                if objects.class_location(value) == (module, prefix + name):
+                if class_location(value) == (module, prefix + name):
                     self._add_class(module, prefix + name, value)
             else:
                 self._add_objects(Variable(module, prefix + name), value)
@@ -268,7 +269,7 @@ def _resolve(module: str, name: str) -> object:
 
 
 def _is_importable(cls: Any) -> bool:
-    return _resolve(*objects.class_location(cls)) is cls
+    return _resolve(*class_location(cls)) is cls
 
 
 def _is_import(namespace: Namespace, old: object, new: object) -> bool:

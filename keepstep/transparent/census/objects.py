@@ -19,6 +19,7 @@ import torch
 
 from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
+from keepstep.transparent.snapshot.modules import class_location
 
 Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
 
@@ -29,8 +30,6 @@ _ITERATOR_MODULES = ("builtins", "itertools", "_collections", "collections")
 _HEAP_TYPE = 1 << 9
 
 _class_variables = type.__dict__["__dict__"].__get__
-_class_name = type.__dict__["__qualname__"].__get__
-_class_module = type.__dict__["__module__"].__get__
 _class_flags = type.__dict__["__flags__"].__get__
 _class_bases = type.__dict__["__mro__"].__get__
 module_variables = vars(types.ModuleType)["__dict__"].__get__
@@ -82,15 +81,6 @@ def class_variables(cls: type) -> dict[str, Any]:
 def is_python_class(cls: type) -> bool:
     """Return whether attributes can be set on `cls`."""
     return bool(_class_flags(cls) & _HEAP_TYPE)
-
-
-def class_location(cls: type) -> tuple[str, str]:
-    """Return the module and the qualified name that `cls` claims."""
-    try:
-        module = _class_module(cls)
-    except AttributeError:
-        module = ""
-    return module if type(module) is str else "", _class_name(cls)
 
 
 def classify(cls: type) -> tuple[Kind, Probe | None]:

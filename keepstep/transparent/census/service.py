@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import time
 from collections.abc import Callable, Iterable, Iterator
 
 from keepstep.transparent.census.inventory import Inventory
 from keepstep.transparent.census.watches import ABSENT, Change, Variable
+from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.snapshot import Heap
 
 FULL_PASSES = frozenset({1, 2, 4, 16})  # commit points after the baseline; most state starts to change early
@@ -23,22 +23,10 @@ _prepared: Inventory | None = None
 def prepare() -> None:
     """Walk the installed libraries while a spare is idle, so that its baseline only has to add what is new."""
     global _prepared
-    with contextlib.suppress(Exception), _without_collections():  # the baseline then starts over
+    with contextlib.suppress(Exception), collector_paused():  # the baseline then starts over
         inventory = Inventory(lambda obj: False)
         inventory.add_new_modules(installed_only=True)
         _prepared = inventory
-
-
-@contextlib.contextmanager
-def _without_collections() -> Iterator[None]:
-    """A walk allocates many containers and no garbage. Collections would double its time and run finalizers."""
-    enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if enabled:
-            gc.enable()
 
 
 class Census:
@@ -112,7 +100,7 @@ class Census:
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
         try:
-            with _without_collections():
+            with collector_paused():
                 yield
         except Exception as error:
             self._inventory = None

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 
 from keepstep.trainer.recovery.spare_check import free_host_bytes
 from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.state_server import start_state_server
 from keepstep.transfer import StateServer
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case
 from keepstep.transparent.drill.tape import Recorder
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.wire.shared_memory import Phase
-from keepstep.wire.tls import TlsFiles
 
 MAX_PAUSE_S = 60.0
 STALL_S = 2.0  # the pause ends when the drill has copied nothing for this long
@@ -49,15 +49,8 @@ class DrillSource:
         """Start listening, and return the address. It is empty if there are no drills."""
         session = self._session
         if self._server is None and session.link.welcome.drill_interval_s > 0:
-            tls = TlsFiles.from_environment()
             try:
-                self._server = StateServer(
-                    session.link.welcome.advertise,
-                    session.identity.token,
-                    tls=None if tls is None else tls.server(),
-                    on_note=self._on_note,
-                    on_chunk=self._on_chunk,
-                )
+                self._server = start_state_server(session, on_note=self._on_note, on_chunk=self._on_chunk)
             except OSError as error:
                 session.log(f"cannot serve drills: {error}")
         return "" if self._server is None else self._server.address

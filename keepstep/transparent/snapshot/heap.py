@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
-import gc
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import chain
 from types import FrameType, FunctionType
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot import standard_rules
@@ -38,18 +37,6 @@ _MAX_REPORTED = 8
 _MAX_UNSTORED = 16  # a replacement runs one more segment for each
 _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
 _NOT_COVERED = (None, "named", "local", "problem")
-
-
-@contextlib.contextmanager
-def _no_collection() -> Iterator[None]:
-    """Keep the collector from running finalizers, which could change what is being read."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 class Heap:
@@ -86,7 +73,7 @@ class Heap:
             stack: The frame of `__main__` first. Keepstep's own frames are skipped.
         """
         try:
-            with _no_collection():
+            with collector_paused():
                 walker, frames = self._walker, self._stack.script_frames(stack)
                 walker.number += 1
                 self._found_late.append(self._paths(walker.capture.bulk.check_some()))
@@ -121,7 +108,7 @@ class Heap:
 
     def scan_all(self) -> list[str]:
         """Check all data that is presumed constant. Return the paths of changes that recent captures have missed."""
-        with _no_collection():
+        with collector_paused():
             missed = self._paths(self._walker.capture.bulk.check_all())
         return [*chain.from_iterable(self._found_late), *missed]
 
@@ -227,7 +214,7 @@ class Heap:
         trial.capture.with_storages, trial.capture.script_globals = False, self._walker.capture.script_globals
         trial.known = self._walker.keys()
         root = Scope("", {f"{ADOPTED}{module}:{name}": _adopted_value(module, name)})
-        with _no_collection():
+        with collector_paused():
             trial.walk(root)
         where = paths(id(root), trial.node, trial.problems)
         return next((f"{path}: {trial.problems[key][0]}" for key, path in where.items()), "")
@@ -251,7 +238,7 @@ class Heap:
             RestoreError: If that is impossible, or the result differs from `image`. The process is then unusable.
         """
         try:
-            with _no_collection():
+            with collector_paused():
                 return self._restore(image, self._stack.script_frames(stack))
         except RestoreError:
             raise

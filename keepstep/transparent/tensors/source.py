@@ -14,13 +14,13 @@ from torch import Tensor
 
 from keepstep.core.worker.events import ServeState
 from keepstep.errors import ProtectionError
+from keepstep.trainer.runtime.state_server import start_state_server
 from keepstep.trainer.state import serialization
 from keepstep.transfer import Manifest, StateServer, TensorSpec
 from keepstep.transfer.pinned import Buffer
 from keepstep.transfer.staging import outgoing
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.holdings import Holdings, Offering
-from keepstep.wire.tls import TlsFiles
 
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
@@ -82,13 +82,8 @@ class Source:
             raise ProtectionError("asked to serve state without a target")
         with self._lock:
             if self._server is None:
-                tls = TlsFiles.from_environment()
-                self._server = StateServer(
-                    session.link.welcome.advertise,
-                    session.identity.token,
-                    tls=None if tls is None else tls.server(),
-                    on_note=self._on_note,
-                    on_chunk=lambda count: self.on_chunk(count),
+                self._server = start_state_server(
+                    session, on_note=self._on_note, on_chunk=lambda count: self.on_chunk(count)
                 )
             self._offer(state_key(session, lineage.digest))
         session.store.set(f"serve/{session.worker}", self._server.address)
