@@ -94,16 +94,27 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
 
 
 def replay(
-    month: FleetConfig, failures: Sequence[Failure], log_line: Callable[[str], None] = lambda text: None
+    month: FleetConfig,
+    failures: Sequence[Failure],
+    log_line: Callable[[str], None] = lambda text: None,
+    *,
+    advance: Callable[[], object] = lambda: None,
 ) -> ReplayResult:
-    """Replay the failures. `month` gives the job's size and timings."""
+    """Replay the failures.
+
+    Args:
+        month: The job's size and timings.
+        failures: The trace, sorted by time.
+        log_line: Receives each line of the controller's log.
+        advance: Called once per failure, when the replay reaches it.
+    """
     found: list[Resolved] = []
     histories: list[JobHistory] = []
     left, now_s = list(failures), 0.0
     repairs: list[tuple[float, int]] = []
     while left:
         job = _Job(replace(month, seed=month.seed + len(found)), left, now_s, repairs, log_line)
-        job.play()
+        job.play(advance)
         found += job.found
         histories.append(read_history(job.ledger, job.ledger[-1][1]))
         left = left[job.injected :]
@@ -111,6 +122,7 @@ def replay(
         now_s = _starts_again_s(month, job.ended_s + month.start_s, repairs)
         while job.ended and left and left[0].time_h * HOUR_S < now_s:
             found.append(Resolved(failure=left.pop(0), how="down", kept=False, stalled_s=0.0, reason=job.why))
+            advance()
     order = {id(failure): place for place, failure in enumerate(failures)}
     counted = [
         Counted(ledger=place, job=history.job, recorded=item, classified=classify(item))
@@ -169,7 +181,7 @@ class _Job(FleetSimulation):
     def ended_s(self) -> float:
         return self._trace_s()
 
-    def play(self) -> None:
+    def play(self, advance: Callable[[], object]) -> None:
         slots = self.month.ranks + self.month.spares - sum(count for _, count in self.repairs)
         while slots > 0:
             self._join(min(slots, self.month.slots))
@@ -182,7 +194,7 @@ class _Job(FleetSimulation):
         for failure in self._trace:
             self._event_queue.at(
                 self._offset_s + failure.time_h * HOUR_S - self._began_s,
-                partial(self._inject_failure, failure),
+                partial(self._inject_failure, failure, advance),
             )
         while not self.ended and (
             self.injected < len(self._trace) or self._machine.state.incident or self._fresh()
@@ -207,10 +219,11 @@ class _Job(FleetSimulation):
 
     # ---- failures ---------------------------------------------------------------------------------
 
-    def _inject_failure(self, failure: Failure) -> None:
+    def _inject_failure(self, failure: Failure, advance: Callable[[], object]) -> None:
         if self.ended:
             return
         self.injected += 1
+        advance()
         self._advance_steps()
         generation = self._generation
         assert generation is not None
