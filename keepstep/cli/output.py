@@ -1,10 +1,34 @@
-"""Output helpers shared by the commands."""
+"""The functions that commands print with. They make control characters visible."""
 
 from __future__ import annotations
 
+import json
+from typing import Any
+
 import typer
+
+from keepstep.escaping import for_terminal
+
+
+def echo(*lines: object, err: bool = False) -> None:
+    """Print each argument as exactly one line, on stderr if `err` is set."""
+    for line in lines:
+        typer.echo(for_terminal(str(line)), err=err)
+
+
+def echo_document(text: str, *, err: bool = False) -> None:
+    """Print a document, such as Markdown, HTML or TOML, with its line breaks and tabs.
+
+    The code that builds the document must escape the values in it for that format.
+    """
+    typer.echo(for_terminal(text, keep="\n\t"), err=err, nl=not text.endswith("\n"))
+
+
+def echo_json(value: Any, *, indent: int | None = 2) -> None:
+    """Print a value as JSON. The output is ASCII, and a parser gets the original text back."""
+    typer.echo(json.dumps(value, indent=indent))
 
 
 def warn(message: str) -> None:
-    """Print a message to stderr, prefixed with the program name."""
-    typer.echo(f"keepstep: {message}", err=True)
+    """Print one line to stderr, prefixed with the program name."""
+    echo(f"keepstep: {message}", err=True)
