@@ -1,0 +1,1 @@
+"""Readers for users' files and typed values, shared by all commands."""
