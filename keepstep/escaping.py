@@ -13,6 +13,9 @@ _CONTROL = re.compile(
     r"\ufeff]"  # byte order mark
 )
 
+# Sequences that set colours, and those with which progress bars move the cursor and erase lines.
+_COLOUR_OR_CURSOR = re.compile(r"(\x1b\[[0-9;:]*m)|\x1b\[[0-9;?]*[A-HJKhl]")
+
 _MARKDOWN = re.compile(
     r"""
       [`*\[\]|~<>]
@@ -39,6 +42,26 @@ def for_terminal(text: str, *, keep: str = "") -> str:
         keep: Control characters to leave in place, such as the line breaks of a whole document.
     """
     return _CONTROL.sub(lambda found: found[0] if found[0] in keep else ascii(found[0])[1:-1], text)
+
+
+def for_log(message: str) -> list[str]:
+    """Return the lines of a message that may span several, such as one with a traceback.
+
+    Every line after the first starts with a bar, so that it cannot pass for a message of its own.
+    """
+    first, *rest = (for_terminal(line, keep="\t") for line in re.split(r"\r?\n", message.rstrip("\r\n")))
+    return [first, *(f"| {line}".rstrip() for line in rest)]
+
+
+def for_replay(line: str) -> str:
+    """Return a recorded line of a script's output, to be printed among other lines.
+
+    Colours are kept and end with the line. Cursor movements are removed, and other control characters are
+    made visible.
+    """
+    parts = _COLOUR_OR_CURSOR.split(line)
+    parts[::2] = [for_terminal(text, keep="\t") for text in parts[::2]]
+    return "".join(filter(None, parts)) + ("\x1b[0m" if any(parts[1::2]) else "")
 
 
 def for_markdown(text: str) -> str:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rich.markup import escape
-from rich.table import Table
+from keepstep.client.views.console import Table
 
 STYLES = {"info": "", "warn": "yellow", "critical": "bold red"}
 MAX_INFO_READINGS = 6
@@ -14,10 +13,8 @@ MAX_INFO_READINGS = 6
 def health_table(report: dict[str, Any], *, everything: bool = False) -> Table:
     """Build the table from an /api/health response. The last column is the policy's decision."""
     dry = " (dry run: policy decisions are only logged)" if report.get("dry_run") else ""
-    title = f"health of {escape(str(report.get('job', '')))}{dry}"
-    table = Table(title=title, title_justify="left")
-    for name in ("node", "where", "reading", "age", "decision"):
-        table.add_column(name, overflow="fold")
+    title = f"health of {report.get('job', '')}{dry}"
+    table = Table("node", "where", "reading", "age", "decision", title=title, title_justify="left")
     for node, found in report["nodes"].items():
         readings = [r for r in found["readings"] if r["kind"] != "source"]
         own = [r for r in readings if r["slot"] is None]
@@ -30,7 +27,7 @@ def health_table(report: dict[str, Any], *, everything: bool = False) -> Table:
                 _rows(table, node, f"slot {slot}", of_slot, verdict, report["now_s"], everything)
         if everything:
             for state in (r for r in found["readings"] if r["kind"] == "source"):
-                table.add_row(node, f"source {state['source']}", escape(state["detail"]), "", "")
+                table.add_row(node, f"source {state['source']}", state["detail"], "", "")
     return table
 
 
@@ -64,7 +61,7 @@ def _rows(
     if decided:
         lines.insert(0, ("latest policy decision", "bold", "", decided))
     for text, style, old, verdict in lines or [("no readings", "dim", "", "")]:
-        table.add_row(escape(node), where, escape(text), old, escape(verdict), style=style)
+        table.add_row(node, where, text, old, verdict, style=style)
 
 
 def format_reading(reading: dict[str, Any]) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 
 import typer
 
-from keepstep.escaping import for_terminal
+from keepstep.escaping import for_log, for_replay, for_terminal
 
 
 def echo(*lines: object, err: bool = False) -> None:
@@ -29,6 +29,17 @@ def echo_json(value: Any, *, indent: int | None = 2) -> None:
     typer.echo(json.dumps(value, indent=indent))
 
 
+def echo_script_output(line: str) -> None:
+    """Print a recorded line of a script's output, with its colours if stdout is a terminal."""
+    typer.echo(for_replay(line))
+
+
 def warn(message: str) -> None:
     """Print one line to stderr, prefixed with the program name."""
     echo(f"keepstep: {message}", err=True)
+
+
+def warn_with_details(message: str) -> None:
+    """Like `warn`, for a message whose further lines quote a traceback or a program's output."""
+    for line in for_log(message):
+        typer.echo(f"keepstep: {line}", err=True)

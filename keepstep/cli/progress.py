@@ -6,8 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-import typer
-
+from keepstep.cli.output import echo, warn
 from keepstep.client.job import Job, RequestFailed, rows_by_rank, status_of
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
 
@@ -34,19 +33,19 @@ def follow_migrations(job: Job, before: Mapping[int, int | None], limit_s: float
         try:
             status = status_of(job)
         except RequestFailed as error:
-            typer.echo(f"keepstep: {error}: the result of the migration is unknown", err=True)
+            warn(f"{error}: the result of the migration is unknown")
             return EXIT_TEMPFAIL
         moving = {move["rank"]: move for move in status.get("moves", []) if move["rank"] in before}
         for rank, move in moving.items():
             text = _STAGE_MESSAGES[move["stage"]].format(**{**move, "waits": move["waits"] or "a target"})
             if printed.get(rank) != text:
                 printed[rank] = text
-                typer.echo(f"{time.monotonic() - began_s:7.2f} s  rank {rank}: {text}")
+                echo(f"{time.monotonic() - began_s:7.2f} s  rank {rank}: {text}")
         settled = not moving and status["state"] not in ("migrating", "recovering")
         if not status["live"] or (settled and (printed or time.monotonic() - began_s > 10 * POLL_S)):
             return _report_result(status, before, time.monotonic() - began_s)
         if time.monotonic() - began_s > limit_s:
-            typer.echo(f"still migrating after {limit_s:.0f} s: see `keepstep status{flags}`", err=True)
+            echo(f"still migrating after {limit_s:.0f} s: see `keepstep status{flags}`", err=True)
             return EXIT_TEMPFAIL
         time.sleep(POLL_S)
 
@@ -58,9 +57,9 @@ def _report_result(status: dict[str, Any], before: Mapping[int, int | None], spe
         if rank not in stayed:
             entry = now[rank]
             where = f"worker {entry['worker']} on {entry['node']}"
-            typer.echo(f"{spent_s:7.2f} s  rank {rank}: now runs on {where}")
+            echo(f"{spent_s:7.2f} s  rank {rank}: now runs on {where}")
     for rank in stayed:
-        typer.echo(
+        echo(
             f"rank {rank} was not migrated: see `keepstep logs` and the job's console for the reason",
             err=True,
         )

@@ -6,9 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rich import box
-from rich.console import Console
-from rich.table import Table
 
+from keepstep.client.views.console import Console, Table
 from keepstep.core.replicas.formatting import numbers, size
 from keepstep.core.replicas.table import PER_RANK
 
@@ -17,10 +16,11 @@ MAX_ROWS = 16
 
 def show(table: Mapping[str, Any]) -> None:
     """Print the summary line, then tables of the parts, the shards and the state without a replica."""
-    console = Console(highlight=False)
-    console.print(table["line"], markup=False)
+    console = Console()
+    console.print(table["line"])
     if not table["complete"]:
         return
+    console.print()
     console.print(_parts(table))
     console.print(_shards(table))
     if table["alone"]:
@@ -33,13 +33,13 @@ def _table(title: str, columns: Sequence[tuple[str, str]]) -> Table:
         pad_edge=False,
     )  # fmt: skip
     for name, justify in columns:
-        table.add_column(name, justify=justify, overflow="fold")  # type: ignore[arg-type]
+        table.add_column(name, justify=justify)
     return table
 
 
 def _parts(table: Mapping[str, Any]) -> Table:
     drawn = _table(
-        "\nby part",
+        "by part",
         [("part", "left"), ("tensors", "right"), ("bytes", "right"), ("types", "left"), ("pieces", "right"),
          ("copies", "right"), ("hashes", "left")],
     )  # fmt: skip

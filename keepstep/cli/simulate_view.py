@@ -6,9 +6,7 @@ from collections import Counter
 from dataclasses import asdict
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-
+from keepstep.client.views.console import Console, Table
 from keepstep.sim.fleet import FleetConfig
 from keepstep.sim.replay import RESOLUTION_LABELS, ReplayResult, rates
 from keepstep.tools.guarantee.view import percent
@@ -44,9 +42,9 @@ def show(month: FleetConfig, result: ReplayResult) -> None:
     table.add_column("cause")
     for name in ("failures", *(RESOLUTION_LABELS[how] for how in hows)):
         table.add_column(name, justify="right")
+    each = Counter((one.failure.cause, one.how) for one in found)
     for cause, count in Counter(one.failure.cause for one in found).most_common():
-        each = Counter(one.how for one in found if one.failure.cause == cause)
-        table.add_row(cause, str(count), *(str(each[how] or "") for how in hows))
+        table.add_row(cause, str(count), *(str(each[cause, how] or "") for how in hows))
     console.print(f"{month.ranks:,} ranks, {month.spares} spares, {month.replicas} copies of each state")
     console.print(table)
     every, supported = rates(found)
@@ -66,7 +64,7 @@ def show(month: FleetConfig, result: ReplayResult) -> None:
     for one in lost[:MAX_LISTED]:
         console.print(
             f"after {one.failure.time_h:.1f} h, {one.failure.cause}: {RESOLUTION_LABELS[one.how]} ({one.reason})",
-            markup=False,
+            soft_wrap=True,
         )
     if len(lost) > MAX_LISTED:
         console.print(f"and {len(lost) - MAX_LISTED} more (--json lists them all)")

@@ -26,14 +26,14 @@ MAX_NODE_ARCHIVE_BYTES = 32 << 20
 NODE_TIMEOUT_S = 30.0
 
 
-def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> str:
-    """Write the archive and return a summary for the user. Raises UsageError if it cannot be written."""
+def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> list[str]:
+    """Write the archive and return the lines of a summary for the user. Raises UsageError if it cannot be written."""
     number = int(incident["number"])
     collected = _Collector(run, incident)
     address = run.address()
     redactor = Redactor(*([address.token] if address else []))
     redactor.learn(os.environ)
-    summary = redactor.clean_text(format_incident(incident) + "\n")
+    summary = redactor.clean_text(format_incident(incident, redactor.clean_text) + "\n")
     redacted = json.loads(redactor.clean_text(json.dumps(incident)))
     draft = out.with_name(f".{out.name}.{os.getpid()}")
     try:
@@ -47,7 +47,7 @@ def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> str:
     lines += [f"  missing {node}: {why}" for node, why in collected.missing.items()]
     if left_out:
         lines.append(f"  {len(left_out)} files did not fit (listed in LEFT_OUT.txt)")
-    return "\n".join(lines)
+    return lines
 
 
 class _Collector:

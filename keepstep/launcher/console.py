@@ -15,6 +15,8 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
+from keepstep.escaping import for_log, for_terminal
+
 if TYPE_CHECKING:
     from rich.console import RenderableType
 
@@ -95,9 +97,9 @@ class Terminal:
         return REFRESH_S if self._draw is not None else PLAIN_PROGRESS_S / 10
 
     def log_line(self, text: str, level: str = "info") -> None:
-        """Print a Keepstep message with the "keepstep:" prefix. Errors go to stderr."""
+        """Print a Keepstep message, escaped and with the "keepstep:" prefix. Errors go to stderr."""
         mark = "" if level == "info" else f"{level}: "
-        for line in text.splitlines() or [""]:
+        for line in for_log(text):
             self._put(f"keepstep: {mark}{line}", level == "error", _STYLES.get(level, ""))
 
     def line(self, text: str, *, error: bool = False) -> None:
@@ -153,7 +155,7 @@ class Terminal:
         text = self._progress() if self._progress is not None else ""
         if text and text != self._last_progress:
             self._last_progress = text
-            self._write(f"keepstep: {text}", False)
+            self._write(f"keepstep: {for_terminal(text)}", False)
 
     def _write(self, text: str, error: bool) -> None:
         # One write per line, so that stdout and stderr do not interleave within a line.
@@ -167,9 +169,9 @@ class Terminal:
             )
 
     def _work_live(self, draw: Callable[[], Any]) -> None:
-        from rich.console import Console
         from rich.live import Live
-        from rich.text import Text
+
+        from keepstep.client.views.console import Console, script_output
 
         console = Console(file=cast(TextIO, self._out), soft_wrap=True)
         with Live(console=console, auto_refresh=False, transient=True) as live:
@@ -179,7 +181,7 @@ class Terminal:
                     item = self._lines.get(timeout=REFRESH_S)
                     if item is None:
                         return
-                    console.print(Text.from_ansi(item[0], style=item[2], end=""), soft_wrap=True)
+                    console.print(script_output(item[0], style=item[2]), soft_wrap=True)
                 except queue.Empty:
                     pass
                 if time.monotonic() - drawn_s >= REFRESH_S:

@@ -22,6 +22,7 @@ from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce
 from keepstep.core.state.launch import WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
+from keepstep.escaping import for_terminal
 from keepstep.wire.messages import JobSpec
 
 POLL_INTERVAL_S = 0.2
@@ -36,7 +37,6 @@ BAR_INTERVAL_S = 1.0
 _REFUSED = REFUSED.encode()
 _STDOUT, _STDERR = 1, 2
 _MASK_OF = {"stdout": _STDOUT, "stderr": _STDERR}
-_CONTROL = {code: f"\\x{code:02x}" for code in (*range(32), 127) if code not in (9, 27)}
 
 log = logging.getLogger(__name__)
 
@@ -294,7 +294,7 @@ class Console:
 def readable(line: bytes) -> str:
     """Decode a line for display, keeping colours and a progress bar's last state, and escaping control bytes."""
     drawn = line.rstrip(b"\r").rpartition(b"\r")[2]
-    return drawn.decode("utf-8", "backslashreplace").translate(_CONTROL)
+    return for_terminal(drawn.decode("utf-8", "backslashreplace"), keep="\t\x1b")
 
 
 class ConsoleRouter:

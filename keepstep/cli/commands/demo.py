@@ -13,8 +13,7 @@ from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FAILED
 
 if TYPE_CHECKING:
-    from rich.console import Console
-
+    from keepstep.client.views.console import Console
     from keepstep.tools.demo.runs import Outcome, Plan
 
 
@@ -29,14 +28,13 @@ def demo(
     Trains on the CPU with 4 ranks and a spare, kills one rank in the middle of a step, and then compares
     every loss and the final state, bit for bit, with a run without failures.
     """
-    from rich.console import Console
-
+    from keepstep.client.views.console import Console
     from keepstep.tools.demo.runs import MIN_STEPS, Plan, run_demo
 
     if steps < MIN_STEPS:
         raise UsageError(f"--steps must be at least {MIN_STEPS}, not {steps}")
     plan = Plan.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
-    console = Console(highlight=False)
+    console = Console()
     outcome, chart = run_demo(console, plan, out)
     show_outcome(console, outcome, plan, chart)
     if json_file is not None:
@@ -47,7 +45,7 @@ def demo(
 
 
 def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | None) -> None:
-    from rich.table import Table
+    from keepstep.client.views.console import Table, Text
 
     table = Table(
         title="recovery phases", title_justify="left", box=None, padding=(0, 2, 0, 0), show_header=False
@@ -58,21 +56,24 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | N
     longest = max(outcome.phases_s.values(), default=0.0) or 1.0
     for name, seconds in outcome.phases_s.items():
         bar = "█" * max(1, round(30 * seconds / longest))
-        table.add_row(name, f"{1000 * seconds:.0f} ms", f"[cyan]{bar}[/]")
+        table.add_row(name, f"{1000 * seconds:.0f} ms", Text(bar, "cyan"))
     console.print()
     console.print(table)
     recovery_s = outcome.kill_to_next_new_step_s
-    console.print(f"\nkill to the next new step   {'never' if recovery_s is None else f'{recovery_s:.3f} s'}")
+    console.print()
+    console.print(f"kill to the next new step   {'never' if recovery_s is None else f'{recovery_s:.3f} s'}")
     console.print(f"committed steps lost        {outcome.committed_steps_lost}")
     console.print(f"steps recomputed            {outcome.recomputed_steps}")
     compared = outcome.comparison
     if outcome.identical:
-        console.print(
-            f"\n[bold green]Identical[/]: {compared.steps} steps × {compared.ranks} ranks, every loss "
-            "and the final state match the baseline run bit for bit.",
-            soft_wrap=True,
+        verdict = Text.assemble(
+            ("Identical", "bold green"),
+            f": {compared.steps} steps × {compared.ranks} ranks, every loss and the final state match the "
+            "baseline run bit for bit.",
         )
     else:
-        console.print(f"\n[bold red]Not identical[/]: {compared.difference}", soft_wrap=True)
+        verdict = Text.assemble(("Not identical", "bold red"), f": {compared.difference}")
+    console.print()
+    console.print(verdict, soft_wrap=True)
     console.print(f"chart: {chart}" if chart else "no chart: install matplotlib (the `demo` extra)")
     console.print(f"to kill the same rank at the same point: keepstep demo --seed {plan.seed}")

@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from keepstep.cli.output import echo, echo_json
+
 if TYPE_CHECKING:
     from keepstep.tools.doctor.host import Check
 
@@ -63,7 +65,7 @@ def _test_gpus(log_dir: Path, state_mb: int, as_json: bool) -> int:
     from keepstep.tools.local_job import stoppable
 
     def progress(text: str) -> None:
-        typer.echo(f"{'...':<8}{text}", err=True)
+        echo(f"{'...':<8}{text}", err=True)
 
     with stoppable(), closing(checks(log_dir, state_mb, progress)) as results:
         return _report(results, as_json)
@@ -82,10 +84,9 @@ def _report(checks: Iterable[Check], as_json: bool) -> int:
 
 
 def _show(check: Check) -> None:
-    from rich.console import Console
-    from rich.text import Text
+    from keepstep.client.views.console import Console, Text
 
-    console = Console(highlight=False, soft_wrap=True)
+    console = Console(soft_wrap=True)
     console.print(
         Text.assemble((f"{check.outcome:<8}", _STYLES[check.outcome]), f"{check.name}: {check.found}")
     )
@@ -98,7 +99,6 @@ _JSON_NAMES = {"torch internals": "torch's own pieces"}
 
 
 def _print_json(found: list[Check]) -> None:
-    import json
 
     rows = [
         {
@@ -112,4 +112,4 @@ def _print_json(found: list[Check]) -> None:
     report = {"ok": all(c.outcome != "failed" for c in found), "checks": rows}
     if figures := {name: value for check in found for name, value in check.figures.items()}:
         report["figures"] = figures
-    typer.echo(json.dumps(report, indent=2))
+    echo_json(report)

@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
+from keepstep.cli.output import echo
 
 
 def drain(
@@ -31,4 +32,4 @@ def drain(
     request(found, "/api/drains", {"node": node, "reason": reason, "by": getpass.getuser()})
     if wait and before:
         raise typer.Exit(follow_migrations(found, before, wait, job_flags(run, join, token_file)))
-    typer.echo(f"{node} is drained: {'its ranks are being migrated' if before else 'it runs no ranks'}")
+    echo(f"{node} is drained: {'its ranks are being migrated' if before else 'it runs no ranks'}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import json
 import os
 import shlex
 from typing import Annotated, Any
@@ -11,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
+from keepstep.cli.output import echo, echo_json
 
 app = typer.Typer(
     add_completion=False,
@@ -43,7 +43,7 @@ def add(
         "by": getpass.getuser(),
     }
     request(found, "/api/fill", body)
-    typer.echo(f"queued: see `keepstep fill list{job_flags(run, join, token_file)}`")
+    echo(f"queued: see `keepstep fill list{job_flags(run, join, token_file)}`")
 
 
 @app.command(name="list")
@@ -59,13 +59,12 @@ def list_(
     found = find_job(None, run, join, token_file)
     jobs: list[dict[str, Any]] = get_json(controller_of(found), "/api/status")["fill"]
     if as_json:
-        typer.echo(json.dumps(jobs, indent=1))
+        echo_json(jobs, indent=1)
         return
     if not jobs:
-        typer.echo("no backfill jobs")
+        echo("no backfill jobs")
         return
-    from rich.console import Console
-    from rich.table import Table
+    from keepstep.client.views.console import Console, Table
 
     table = Table(box=None, pad_edge=False)
     for head in ("fill", "state", "priority", "where", "runs", "evicted", "command"):
@@ -84,7 +83,7 @@ def list_(
             str(job["evicted"]),
             shlex.join(job["command"]),
         )
-    Console(highlight=False).print(table)
+    Console().print(table)
 
 
 @app.command()
@@ -98,4 +97,4 @@ def remove(
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/fill/remove", {"fill": fill})
-    typer.echo(f"removed backfill job {fill}")
+    echo(f"removed backfill job {fill}")

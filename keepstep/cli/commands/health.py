@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
+from keepstep.cli.output import echo_json
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -26,7 +27,6 @@ def health(
     ctx.obj = (run, join, token_file)
     if ctx.invoked_subcommand is not None:
         return
-    import json
 
     from keepstep.client.job import controller_of, get_json
     from keepstep.errors import UsageError
@@ -39,11 +39,10 @@ def health(
             )
         answer["nodes"] = {node: answer["nodes"][node]}
     if as_json:
-        typer.echo(json.dumps(answer, indent=2))
+        echo_json(answer)
         return
-    from rich.console import Console
-
     from keepstep.cli.health_view import health_table
+    from keepstep.client.views.console import Console
 
     Console().print(health_table(answer, everything=everything))
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, find_subcommand_job
+from keepstep.cli.output import echo, echo_document, echo_json
 
 _Json = Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)]
 
@@ -45,15 +45,15 @@ def incidents(
         _verify(found)
     listed = incidents_of_run(found)
     if as_json:
-        typer.echo(json.dumps(listed, indent=2))
+        echo_json(listed)
         return
     from keepstep.client.views.incident import format_summary
 
     if not listed:
-        typer.echo(f"no incidents in {found}")
+        echo(f"no incidents in {found}")
         return
     for incident in listed:
-        typer.echo(format_summary(incident))
+        echo(*format_summary(incident))
 
 
 @app.command()
@@ -86,10 +86,13 @@ def show(
     if trace is not None:
         from keepstep.tools.report.incident_trace import write_trace
 
-        typer.echo(write_trace(incident, trace), err=as_json)
+        echo(write_trace(incident, trace), err=as_json)
         if not as_json:
             return
-    typer.echo(json.dumps(incident, indent=2) if as_json else format_incident(incident))
+    if as_json:
+        echo_json(incident)
+    else:
+        echo_document(format_incident(incident))
 
 
 @app.command()
@@ -114,7 +117,7 @@ def bundle(
     from keepstep.client.job import find_incident
 
     found = find_subcommand_job(ctx, run, join, token_file)
-    typer.echo(make_bundle(found, find_incident(found, number), out or Path(f"incident-{number}.tar.gz")))
+    echo(*make_bundle(found, find_incident(found, number), out or Path(f"incident-{number}.tar.gz")))
 
 
 def _verify(run: Any) -> None:
@@ -125,4 +128,4 @@ def _verify(run: Any) -> None:
         result = reader.verify()
     if result.flaw is not None:
         raise KeepstepError(f"{run.ledger}: {result.flaw}")
-    typer.echo(f"{run.ledger}: {result.entries} entries, hash chain verified, head {result.head}", err=True)
+    echo(f"{run.ledger}: {result.entries} entries, hash chain verified, head {result.head}", err=True)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, find_job
-from keepstep.cli.output import warn
+from keepstep.cli.output import echo_script_output, warn
 
 if TYPE_CHECKING:
     from keepstep.agent.logs.reader import Line
@@ -36,13 +36,13 @@ def logs(
     if follow:
         from keepstep.client.log_follower import LogFollower
 
-        LogFollower(found, query, lambda line: typer.echo(format_line(line)), warn).run()
+        LogFollower(found, query, lambda line: echo_script_output(format_line(line)), warn).run()
         return
     from keepstep.client.logs import MergedLog
 
     streams = open_streams(found, query, warn)
     for line in MergedLog(streams).lines():
-        typer.echo(format_line(line))
+        echo_script_output(format_line(line))
     warn_failed_streams(streams, warn)
 
 

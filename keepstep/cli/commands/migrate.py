@@ -8,6 +8,7 @@ from typing import Annotated
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job, job_flags
+from keepstep.cli.output import echo
 
 
 def migrate(
@@ -32,4 +33,4 @@ def migrate(
     request(found, "/api/moves", {"rank": rank, "to": to, "reason": reason, "by": getpass.getuser()})
     if wait:
         raise typer.Exit(follow_migrations(found, {rank: before}, wait, flags))
-    typer.echo(f"requested the migration of rank {rank}: see `keepstep status{flags}`")
+    echo(f"requested the migration of rank {rank}: see `keepstep status{flags}`")

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from typer.core import TyperCommand
 
+from keepstep.cli.output import echo, echo_json, warn_with_details
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
 
@@ -74,8 +74,7 @@ def prove(
     Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
     reported value and every tensor is compared.
     """
-    from rich.console import Console
-
+    from keepstep.client.views.console import Console
     from keepstep.config.script_check import check_script
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
@@ -99,24 +98,24 @@ def prove(
         ignored=frozenset(ignore or ()),
         limit_s=limit,
     )
-    console = Console(stderr=True, highlight=False)
+    console = Console(stderr=True)
     with stoppable(), open_folder(keep) as folder:
         try:
             with ProveView(console) as view:
                 proof = run_proof(request, folder.path, view)
         except Inconclusive as error:
             folder.keep = True
-            typer.echo(f"keepstep: inconclusive: {error}", err=True)
+            warn_with_details(f"inconclusive: {error}")
             _print_folder(folder)
             raise typer.Exit(EXIT_INCONCLUSIVE) from None
         folder.keep = proof.exit_code != EXIT_IDENTICAL
         if as_json:
-            typer.echo(json.dumps(proof.as_json(), indent=2))
-        typer.echo("\n".join(describe_result(request, proof)), err=as_json)
+            echo_json(proof.as_json())
+        echo(*describe_result(request, proof), err=as_json)
         _print_folder(folder)
     raise typer.Exit(proof.exit_code)
 
 
 def _print_folder(folder: Folder) -> None:
     if folder.keep:
-        typer.echo(f"run directories: {folder.path}", err=True)
+        echo(f"run directories: {folder.path}", err=True)

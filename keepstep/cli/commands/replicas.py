@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, find_job
+from keepstep.cli.output import echo_json
 
 COMMAND: dict[str, Any] = {
     # Arguments after SCRIPT go to the script.
@@ -36,7 +37,6 @@ def replicas(
     Lists how many live copies each part of the state has, which nodes hold them, and which state has no
     replica.
     """
-    import json
 
     from keepstep.errors import UsageError
 
@@ -58,7 +58,7 @@ def replicas(
 
         table = replicas_of(find_job(target, run, join, token_file))
     if as_json:
-        typer.echo(json.dumps(table, indent=2))
+        echo_json(table)
         return
     from keepstep.cli.replicas_view import show
 

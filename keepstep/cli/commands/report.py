@@ -8,6 +8,8 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperCommand
 
+from keepstep.cli.output import echo
+
 DEFAULT_HTML_FILE = "report.html"
 
 
@@ -45,11 +47,11 @@ def report(
     if html is None:
         from keepstep.tools.report.page import headline, notes, state_of
 
-        typer.echo(f"{found}: {state_of(stats)}")
+        echo(f"{found}: {state_of(stats)}")
         for name, figure, meaning in headline(stats):
-            typer.echo(f"  {name:<13} {figure:>9}  {meaning}")
+            echo(f"  {name:<13} {figure:>9}  {meaning}")
         for note in notes(stats):
-            typer.echo(f"  {note}")
+            echo(f"  {note}")
         return
     from keepstep.tools.report.page import page
 
@@ -58,4 +60,4 @@ def report(
         file.write_text(page(stats), encoding="utf-8")
     except OSError as error:
         raise UsageError(f"cannot write {file}: {error.strerror or error}") from None
-    typer.echo(f"{file}: {found}")
+    echo(f"{file}: {found}")

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, find_job, job_flags
-from keepstep.cli.output import warn
+from keepstep.cli.output import echo_json, warn
 
 
 def status(
@@ -44,7 +44,9 @@ def _watch(job: Any, as_json: bool, flags: str, max_rows: int | None) -> None:
     if sys.stdout.isatty() and not as_json:
         from rich.live import Live
 
-        with Live(auto_refresh=False) as live:
+        from keepstep.client.views.console import Console
+
+        with Live(console=Console(), auto_refresh=False) as live:
             for now in watch_status(job, max_rows, warn):
                 live.update(status_group(now, flags), refresh=True)
         return
@@ -56,14 +58,11 @@ def _watch(job: Any, as_json: bool, flags: str, max_rows: int | None) -> None:
 
 
 def _print(status: dict[str, Any], as_json: bool, flags: str, *, compact: bool = False) -> None:
-    import json
 
     if as_json:
-        typer.echo(json.dumps(status, indent=None if compact else 2))
+        echo_json(status, indent=None if compact else 2)
         return
-    from rich.console import Console
-    from rich.text import Text
-
+    from keepstep.client.views.console import Console, Text
     from keepstep.client.views.status import status_parts
 
     console = Console()

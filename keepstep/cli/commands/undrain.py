@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from keepstep.cli.job_options import Join, Run, TokenFile, find_job
+from keepstep.cli.output import echo
 
 
 def undrain(
@@ -19,4 +20,4 @@ def undrain(
     from keepstep.client.job import request
 
     request(find_job(None, run, join, token_file), "/api/undrains", {"node": node})
-    typer.echo(f"{node} is back in service")
+    echo(f"{node} is back in service")

@@ -8,7 +8,7 @@ Importing rich is slow, so commands import this module inside their functions.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import rich.console
 import rich.style
@@ -23,6 +23,10 @@ class Text(rich.text.Text):
 
     def __init__(self, text: str = "", style: str | rich.style.Style = "", **options: Any) -> None:
         super().__init__(for_terminal(text), style, **options)
+
+    @classmethod
+    def assemble(cls, *parts: Any, **options: Any) -> Text:
+        return cast(Text, super().assemble(*parts, **options))
 
     def append(
         self, text: rich.text.Text | str, style: str | rich.style.Style | None = None

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.process_status import describe_status
 from keepstep.core.replicas.formatting import counted, size
 from keepstep.core.state.incident import RESTORE_FAILURES
+from keepstep.escaping import for_terminal
 
 AXIS_WIDTH = 48
 MAX_RANK_STATES = 24
@@ -33,12 +34,12 @@ _ACTIONS = {
 }
 
 
-def format_summary(incident: Mapping[str, Any], now_s: float | None = None) -> str:
+def format_summary(incident: Mapping[str, Any], now_s: float | None = None) -> list[str]:
     """Summarize an incident in two lines: its time and reason, then its outcome. `now_s` is Unix time."""
     when, number = _clock(incident), f"{incident['number']:>3}"
     if when:
         when += f" ({span((time.time() if now_s is None else now_s) - incident['time_s'])} ago)"
-    return f"{number}  {when}  {incident.get('reason', '')}\n{'':>3}  {format_outcome(incident)}"
+    return [f"{number}  {when}  {incident.get('reason', '')}", f"{'':>3}  {format_outcome(incident)}"]
 
 
 def format_outcome(incident: Mapping[str, Any]) -> str:
@@ -62,8 +63,11 @@ def span(seconds: float) -> str:
     return f"{minutes // 60} h {minutes % 60} min" if minutes < 48 * 60 else f"{minutes // 1440} days"
 
 
-def format_incident(incident: Mapping[str, Any]) -> str:
-    """Describe an incident in full, as plain text."""
+def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = str) -> str:
+    """Describe an incident in full, as plain text with visible control characters.
+
+    `redact` sees each line before it is escaped, because escaping would disguise a secret with a line break.
+    """
     lines = [f"incident {incident['number']}: {incident.get('reason', '')}", ""]
     evidence = incident.get("evidence") or {}
     facts = {
@@ -94,7 +98,7 @@ def format_incident(incident: Mapping[str, Any]) -> str:
     lines += _rank_states(incident)
     lines += _files(incident)
     lines += _observations({worker: facts for worker, facts in evidence.items() if worker.isdigit()})
-    return "\n".join(lines)
+    return "\n".join(for_terminal(redact(line), keep="\t") for line in lines)
 
 
 # ---- the timeline -------------------------------------------------------------------------------

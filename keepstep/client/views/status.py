@@ -29,12 +29,13 @@ _STATE_STYLES = {
 def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
     """Return the live table for a status (see `keepstep.ledger.status`), which is None at startup."""
     from rich.console import Group
-    from rich.text import Text
+
+    from keepstep.client.views.console import Text
 
     if status is None:
         return Text("")
     nodes = node_table(status)
-    lines = [protection_line(status), incident_line(status["incident"])]
+    lines = [protection_line(status), *incident_lines(status["incident"])]
     tables = [rank_table(status), *([nodes] if nodes is not None else [])]
     return Group(*tables, *(Text(line) for line in lines if line))
 
@@ -42,8 +43,8 @@ def draw_table(status: Mapping[str, Any] | None) -> RenderableType:
 def rank_table(status: Mapping[str, Any]) -> RenderableType:
     """Return a summary line and a table of the workers by rank, followed by the spares."""
     from rich.console import Group
-    from rich.table import Table
-    from rich.text import Text
+
+    from keepstep.client.views.console import Table, Text
 
     fields = {name: status[name] for name in ("step", "generation") if status[name] is not None}
     words = [status["job"], status["state"], *(f"{name} {value}" for name, value in fields.items())]
@@ -59,7 +60,7 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
         ("state", "left"),
         ("step", "right"),
     ):
-        table.add_column(name, justify=justify)  # type: ignore[arg-type]
+        table.add_column(name, justify=justify)
     rows = status["workers"]
     total = len(rows) + status.get("workers_not_shown", 0)
     if total > MAX_ROWS:
@@ -108,8 +109,7 @@ def mode_line(status: Mapping[str, Any]) -> str:
 
 def node_table(status: Mapping[str, Any]) -> RenderableType | None:
     """Return the node table, or None for one connected node. Large jobs list only unconnected nodes."""
-    from rich.table import Table
-    from rich.text import Text
+    from keepstep.client.views.console import Table, Text
 
     nodes = status.get("nodes") or []
     troubled = [node for node in nodes if node.get("state") not in (None, "connected")]
@@ -237,68 +237,75 @@ def waiting_line(status: Mapping[str, Any], now_s: float | None = None) -> str:
     return f"waiting for {status['waiting_for']}{limit}"
 
 
-def controller_down_line(status: Mapping[str, Any]) -> str:
+def controller_down_lines(status: Mapping[str, Any]) -> list[str]:
     """Explain why an unfinished job's controller is not responding, the effect on training, and the fix."""
     if where := status.get("goes_on_at"):
         token = shlex.quote(f"{status['run_dir']}/token")
-        return (
-            "this controller is down; another node has replaced it, and the job continues there:\n"
-            f"  keepstep status --join {where} --token-file {token}"
-        )
+        return [
+            "this controller is down; another node has replaced it, and the job continues there:",
+            f"  keepstep status --join {where} --token-file {token}",
+        ]
     if status["state"] == "unreachable":
-        return (
-            f"{status['silence']}\n{_maybe_dead(status) if status.get('ran_here') else ''}"
+        return [
+            status["silence"],
+            *(_maybe_dead(status) if status.get("ran_here") else ()),
             "  This status is from the ledger, and training may still be running. Query the controller "
-            "from any machine:\n"
-            "  keepstep status --join HOST:PORT --token-file FILE"
-        )
+            "from any machine:",
+            "  keepstep status --join HOST:PORT --token-file FILE",
+        ]
     if status["state"] != "lost":
-        return ""
+        return []
     gone = "the controller died without recording an end: it was killed, or its machine went down"
     if not status.get("again"):
-        return (
-            f"{gone}. Its workers exited with it: restart the job from the script's own checkpoint\n"
-            "  to see the last output: keepstep logs"
-        )
+        return [
+            f"{gone}. Its workers exited with it: restart the job from the script's own checkpoint",
+            "  to see the last output: keepstep logs",
+        ]
     limit = "for up to 10 minutes after it died (the nodes' --isolation-timeout)"
     training = f"TRAINING CONTINUES without it, {limit}"
     if status.get("ranks_beside"):
         training = f"The ranks on its node exited with it, and THE OTHER RANKS WAIT for them, {limit}"
-    return (
-        f"{gone}\n  {training}\n{_failover_line(status)}"
-        "  restart it within that time; the nodes will reconnect, and failed ranks will be recovered:\n"
-        f"  {status['again']}"
-    )
+    return [
+        gone,
+        f"  {training}",
+        *_failover_lines(status),
+        "  restart it within that time; the nodes will reconnect, and failed ranks will be recovered:",
+        f"  {status['again']}",
+    ]
 
 
-def _failover_line(status: Mapping[str, Any]) -> str:
+def _failover_lines(status: Mapping[str, Any]) -> list[str]:
     if not (candidates := status.get("heirs")):
-        return ""
-    return f"  One of {', '.join(candidates)} should replace it within 30 seconds: check again then. If none does,\n"
+        return []
+    return [
+        f"  One of {', '.join(candidates)} should replace it within 30 seconds: check again then. If none does,"
+    ]
 
 
-def _maybe_dead(status: Mapping[str, Any]) -> str:
+def _maybe_dead(status: Mapping[str, Any]) -> list[str]:
     """Suggest a fix when it is unknown whether the controller is alive.
 
     Restarting is safe, because the ledger's lock keeps a second controller out.
     """
     dead = "  If this machine has rebooted since, its controller is dead"
     if not status.get("again"):
-        return f"{dead}, and so are its workers: restart the job from the script's own checkpoint\n"
-    return (
-        f"{_failover_line(status)}{dead}: restart it within 10 minutes of its death "
-        "(this is safe even if it is still running):\n"
-        f"  {status['again']}\n"
-    )
+        return [f"{dead}, and so are its workers: restart the job from the script's own checkpoint"]
+    return [
+        *_failover_lines(status),
+        f"{dead}: restart it within 10 minutes of its death (this is safe even if it is still running):",
+        f"  {status['again']}",
+    ]
 
 
-def incident_line(incident: Mapping[str, Any] | None, *, flags: str = "", now_s: float | None = None) -> str:
+def incident_lines(
+    incident: Mapping[str, Any] | None, *, flags: str = "", now_s: float | None = None
+) -> list[str]:
     """Summarize the latest incident: its age, reason, and outcome or progress.
 
     `flags` holds the flags that select the job, for the suggested command. `now_s` is Unix time.
     """
     if incident is None:
-        return ""
+        return []
     now_s = time.time() if now_s is None else now_s
     age = span(now_s - incident["time_s"]) if "time_s" in incident else ""
     when = "" if not age else f", open for {age}" if incident["state"] == "open" else f", {age} ago"
@@ -313,7 +320,7 @@ def incident_line(incident: Mapping[str, Any] | None, *, flags: str = "", now_s:
     if blame.get("kind", "nobody") != "nobody":
         lines.append(f"  {blame['text']}")
     lines.append(f"  more: keepstep incidents show {incident['number']}{flags}")
-    return "\n".join(lines)
+    return lines
 
 
 def end_line(status: Mapping[str, Any]) -> str:
@@ -336,18 +343,16 @@ def status_parts(status: dict[str, Any], flags: str) -> list[RenderableType]:
 
     `flags` holds the flags that select the job, for suggested commands.
     """
-    from rich.text import Text
+    from keepstep.client.views.console import Text
 
-    lines = summary_lines(status)
-    if status["incident"] is not None:
-        lines.append(incident_line(status["incident"], flags=flags))
+    lines = summary_lines(status) + incident_lines(status["incident"], flags=flags)
     if status["exit_code"] is not None:
         lines.append(end_line(status))
     elif status["waiting_for"]:
         lines.append(waiting_line(status))
     elif status["state"] in ("lost", "unreachable"):
-        lines.append(controller_down_line(status))
+        lines += controller_down_lines(status)
     nodes = node_table(status)
-    alerts = (protection_line(status), controller_down_line(status))
+    alerts = (protection_line(status), *controller_down_lines(status))
     texts = [Text(line, style="bold red" if line in alerts else "") for line in lines]
     return [rank_table(status), *([nodes] if nodes is not None else []), *texts]

@@ -15,10 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-
 import keepstep
 from keepstep.client.step_reports import Comparison, Reports, compare, kill_to_next_new_step_s, recomputation
+from keepstep.client.views.console import Console
 from keepstep.errors import UsageError
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView

@@ -8,15 +8,14 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Self
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.padding import Padding
 from rich.panel import Panel
 from rich.progress_bar import ProgressBar
-from rich.table import Table
-from rich.text import Text
 
 from keepstep.client.step_reports import Line
+from keepstep.client.views.console import Console, Table, Text
 from keepstep.tools.local_job import SentSignal
 
 BARS = "▁▂▃▄▅▆▇█"
@@ -121,7 +120,7 @@ class DemoView:
     def _render(self) -> RenderableType:
         table = Table(box=None, pad_edge=False, padding=(0, 3, 0, 0), header_style="dim")
         for name, justify in (("rank", "right"), ("worker", "right"), ("step", "right"), ("loss", "right")):
-            table.add_column(name, justify=justify)  # type: ignore[arg-type]
+            table.add_column(name, justify=justify)
         table.add_column("", width=TREND_STEPS, no_wrap=True)
         table.add_column("")
         for row in self._rows:
@@ -141,7 +140,7 @@ class DemoView:
         bar = ProgressBar(total=self._steps, completed=done, width=58)
         return Panel(
             Group(table, Text(), Padding(bar, (0, 0, 1, 0)), *self._notes),
-            title=self._title,
+            title=Text(self._title),
             title_align="left",
             padding=(1, 2),
         )

@@ -15,6 +15,7 @@ from typing import Any
 from keepstep.client.step_reports import recomputation
 from keepstep.core.faults import Fault
 from keepstep.errors import KeepstepError
+from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.compare import Death, Difference, first_difference, same_state, usual_cause
@@ -256,8 +257,7 @@ def describe_result(request: Request, proof: Proof) -> list[str]:
             cost,
             *reasons,
             *suspects,
-            "its last output:",
-            proof.last_output,
+            *for_log(f"its last output:\n{proof.last_output}"),
         ]
     if difference is not None:
         return [f"Not identical: the first difference is {difference}.", cost, *reasons, *missed, *suspects]

@@ -9,8 +9,9 @@ import time
 from types import TracebackType
 from typing import Self
 
-from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskID, TextColumn, TimeElapsedColumn
+
+from keepstep.client.views.console import Console
 
 PLAIN_EVERY_S = 10.0
 
@@ -21,9 +22,9 @@ class ProveView:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._progress = Progress(
-            TextColumn("{task.description:<20}"),
+            TextColumn("{task.description:<20}", markup=False),
             BarColumn(bar_width=40),
-            TextColumn("{task.fields[where]:<16}"),
+            TextColumn("{task.fields[where]:<16}", markup=False),
             TimeElapsedColumn(),
             console=console,
             disable=not console.is_terminal,
@@ -83,4 +84,4 @@ class ProveView:
         return f"step {self._step}" if self._total is None else f"step {self._step}/{self._total}"
 
     def _print(self, text: str) -> None:
-        self._progress.console.print(text, soft_wrap=True, markup=False, highlight=False)
+        self._progress.console.print(text, soft_wrap=True)

@@ -28,7 +28,7 @@ def test_lines_go_to_the_right_stream_in_order(tmp_path: Path) -> None:
         terminal.line("its stderr", error=True)
         terminal.close()
     assert (tmp_path / "out").read_text() == (
-        "keepstep: one\nkeepstep: two\na worker's\nkeepstep: warning: odd\n"
+        "keepstep: one\nkeepstep: | two\na worker's\nkeepstep: warning: odd\n"
     )
     assert (tmp_path / "err").read_text() == "keepstep: error: bad\nits stderr\n"
 

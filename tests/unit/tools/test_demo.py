@@ -10,11 +10,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from rich.console import Console
 
 import keepstep
 from keepstep.cli.main import run as run_command
 from keepstep.client.step_reports import Final, Line, Reports
+from keepstep.client.views.console import Console
 from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison

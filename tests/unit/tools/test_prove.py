@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from keepstep.cli.main import run
+from keepstep.client.views.console import Console
 from keepstep.core.faults import parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove import runs

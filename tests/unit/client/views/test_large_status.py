@@ -6,9 +6,8 @@ import io
 import time
 from typing import Any
 
-from rich.console import Console
-
 from keepstep.client.views import status as status_view
+from keepstep.client.views.console import Console
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed, WorkerExited, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine

@@ -6,9 +6,8 @@ import io
 import time
 from typing import Any
 
-from rich.console import Console
-
 from keepstep.client.views import status as status_view
+from keepstep.client.views.console import Console
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import AgentJoined, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -102,17 +101,16 @@ def test_incident_line_shows_age_outcome_and_next_command() -> None:
         "steps_recomputed": 1,
         "blame": {"kind": "outsider", "text": "rank 2 had not entered the collective"},
     }
-    assert status_view.incident_line(incident, flags=" --run r", now_s=1190.0).splitlines() == [
+    assert status_view.incident_lines(incident, flags=" --run r", now_s=1190.0) == [
         "incident 3, 3 min ago: rank 1: worker 1 was killed by SIGKILL",
         "  rebuilt from live copies: 0.250 s, 0 steps lost, 1 recomputed",
         "  rank 2 had not entered the collective",
         "  more: keepstep incidents show 3 --run r",
     ]
-    assert "nobody" not in status_view.incident_line(
-        {**incident, "blame": {"kind": "nobody", "text": "nobody"}}
-    )
+    blameless = {**incident, "blame": {"kind": "nobody", "text": "nobody"}}
+    assert "  nobody" not in status_view.incident_lines(blameless)
     still = {**incident, "state": "open", "phases_s": {"detect": 0.5, "decide": 0.0}, "blame": None}
-    assert status_view.incident_line(still, now_s=1012.0).splitlines()[:2] == [
+    assert status_view.incident_lines(still, now_s=1012.0)[:2] == [
         "incident 3, open for 12 s: rank 1: worker 1 was killed by SIGKILL",
         "  so far: detect 0.500 s",
     ]
