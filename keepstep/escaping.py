@@ -33,6 +33,14 @@ _NUMBERED_ITEM = re.compile(r"^(\d{1,9})(?=[.)](?:\s|$))")
 _ENTITIES = {"<": "&lt;", ">": "&gt;", "&": "&amp;"}
 
 
+def has_controls(text: str) -> bool:
+    """Return whether `text` has a line break or another character that `for_terminal` would escape.
+
+    Unlike `str.isprintable`, this accepts no-break and ideographic spaces, joiners and direction marks.
+    """
+    return _CONTROL.search(text) is not None
+
+
 def for_terminal(text: str, *, keep: str = "") -> str:
     r"""Return `text` as one line, with control characters written as in Python: `\n`, `\x1b`, `\u202e`.
 

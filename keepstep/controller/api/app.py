@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import backfill, diagnostics, health, migration, network, signals
-from keepstep.controller.api.bodies import parse_json, read_body
+from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.wire.auth import read_token
 
@@ -37,26 +37,26 @@ def build_app(
         starts.
         """
         where = beside()
-        return JSONResponse({"job": controller.spec.job, **({} if where is None else {"beside": where})})
+        return JsonResponse({"job": controller.spec.job, **({} if where is None else {"beside": where})})
 
     async def status(request: Request) -> Response:
         most = request.query_params.get("most")
         if most is not None and not (most.isascii() and most.isdecimal() and len(most) < 10):
             raise HTTPException(400, "most must be a number of ranks")
-        return JSONResponse(controller.status(None if most is None else int(most)))
+        return JsonResponse(controller.status(None if most is None else int(most)))
 
     async def incidents(request: Request) -> Response:
-        return JSONResponse({"job": controller.spec.job, "incidents": controller.incidents.all()})
+        return JsonResponse({"job": controller.spec.job, "incidents": controller.incidents.all()})
 
     async def incident(request: Request) -> Response:
         number = request.path_params["number"]
         found = controller.incidents.get(number)
         if found is None:
             raise HTTPException(404, f"there is no incident {number}")
-        return JSONResponse(found)
+        return JsonResponse(found)
 
     async def replicas(request: Request) -> Response:
-        return JSONResponse(controller.replicas())
+        return JsonResponse(controller.replicas())
 
     async def metrics(request: Request) -> Response:
         return Response(controller.metrics.text(), headers={"Content-Type": CONTENT_TYPE})
@@ -64,7 +64,7 @@ def build_app(
     async def stop(request: Request) -> Response:
         hard = await _parse_hard_flag(request)
         controller.request_stop("API", hard=hard)
-        return JSONResponse({"stopping": True, "hard": hard}, status_code=202)
+        return JsonResponse({"stopping": True, "hard": hard}, status_code=202)
 
     app = Starlette(
         routes=[
@@ -102,7 +102,7 @@ async def _parse_hard_flag(request: Request) -> bool:
 
 async def _error(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
-    return JSONResponse({"error": error.detail}, status_code=error.status_code, headers=error.headers)
+    return JsonResponse({"error": error.detail}, status_code=error.status_code, headers=error.headers)
 
 
 class _RequireToken:
@@ -132,9 +132,9 @@ class _RequireToken:
         reader = same_token(presented.strip(), self._read_token)
         if scheme.lower() != "bearer" or not (full or reader):
             headers = {"WWW-Authenticate": "Bearer"}
-            return JSONResponse({"error": "this job's token is missing or wrong"}, 401, headers)
+            return JsonResponse({"error": "this job's token is missing or wrong"}, 401, headers)
         if not full and request.method not in ("GET", "HEAD"):
-            return JSONResponse(
+            return JsonResponse(
                 {
                     "error": "this token is read-only: changes need the job's full token (the file `token`, "
                     "next to `token.read`)"

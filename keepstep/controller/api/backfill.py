@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.bodies import JsonResponse, read_json_object
 from keepstep.core.events import BackfillAdded, BackfillRemoved
+from keepstep.escaping import has_controls
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -27,7 +28,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
         rejection = await controller.request(event)
         if rejection is not None:
             raise HTTPException(409, rejection)
-        return JSONResponse({"accepted": True}, status_code=202)
+        return JsonResponse({"accepted": True}, status_code=202)
 
     async def add(request: Request) -> Response:
         return await submit(_parse_add(await read_json_object(request)))
@@ -60,7 +61,7 @@ def _parse_add(body: dict[str, Any]) -> BackfillAdded:
     texts = {}
     for name in ("directory", "by"):
         value = body.get(name, "")
-        if not isinstance(value, str) or len(value) > MAX_TEXT or not value.isprintable():
+        if not isinstance(value, str) or len(value) > MAX_TEXT or has_controls(value):
             raise HTTPException(400, f"{name} must be a line of at most {MAX_TEXT} characters")
         texts[name] = value
     return BackfillAdded(command=tuple(command), priority=priority, **texts)

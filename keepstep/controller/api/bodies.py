@@ -1,4 +1,4 @@
-"""Reads and parses JSON request bodies, with a size limit."""
+"""Reads JSON request bodies, with a size limit, and writes JSON responses."""
 
 from __future__ import annotations
 
@@ -7,8 +7,16 @@ from typing import Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
+from starlette.responses import JSONResponse
 
 MAX_BODY_BYTES = 64 << 10
+
+
+class JsonResponse(JSONResponse):
+    """JSON in ASCII. UTF-8 cannot encode the surrogates that stand for a file name's undecodable bytes."""
+
+    def render(self, content: Any) -> bytes:
+        return json.dumps(content, allow_nan=False, separators=(",", ":")).encode()
 
 
 async def read_body(request: Request) -> bytes:

@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.bodies import JsonResponse, read_json_object
 from keepstep.core.events import DrainRequested, MigrationRequested, UndrainRequested
+from keepstep.escaping import has_controls
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -27,7 +28,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
         rejection = await controller.request(event)
         if rejection is not None:
             raise HTTPException(409, rejection)
-        return JSONResponse({"accepted": True}, status_code=202)
+        return JsonResponse({"accepted": True}, status_code=202)
 
     async def move(request: Request) -> Response:
         body = await _body(request, required=("rank",), texts=("to", "reason", "by"))
@@ -57,7 +58,7 @@ async def _body(request: Request, *, required: tuple[str, ...], texts: tuple[str
                 raise HTTPException(400, "rank must be an integer")
         elif name not in texts:
             raise HTTPException(400, f"unknown field {name[:40]!r}")
-        elif not isinstance(value, str) or len(value) > MAX_TEXT or not value.isprintable():
+        elif not isinstance(value, str) or len(value) > MAX_TEXT or has_controls(value):
             raise HTTPException(400, f"{name} must be a line of at most {MAX_TEXT} characters")
     for name in required:
         if name not in body:

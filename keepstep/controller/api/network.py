@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
+from keepstep.controller.api.bodies import JsonResponse
 from keepstep.controller.diagnostics.bandwidth import measure_clocks, measure_network
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
     measuring = asyncio.Lock()
 
     async def clock(request: Request) -> Response:
-        return JSONResponse({"ns": time.time_ns()})
+        return JsonResponse({"ns": time.time_ns()})
 
     async def network(request: Request) -> Response:
         if measuring.locked():
@@ -38,6 +39,6 @@ def routes(controller: Controller) -> list[BaseRoute]:
                     links = await measure_network(controller)
             except TimeoutError:
                 raise HTTPException(503, f"the nodes did not answer within {TIMEOUT_S:g} s") from None
-        return JSONResponse({"nodes": sorted(controller.nodes), "clocks": clocks, "links": links})
+        return JsonResponse({"nodes": sorted(controller.nodes), "clocks": clocks, "links": links})
 
     return [Route("/api/clock", clock), Route("/api/network", network, methods=["POST"])]

@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
+from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
-from keepstep.controller.api.bodies import read_json_object
+from keepstep.controller.api.bodies import JsonResponse, read_json_object
 from keepstep.core.events import (
     SEVERITIES,
     SIGNAL_BOOL_FIELDS,
@@ -19,6 +19,7 @@ from keepstep.core.events import (
     SignalSeen,
 )
 from keepstep.errors import WireError
+from keepstep.escaping import has_controls
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -39,7 +40,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
             controller.health.post(event)
         except WireError as error:
             raise HTTPException(400, str(error)) from None
-        return JSONResponse({"accepted": True}, status_code=202)
+        return JsonResponse({"accepted": True}, status_code=202)
 
     return [Route("/api/signals", signal, methods=["POST"])]
 
@@ -49,7 +50,7 @@ async def _body(request: Request) -> dict[str, Any]:
     body = await read_json_object(request)
     for name, value in body.items():
         if name in SIGNAL_TEXT_FIELDS:
-            valid = isinstance(value, str) and len(value) <= MAX_TEXT and value.isprintable()
+            valid = isinstance(value, str) and len(value) <= MAX_TEXT and not has_controls(value)
         elif name in SIGNAL_INT_FIELDS:
             valid = type(value) is int and 0 <= value < 1 << 31
         elif name in SIGNAL_FLOAT_FIELDS:

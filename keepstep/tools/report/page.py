@@ -16,6 +16,7 @@ from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
 from keepstep.core.replicas.formatting import counted
+from keepstep.escaping import for_terminal
 from keepstep.tools.report.stats import RunStats, Spread, Stall
 
 MAX_POINTS = 800
@@ -57,12 +58,18 @@ class Chart:
     marks: Sequence[Mark]
 
 
+def _visible(value: object) -> object:
+    """Show a value's control characters, which HTML escaping leaves active."""
+    return for_terminal(value, keep="\n\t") if isinstance(value, str) else value
+
+
 def page(stats: RunStats) -> str:
     """Return the page's HTML."""
     from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
     environment = Environment(
         autoescape=True,
+        finalize=_visible,
         loader=FileSystemLoader(Path(__file__).parent),
         undefined=StrictUndefined,
         trim_blocks=True,
