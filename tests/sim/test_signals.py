@@ -23,15 +23,8 @@ from keepstep.sim.invariants import Violation
 from keepstep.sim.scenario import generate_scenario
 
 SEEDS = 200
-CODES = (
-    79,
-    94,
-    154,
-    13,
-    63,
-    92,
-    74,
-)  # GPU lost, suspect, reset needed, application error, and three early warnings
+# GPU lost, contained memory error, reset needed, application error, and three NVLink errors.
+CODES = (79, 94, 154, 13, 74, 74, 150)
 WINDOW_S = 0.5
 # Shorten the windows of soft signals to fit a short scenario.
 RULES = tuple(replace(rule, window_s=WINDOW_S) if rule.windows > 1 else rule for rule in DEFAULT_RULES)

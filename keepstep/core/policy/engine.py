@@ -114,7 +114,8 @@ class PolicyEngine:
         special = [rule for rule in rules if (rule.source, rule.kind) != (ANY, ANY)]
         held = [rule for rule in special if self._holds(rule, signal, now_s)]
         if not any(rule.matches(signal) for rule in special):  # else a specific rule applies, perhaps later
-            held = [rule for rule in rules if rule not in special and self._holds(rule, signal, now_s)]
+            general = (rule for rule in rules if (rule.source, rule.kind) == (ANY, ANY))
+            held = [rule for rule in general if self._holds(rule, signal, now_s)]
         return self._decide(held[0], signal, where, now_s) if held else None
 
     def _holds(self, rule: Rule, signal: SignalSeen, now_s: float) -> bool:

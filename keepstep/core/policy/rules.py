@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from dataclasses import dataclass, field
+from typing import Any
 
 from keepstep.core.events import SEVERITIES, SignalSeen
+from keepstep.core.policy import xids
 
 ANY = "*"
 QUARANTINE_SCOPES = ("none", "slot", "node")
@@ -34,7 +37,7 @@ class Rule:
         severity: Match this severity or worse.
         above: Match values above this threshold.
         over_limit: Match values at or above the signal's own limit.
-        detail: Match signals whose detail contains this text.
+        detail: Match signals whose detail contains this text. The previous state in Xid 154 does not count.
         times: Matches required in each of `windows` consecutive windows of `window_s` seconds. A non-matching
             reading of the same kind resets the count.
         quarantine: What to exclude from further use: "slot", "node" or "none".
@@ -92,8 +95,13 @@ class Rule:
             and SEVERITIES.index(signal.severity) >= SEVERITIES.index(self.severity)
             and (self.above is None or (value is not None and value > self.above))
             and (not self.over_limit or (value is not None and limit is not None and value >= limit))
-            and self.detail.lower() in signal.detail.lower()
+            and (not self.detail or self._in_detail(signal))
         )
+
+    def _in_detail(self, signal: SignalSeen) -> bool:
+        phrase, text = self.detail.lower(), signal.detail.lower()
+        changed = (signal.kind, signal.code) == ("xid", xids.RECOVERY_ACTION)
+        return phrase in text and (not changed or xids.describes_new_state(text, phrase))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,17 +123,17 @@ class Policy:
         for name in ("spares_per_hour", "moves_per_rank_per_hour"):
             if getattr(self, name) < 0:
                 raise ValueError(f"{name} must be 0 or more, not {getattr(self, name)}")
-        names = [rule.name for rule in self.rules]
-        if twice := sorted({name for name in names if names.count(name) > 1}):
+        names = Counter(rule.name for rule in self.rules)
+        if twice := sorted(name for name, count in names.items() if count > 1):
             raise ValueError(f"two rules are named {twice[0]!r}")
 
 
 def _xid(
-    name: str, codes: tuple[int, ...], action: PolicyAction, quarantine: str, why: str, detail: str = ""
+    name: str, codes: tuple[int, ...], action: str, why: str, quarantine: str = "none", **more: float | str
 ) -> Rule:
-    return Rule(
-        name=name, kind="xid", codes=codes, action=action, quarantine=quarantine, why=why, detail=detail
-    )
+    """Return a rule for Xid codes, or for SXid codes with `kind="sxid"`."""
+    rest: dict[str, Any] = {"kind": "xid", **more}
+    return Rule(name=name, codes=codes, action=PolicyAction(action), quarantine=quarantine, why=why, **rest)
 
 
 def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool | str) -> Rule:
@@ -142,64 +150,58 @@ def _sustained(name: str, source: str, kind: str, why: str, **more: float | bool
     )
 
 
+# Policy files replace built-in rules by name. When codes move to a new rule, it must therefore follow the rule
+# that had them, so that such a replacement still sees them first.
+# fmt: off
+_NVIDIA_RULES = (
+    _xid("xid-lost", (xids.OFF_THE_BUS,), "rebuild",
+         "the GPU has fallen off the bus and its memory is unreadable", "node"),
+    _xid("xid-recovered", (xids.RECOVERY_ACTION,), "ignore",
+         "the driver no longer requests a recovery action", detail=xids.RECOVERED),
+    _xid("xid-drain", (xids.RECOVERY_ACTION,), "migrate",
+         "the driver requests that the GPU be drained", "slot", detail="drain"),
+    _xid("xid-recovery", (xids.RECOVERY_ACTION,), "rebuild",
+         "the driver requests a reset or a reboot", "slot"),
+    _xid("xid-suspect", xids.SUSPECT, "rebuild",
+         "GPU memory may be corrupted or lost, so the state is restored from a replica", "slot"),
+    _xid("xid-needs-reset", xids.NEEDS_RESET, "rebuild",
+         "the GPU needs a reset before it is used again", "slot"),
+    _xid("xid-needs-restart", (xids.RESTART_MACHINE,), "rebuild",
+         "the virtual machine needs a restart", "node"),
+    _xid("xid-contained-error", (xids.CONTAINED,), "rebuild",
+         "a memory error affected only the process; the GPU remains usable"),
+    _xid("xid-warning", xids.MEMORY_WARNING, "alert",
+         "a remapped row or corrected memory errors; no immediate action is needed"),
+    _xid("xid-nvlink", (xids.NVLINK,), "migrate",
+         "an NVLink error; the rank migrates while its state is still readable", "slot"),
+    _xid("xid-nvlink5-nonfatal", xids.NVLINK5, "alert",
+         "a non-fatal NVLink error; Xid 154 follows if the GPU needs a reset", detail=xids.NONFATAL),
+    _xid("xid-nvlink5-fatal", xids.NVLINK5, "migrate",
+         "a fatal NVLink error; the GPU needs a reset", "slot", detail=xids.FATAL, severity="warn"),
+    _xid("xid-nvlink5-firmware", (xids.NVLINK5_FIRMWARE,), "migrate",
+         "the NVLink firmware has failed; the GPU needs a reset", "slot"),
+    _xid("xid-nvlink5-other", xids.NVLINK5, "alert",
+         "an NVLink error that is not known to be fatal; Xid 154 follows if the GPU needs a reset"),
+    _xid("xid-application-again", xids.APPLICATION, "alert",
+         "five times in an hour: check for an earlier Xid and for a bug in the script",
+         times=5, window_s=3600.0, cooldown_s=3600.0),
+    _xid("xid-application", xids.APPLICATION, "ignore", "usually caused by the script"),
+    _xid("xid-process-error", xids.RESTART_PROCESS, "alert",
+         "the affected process fails by itself; the GPU remains usable"),
+    _xid("xid-no-action", xids.NO_ACTION, "alert", "no immediate action is needed"),
+    _xid("xid-test-message", xids.TEST_MESSAGE, "ignore", "a test of the management interface"),
+    _xid("sxid-fabric", xids.SXID_FABRIC, "drain",
+         "an NVSwitch error that is fatal to all of the node's NVLinks", "node", kind="sxid", severity="critical"),
+    _xid("sxid-port", (), "alert",
+         "a fatal error on an NVSwitch port; an affected GPU reports its own Xid", kind="sxid", severity="critical"),
+    _xid("sxid-harmless", xids.SXID_HARMLESS, "ignore", "an NVSwitch error without effect", kind="sxid"),
+    _xid("sxid-other", (), "alert", "an NVSwitch error that is not reported as fatal", kind="sxid"),
+)
+# fmt: on
+
 DEFAULT_RULES: tuple[Rule, ...] = (
     # Hard signals act at once.
-    _xid(
-        "xid-lost",
-        (79,),
-        PolicyAction.REBUILD,
-        "node",
-        "the GPU has fallen off the bus and its memory is unreadable",
-    ),
-    _xid(
-        "xid-recovered",
-        (154,),
-        PolicyAction.IGNORE,
-        "none",
-        "the driver no longer requests a recovery action",
-        "to 0x0",
-    ),
-    _xid(
-        "xid-drain",
-        (154,),
-        PolicyAction.MIGRATE,
-        "slot",
-        "the driver requests that the GPU be drained",
-        "drain",
-    ),
-    _xid("xid-recovery", (154,), PolicyAction.REBUILD, "slot", "the driver requests a reset or a reboot"),
-    _xid(
-        "xid-suspect",
-        (48, 64, 94, 95, 109, 119, 120, 140, 143, 158),
-        PolicyAction.REBUILD,
-        "slot",
-        "GPU memory may be corrupted or lost, so the state is restored from a replica",
-    ),
-    _xid(
-        "xid-warning",
-        (63, 92),
-        PolicyAction.MIGRATE,
-        "slot",
-        "an early warning; GPU memory is still readable",
-    ),
-    _xid(
-        "xid-nvlink",
-        (74, *range(144, 151)),
-        PolicyAction.MIGRATE,
-        "slot",
-        "an NVLink error; the rank migrates while its state is still readable",
-    ),
-    Rule(
-        name="xid-application-again",
-        kind="xid",
-        codes=(13, 31, 43, 45),
-        times=5,
-        window_s=3600.0,
-        action=PolicyAction.ALERT,
-        cooldown_s=3600.0,
-        why="five times in an hour: check for an earlier Xid and for a bug in the script",
-    ),
-    _xid("xid-application", (13, 31, 43, 45), PolicyAction.IGNORE, "none", "usually caused by the script"),
+    *_NVIDIA_RULES,
     Rule(
         name="row-remap-failed",
         kind="row_remap_failed",
@@ -211,6 +213,7 @@ DEFAULT_RULES: tuple[Rule, ...] = (
     Rule(
         name="device-vanished",
         kind="vanished",
+        severity="warn",
         action=PolicyAction.REBUILD,
         quarantine="node",
         why="the driver no longer lists the device",
@@ -239,6 +242,14 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         action=PolicyAction.MIGRATE,
         quarantine="slot",
         why="a site health check reported a critical problem",
+    ),
+    Rule(
+        name="link-slow",
+        source="infiniband",
+        kind="port_rate",
+        severity="warn",
+        action=PolicyAction.ALERT,
+        why="the link works, but at a reduced rate",
     ),
     # Soft signals must persist.
     _sustained("row-remap-pending", ANY, "row_remap_pending", "the GPU needs a reset", above=0.0),

@@ -116,7 +116,7 @@ def test_faulty_gpus_trigger_their_policy_actions_without_losing_steps(
 
         gpus.xid("node1", "0000:3b:00", 79)
         train_until(job, tmp_path, lambda: on_spare0(job) == {1, 2, 3}, "ranks 2 and 3 to move")
-        gpus.xid("node0", "0000:1a:00", 94)
+        gpus.xid("node0", "0000:1a:00", 95)
         train_until(job, tmp_path, lambda: on_spare0(job) == {0, 1, 2, 3}, "rank 0 to move")
         job.wait_until(lambda: "device-vanished" in decisions(job), 30.0, "the decision on the lost GPU")
         permit(tmp_path, 1000)
@@ -203,7 +203,7 @@ def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
         ):
             with pytest.raises(UsageError, match=text):
                 request(RunDirectory(job.run_dir), "/api/signals", wrong)
-        job.ask("signals", **xid, code=94)
+        job.ask("signals", **xid, code=95)
         address = RunDirectory(job.run_dir).address()
         expected = "would rebuild rank 1 (xid-suspect)"
         job.wait_for(

@@ -116,9 +116,9 @@ def test_error_reported_by_two_sources_counts_once() -> None:
     assert [note["did"] for note in decisions(job)] == ["ignore"]
 
 
-def test_xid_94_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone() -> None:
+def test_xid_95_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone() -> None:
     job = cluster()
-    job.send(xid(94, slot=1))
+    job.send(xid(95, slot=1))
     job.advance_time(0.1)
     assert place(job, 0) == ("n0", 0) and place(job, 1)[0] == "n1"
     job.die(1)
@@ -129,13 +129,13 @@ def test_xid_94_rebuilds_the_rank_from_a_replica_and_leaves_its_neighbour_alone(
         start for start in of(StartWorker, job.past) if (start.node, start.slot, start.worker) == ("n0", 1, 4)
     ]
     [closed] = job.persisted("incident_closed")
-    assert closed["cause"] == "hardware" and "xid 94" in closed["reason"]
+    assert closed["cause"] == "hardware" and "xid 95" in closed["reason"]
 
 
 def test_rank_without_a_replica_is_not_rebuilt() -> None:
     job = cluster()
     job.machine.state.shards.update({0: "a", 1: "b"})
-    job.send(xid(94))
+    job.send(xid(95))
     [decision] = decisions(job)
     assert decision["did"] == "alert" and "no live replica" in decision["refused"]
     assert not of(KillWorker, job.past) and not job.machine.state.members.quarantined
@@ -143,7 +143,7 @@ def test_rank_without_a_replica_is_not_rebuilt() -> None:
 
 def test_rank_is_not_rebuilt_without_a_spare_or_free_slot() -> None:
     job = cluster(nodes=1, spares=0)
-    job.send(xid(94))
+    job.send(xid(95))
     [decision] = decisions(job)
     assert decision["did"] == "alert" and "neither a spare nor a free slot" in decision["refused"]
     assert not of(KillWorker, job.past) and job.machine.state.incident is None
@@ -200,7 +200,7 @@ def test_a_rank_that_is_slow_because_of_its_data_is_moved_once_at_most() -> None
 def test_signals_during_setup_are_deferred() -> None:
     job = Job(JobMachine(JobConfig(world_size=1, spares=1)))
     job.send(AgentJoined(node="n0", slots=2))
-    job.send(xid(92))
+    job.send(xid(74))
     for worker in (0, 1):
         job.send(WorkerIdle(worker=worker, readiness="warm"))
     assert not decisions(job)
@@ -256,7 +256,7 @@ def test_flapping_link_triggers_although_its_counter_pauses() -> None:
 @pytest.mark.parametrize("how", [{"policy": Policy(dry_run=True)}, {"observe": True}])
 def test_dry_run_records_decisions_without_acting(how: dict) -> None:
     job = cluster(**how)
-    for signal in (xid(79), xid(94, slot=1), xid(92)):
+    for signal in (xid(79), xid(95, slot=1), xid(74)):
         job.send(signal)
     job.advance_time(10)
     assert [(note["did"], note["dry_run"]) for note in decisions(job)][:2] == [("rebuild", True)] * 2
@@ -293,7 +293,7 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
     job = cluster(nodes=4, spares=4)
     for _ in range(4):
         job.send(reading("straggler", "slow_rank", 1.15), 6.0)
-    job.send(xid(94, slot=1))
+    job.send(xid(95, slot=1))
     entries = [action for action in job.past if isinstance(action, Persist)]
     machine = JobMachine.resume(job.machine.config, entries)
     assert machine.state.members.quarantined == {("n0", 0), ("n0", 1)} == machine.state.policy_quarantined
@@ -305,20 +305,20 @@ def test_a_restarted_controller_remembers_what_was_decided() -> None:
 
 def test_rejected_action_uses_no_budget_and_is_retried() -> None:
     job = cluster(nodes=1, spares=0, slots=2)  # no capacity to rebuild
-    job.send(xid(94))
+    job.send(xid(95))
     engine = job.machine.state.policy
     assert decisions(job)[-1]["refused"] and not engine.spent and not engine.moved
-    job.send(xid(94), RETRY_S / 2)
+    job.send(xid(95), RETRY_S / 2)
     assert len(decisions(job)) == 1
     job.send(AgentJoined(node="n1", slots=1, peer="n1:1"))
-    job.send(xid(94), RETRY_S)
+    job.send(xid(95), RETRY_S)
     assert [note["refused"] == "" for note in decisions(job)] == [False, True]
     assert [rank for _, rank in engine.spent] == [0]
 
 
 def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
     job = cluster(nodes=2, spares=1)
-    job.send(xid(94))
+    job.send(xid(95))
     job.send(WorkerExited(worker=0, status=-9))
     job.advance_time(1)
     job.resume_all(6)

@@ -135,7 +135,7 @@ def test_dcgm_metrics_trigger_the_same_rules_as_nvml() -> None:
         ("others", PolicyAction.ALERT),
         ("temperature", PolicyAction.MIGRATE),
         ("xid-application", PolicyAction.IGNORE),
-        ("xid-suspect", PolicyAction.REBUILD),
+        ("xid-contained-error", PolicyAction.REBUILD),
     ]
 
 

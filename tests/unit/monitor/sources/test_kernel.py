@@ -133,3 +133,99 @@ def test_machine_check_and_xid_of_an_unknown_gpu_are_reported(tmp_path: Path) ->
     assert check.kind == "machine_check" and check.slot is None
     assert (xid.code, xid.slot, xid.device, xid.whose) == (154, None, "00000000:99:00", UNKNOWN)
     health_source.close()
+
+
+def read(tmp_path: Path, *lines: str) -> list[SignalSeen]:
+    """Return the signals for lines that arrive in separate polls."""
+    health_source, log = source(tmp_path)
+    signals: list[SignalSeen] = []
+    for line in lines:
+        add(log, line + "\n")
+        signals += health_source.poll(0.0)
+    health_source.close()
+    return signals
+
+
+PREFIXES = ("", "[  81.25] ", "Mar  3 10:11:12 n1 kernel: ", "<4>[Tue Mar  3 10:11:12 2026] ", "4,77,8125,-;")
+SPREAD = (
+    "NVRM: The NVIDIA GPU 0000:3b:00.0",
+    "NVRM: (PCI ID: 10de:2330) installed in this system has",
+    "NVRM: fallen off the bus and is not responding to commands.",
+)
+LOST = "NVRM: GPU 0000:3b:00.0: GPU has fallen off the bus."
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        [LOST],
+        ["NVRM: GPU 3B:00.0: GPU has fallen off the bus"],
+        ["NVRM: GPU at 00000000:3b:00.0 has fallen off the bus.\r"],
+        SPREAD,
+        [SPREAD[0], "eth0: renamed", "NVRM: GPU at PCI:0000:18:00: GPU-1f2e", *SPREAD[1:]],
+        ["NVRM: The NVIDIA GPU 0000:18:00.0", *SPREAD],
+        ["\\x0a".join(SPREAD)],
+        ["#012".join(SPREAD)],
+        [XID, LOST],
+    ],
+)
+def test_gpu_off_the_bus_is_reported_once_as_xid_79(lines: list[str], tmp_path: Path) -> None:
+    for number, prefix in enumerate(PREFIXES):
+        (signal,) = read(tmp_path / str(number), *(prefix + line for line in lines))
+        assert (signal.kind, signal.code, signal.slot, signal.severity) == ("xid", 79, 1, "critical")
+        assert "fallen off the bus" in signal.detail and "\\x0a" not in signal.detail
+        decision = decided(signal)
+        assert decision is not None and (decision.rule.name, decision.did) == (
+            "xid-lost",
+            PolicyAction.REBUILD,
+        )
+
+
+def test_gpu_of_an_earlier_message_is_not_blamed(tmp_path: Path) -> None:
+    earlier = ("NVRM: The NVIDIA GPU 0000:18:00.0", "NVRM: installed in this system is too old.")
+    (signal,) = read(tmp_path, *earlier, SPREAD[2])
+    decision = decided(signal)
+    assert signal.whose == UNKNOWN and decision is not None and decision.did is PolicyAction.ALERT
+
+
+def test_ordinary_lines_are_not_reported(tmp_path: Path) -> None:
+    assert not read(
+        tmp_path,
+        "NVRM: loading NVIDIA UNIX x86_64 Kernel Module  570.1",
+        "NVRM: GPU at PCI:0000:3b:00: GPU-1f2e",
+        "NVRM: GPU 0000:3b:00.0: GPU serial number is 123.",
+        "nvidia-nvswitch0: open (major=510)",
+        "r8169 0000:3b:00.0 eth0: RTL8168h/8111h, XID 541, IRQ 79",
+        "nvme 0000:3b:00.0: the drive has fallen off the bus",
+    )
+
+
+def test_xid_of_a_mig_instance_is_attributed_to_its_gpu(tmp_path: Path) -> None:
+    (signal,) = read(tmp_path, "NVRM: Xid (PCI:0000:3b:00 GPU-I:02): 94, pid=3, Contained: SM (0x1)")
+    assert (signal.code, signal.slot) == (94, 1)
+
+
+@pytest.mark.parametrize(
+    ("code", "text", "severity", "did"),
+    [
+        (23002, "Fatal, buffer underflow", "critical", "drain"),
+        (10003, "unhandled interrupt", "critical", "drain"),
+        (24007, "Fatal, Link 5 timeout", "critical", "alert"),
+        (99999, "Fatal, Link 5 new error", "critical", "alert"),
+        (22011, "Non-fatal, Link 5 error", "warn", "alert"),
+        (12028, "Non-fatal, Link 5 PRIV error", "warn", "alert"),
+        (10004, "temperature warning", "warn", "alert"),
+        (11012, "Non-fatal, Link 5 single bit error", "warn", "ignore"),
+    ],
+)
+def test_sxid_is_reported_once_and_drains_only_if_the_fabric_is_lost(
+    code: int, text: str, severity: str, did: str, tmp_path: Path
+) -> None:
+    start = f"[9.5] nvidia-nvswitch2: SXid (PCI:0000:c1:00.0): {code}, "
+    (signal,) = read(
+        tmp_path, start + text, start + "Severity 1 Engine instance 05", start + "Data {0x1, 0x0}"
+    )
+    assert (signal.kind, signal.code, signal.severity) == ("sxid", code, severity)
+    assert (signal.device, signal.slot, signal.whose) == ("nvswitch2", None, "")
+    decision = decided(signal)
+    assert decision is not None and decision.did == did
