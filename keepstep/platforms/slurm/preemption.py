@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import shlex
 import time
 from collections.abc import Callable, Sequence
@@ -24,7 +25,11 @@ from keepstep.core.events import MachinePreempted, MachineReturned, PreemptibleF
 COMMAND_TIMEOUT_S = 10.0
 FREE_TIMEOUT_S = 60.0  # allows for the preempted job's grace period
 IDLE_TIMEOUT_S = 10.0  # an idle machine that does not start the agent promptly is reserved for another job
-POLL_S = 0.1
+# Every squeue is a request to slurmctld, so the pause between two of them doubles up to the maximum.
+FIRST_POLL_S = 0.1
+MAX_POLL_S = 2.0
+# Without --all, jobs in hidden partitions and in those closed to this user are omitted.
+SQUEUE = ("squeue", "--all", "--noheader")
 MAX_OUTPUT = 1 << 20
 MAX_CANDIDATES = 20  # jobs
 
@@ -89,7 +94,7 @@ class Slurm:
         if machine := await self._idle():
             return "", machine
         listed = await _run(
-            *("squeue", "--noheader", "--states", "RUNNING", "--partition", self.partition),
+            *(*SQUEUE, "--states", "RUNNING", "--partition", self.partition),
             *("--format", "%i|%N|%D|%Q|%V"),
         )
         found = []
@@ -99,7 +104,7 @@ class Slurm:
                 job, machine, _, priority, submitted = fields
                 found.append((machine not in self._tried, -int(priority), submitted, len(job), job, machine))
         for *_, job, machine in sorted(found, reverse=True)[:MAX_CANDIDATES]:
-            jobs_on_machine = await _run("squeue", "--noheader", "--nodelist", machine, "--format", "%i")
+            jobs_on_machine = await _run(*SQUEUE, "--nodelist", machine, "--format", "%i")
             if jobs_on_machine.split() == [job] and await _is_requeueable(job):
                 return job, machine
         raise SlurmError(
@@ -109,7 +114,9 @@ class Slurm:
 
     async def _idle(self) -> str:
         """Return an untried idle machine in the agents' partition, or "" if there is none."""
-        listed = await _run("sinfo", "--noheader", "--Node", "--states", "idle", "--format", "%N|%P|%t")
+        listed = await _run(
+            "sinfo", "--all", "--noheader", "--Node", "--states", "idle", "--format", "%N|%P|%t"
+        )
         for line in listed.splitlines():
             machine, partition, state = (*line.strip().split("|"), "", "")[:3]
             ours = partition.rstrip("*") == self.own_partition or (
@@ -131,13 +138,14 @@ class Slurm:
         )
 
     async def _await_start(self, agent_job: str, limit_s: float) -> None:
-        until_s = time.monotonic() + limit_s
-        while (
-            state := await _run("squeue", "--noheader", "--jobs", agent_job, "--format", "%T %r")
-        ).startswith(("PENDING", "CONFIGURING")):
+        until_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
+        while (state := await _run(*SQUEUE, "--jobs", agent_job, "--format", "%T %r")).startswith(
+            ("PENDING", "CONFIGURING")
+        ):
             if time.monotonic() >= until_s:
                 raise SlurmError(f"the agent's job {agent_job} did not start within {limit_s:g} s: {state}")
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(min(pause_s, until_s - time.monotonic()))
+            pause_s = min(2 * pause_s, MAX_POLL_S)
         if not state.startswith("RUNNING"):
             raise SlurmError(f"the agent's job {agent_job} has already ended")
 
@@ -168,9 +176,14 @@ async def _job_attributes(job: str) -> list[str]:
 
 async def _run(*command: str) -> str:
     """Run a command and return its output. Raises SlurmError."""
+    # A user's default filters, such as SQUEUE_USERS, would hide other jobs and machines.
+    environment = {
+        name: value for name, value in os.environ.items() if not name.startswith(("SQUEUE_", "SINFO_"))
+    }
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
+            env=environment,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -155,3 +155,35 @@ def test_agent_start_timeout_includes_slurms_reason(
     [taken] = execute(make_slurm(), TAKE)
     assert isinstance(taken, MachinePreempted) and taken.agent_job == "77"
     assert taken.detail == "the agent's job 77 did not start within 0.2 s: PENDING Priority"
+
+
+def test_machine_shared_with_a_hidden_job_is_not_preempted(
+    commands: Commands, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SQUEUE_USERS", "me")
+    commands.script(
+        "squeue",
+        f"""case "$SQUEUE_USERS $*" in
+        *RUNNING*) printf '{RUNS}' ;;
+        " --all"*"--nodelist n2"*) echo 12; echo 99 ;;
+        *"--nodelist n2"*) echo 12 ;;
+        *"--nodelist n1"*) echo 11 ;;
+        esac""",
+    )
+    assert execute(make_slurm(), FindPreemptible(number=1)) == [
+        PreemptibleFound(number=1, job="11", machine="n1")
+    ]
+
+
+def test_wait_for_the_agents_job_backs_off(commands: Commands, monkeypatch: pytest.MonkeyPatch) -> None:
+    pauses: list[float] = []
+
+    async def sleep(seconds: float) -> None:
+        pauses.append(seconds)
+        if len(pauses) == 7:
+            commands.script("squeue", "echo 'RUNNING None'")
+
+    monkeypatch.setattr(asyncio, "sleep", sleep)
+    commands.script("squeue", "echo 'PENDING Resources'")
+    [taken] = execute(make_slurm(), TAKE)
+    assert (taken.detail, pauses) == ("", [0.1, 0.2, 0.4, 0.8, 1.6, 2.0, 2.0])
