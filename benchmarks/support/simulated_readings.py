@@ -10,7 +10,7 @@ from keepstep.monitor.sources.host import HostSource
 from keepstep.monitor.sources.nvml import NvmlSource
 
 SLOTS = 8  # per node
-EVENTS = {"xid", "vanished", "clock_jump"}  # never reported by a healthy machine
+EVENTS = {"xid", "vanished", "missing", "clock_jump"}  # never reported by a healthy machine
 
 
 def sensors(node: str) -> Iterator[SignalSeen]:

@@ -39,6 +39,10 @@ def _text(value: Any) -> str | None:
     return None if isinstance(value, str) and value.strip() else "must be text"
 
 
+def _switch(value: Any) -> str | None:
+    return None if isinstance(value, bool) else "must be true or false, without quotes"
+
+
 def _address(value: Any) -> str | None:
     fine = isinstance(value, str) and value.startswith(("http://", "https://"))
     return None if fine else "must begin with http:// or https://"
@@ -60,7 +64,7 @@ VALIDATORS: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
     "prometheus": {"url": _address, "file": _text, "metrics": _names},
     "infiniband": {"root": _text},
     "slurm": {"node": _text},
-    "kubernetes": {"url": _address, "file": _text, "node": _text},
+    "kubernetes": {"url": _address, "file": _text, "node": _text, "strict_tls": _switch},
 }
 assert set(VALIDATORS) == set(SOURCES)
 

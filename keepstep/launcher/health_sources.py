@@ -68,7 +68,8 @@ def _source(name: str, options: SourceOptions, place: Place, run_dir: Path) -> S
         case "slurm":
             return SlurmSource(place, options.of(name, "node", ""))
         case "kubernetes":
-            return KubernetesSource(place, _where(name, options), options.of(name, "node", ""))
+            node, strict_tls = options.of(name, "node", ""), options.of(name, "strict_tls", True)
+            return KubernetesSource(place, _where(name, options), node, strict_tls=strict_tls)
         case _:
             raise AssertionError(f"unknown source {name}")
 

@@ -14,6 +14,9 @@ import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from keepstep.errors import UsageError
+from keepstep.inputs.files import decode
+
 MAX_LINE_BYTES = 8192
 MAX_READ_BYTES = 1 << 20  # per poll; a burst is spread over several polls
 MAX_RECORDS = 10_000
@@ -122,16 +125,25 @@ MAX_FETCH_BYTES = 16 << 20
 TIMEOUT_S = 10.0
 
 
-def fetch_text(where: str, *, headers: Mapping[str, str] | None = None, authority: Path | None = None) -> str:
+def fetch_text(
+    where: str,
+    *,
+    headers: Mapping[str, str] | None = None,
+    authority: Path | None = None,
+    strict: bool = True,
+) -> str:
     """Read text from a URL or local file, with size and time limits and without a proxy. Raises OSError.
 
-    `authority` is the CA file used to verify an HTTPS server.
+    `authority` is the CA file used to verify an HTTPS server. `strict=False` turns off the checks of certificate
+    extensions that Python 3.13 added; the chain and the host name are still verified.
     """
     if not where.startswith(("http://", "https://")):
         descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block forever
         with os.fdopen(descriptor, "rb") as file:
             return _bounded(file.read(MAX_FETCH_BYTES + 1), where)
     context = ssl.create_default_context(cafile=authority) if authority is not None else None
+    if context is not None and not strict:
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     opener = urllib.request.build_opener(
         urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
     )
@@ -153,4 +165,7 @@ def fetch_text(where: str, *, headers: Mapping[str, str] | None = None, authorit
 def _bounded(data: bytes, where: str) -> str:
     if len(data) > MAX_FETCH_BYTES:
         raise OSError(f"{where} is larger than {MAX_FETCH_BYTES >> 20} MiB")
-    return data.decode("utf-8", "replace")
+    try:
+        return decode(data, where)
+    except UsageError:  # a stray byte in one label must not hide every reading
+        return data.decode("utf-8-sig", "replace")

@@ -89,6 +89,9 @@ class SourceRunner:
             if count >= MAX_SIGNALS_PER_POLL:
                 break
             self._waiting.append(signal)
+            # These need fixing by hand, and the policy would show at most one in each cooldown.
+            if signal.kind == "unreadable" or (signal.kind == "source" and signal.value):
+                self._log_line(f"health source {signal.source}: {signal.detail}", "warning")
         if loop is not None:
             with contextlib.suppress(RuntimeError):  # the loop has been closed
                 loop.call_soon_threadsafe(self._filled.set)

@@ -8,6 +8,9 @@ from typing import Protocol
 
 from keepstep.core.devices import GpuIdentity, slot_of
 from keepstep.core.events import OTHERS, SignalSeen
+from keepstep.escaping import for_terminal
+
+MAX_DETAIL = 500
 
 
 class NotHereError(Exception):
@@ -69,6 +72,12 @@ class Source(Protocol):
 
     def close(self) -> None:
         """Release resources. Also called after a failed `start`."""
+
+
+def one_line(text: str) -> str:
+    """Return text as a signal's detail: one printable line of limited length."""
+    line = for_terminal(" ".join(text.split()))
+    return line if len(line) <= MAX_DETAIL else line[: MAX_DETAIL - 3] + "..."
 
 
 def judged(value: float, warn: float, critical: float | None = None) -> str:

@@ -6,41 +6,58 @@ startup are considered normal, because GPU nodes often have permanent ones.
 
 from __future__ import annotations
 
-import json
 import os
+import re
+import ssl
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
+from urllib.error import HTTPError, URLError
 
 from keepstep.core.events import SignalSeen
+from keepstep.inputs.documents import parse_json
 from keepstep.monitor.readers import fetch_text
-from keepstep.monitor.source import NotHereError, Place
+from keepstep.monitor.source import NotHereError, Place, one_line
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 PRESSURE = "-pressure"  # transient kubelet taints, which duplicate a condition
+SOFT = "PreferNoSchedule"  # a hint to the scheduler; the cluster autoscaler sets it on underused nodes
+# Conditions that are true on a healthy node: Ready, EKS's KernelReady and the like. The others name a problem.
+_GOOD_IF_TRUE = re.compile(r"(?<!Not)(?<!Non)(?<!Un)(?:Ready|Healthy|Available)$")
+NEUTRAL = frozenset({"EtcdIsVoter"})  # a role on k3s and RKE2
+STRICT_ERRORS = range(78, 95)  # OpenSSL's X509_V_ERR_* codes for the checks of strict mode
 
 
 class KubernetesSource:
     """Reads the Node object from the URL or file `where`, or by default `node` from the API with the pod's
-    service account.
+    service account. `strict_tls=False` accepts the certificates that Python accepted before 3.13.
     """
 
     name = "kubernetes"
     needs = "a pod with `NODE_NAME` set and permission to read its node, or `file` in `[sources.kubernetes]`"
     interval_s = 30.0
     kinds: Mapping[str, str] = {
-        "taint": "warns on a new taint (cordoned, not ready, terminating), except memory, disk and PID pressure",
-        "condition": "warns if the node is not ready or any other condition is true, such as those from "
-        "node-problem-detector",
+        "taint": "warns on a new taint (cordoned, not ready, terminating), except `PreferNoSchedule` and memory, disk "
+        "and PID pressure",
+        "condition": "warns if `Ready` or a `*Ready` condition is false or unknown, or a problem condition is true",
     }
 
-    def __init__(self, place: Place, where: str = "", node: str = "", *, account: Path = ACCOUNT) -> None:
+    def __init__(
+        self,
+        place: Place,
+        where: str = "",
+        node: str = "",
+        *,
+        account: Path = ACCOUNT,
+        strict_tls: bool = True,
+    ) -> None:
         self._place = place
         self._node = node or os.environ.get("NODE_NAME", "")
         self._where = where
         self._account = account
+        self._strict_tls = strict_tls
         self._permanent: set[str] | None = None
+        self._warning: set[tuple[str, str]] = set()  # kind and device
 
     def start(self) -> None:
         if self._where:
@@ -67,30 +84,48 @@ class KubernetesSource:
         """Do nothing; this source holds no resources."""
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
-        node = json.loads(self._read())
+        node = parse_json(self._read(), self._where)
         if not isinstance(node, dict) or not isinstance(node.get("status"), dict):
             raise ValueError(f"{self._where} is not a Node object")
+        signals = [*self._taints(node), *self._conditions(node)]
+        yield from signals
+        for kind, device in sorted(self._warning - {(item.kind, item.device) for item in signals}):
+            yield self._signal(kind, "info", device, "removed")
+        self._warning = {(item.kind, item.device) for item in signals if item.severity != "info"}
+
+    def _taints(self, node: Mapping[str, Any]) -> Iterator[SignalSeen]:
         taints = {f"{item['key']}:{item['effect']}" for item in (node.get("spec") or {}).get("taints") or ()}
         if self._permanent is None:
             self._permanent = taints
         self._permanent &= taints  # a taint that is removed and added again counts as new
         for taint in sorted(taints):
-            new = taint not in self._permanent and not taint.partition(":")[0].endswith(PRESSURE)
-            yield self._signal("taint", "warn" if new else "info", taint, taint)
+            key, _, effect = taint.rpartition(":")
+            harmless = taint in self._permanent or effect == SOFT or key.endswith(PRESSURE)
+            yield self._signal("taint", "info" if harmless else "warn", taint, taint)
+
+    def _conditions(self, node: Mapping[str, Any]) -> Iterator[SignalSeen]:
         for item in node["status"].get("conditions") or ():
-            healthy = "True" if item["type"] == "Ready" else "False"
-            detail = f"{item['type']} {item['status']}: {item.get('reason', '')} {item.get('message', '')}"
-            yield self._signal(
-                "condition", "info" if item["status"] == healthy else "warn", item["type"], detail
-            )
+            name, status = item["type"], str(item["status"])
+            # A problem is Unknown while its check has not run or has timed out, which is no evidence of it.
+            healthy = name in NEUTRAL or (status == "True") == bool(_GOOD_IF_TRUE.search(name))
+            detail = f"{name} {status}: {item.get('reason') or ''} {item.get('message') or ''}"
+            yield self._signal("condition", "info" if healthy else "warn", name, detail)
 
     def _read(self) -> str:
         if not self._where.startswith("https://"):
             return fetch_text(self._where)
         token = (self._account / "token").read_text().strip()  # rotated hourly
-        return fetch_text(
-            self._where, headers={"Authorization": f"Bearer {token}"}, authority=self._account / "ca.crt"
-        )
+        headers, authority = {"Authorization": f"Bearer {token}"}, self._account / "ca.crt"
+        try:
+            return fetch_text(self._where, headers=headers, authority=authority, strict=self._strict_tls)
+        except URLError as error:
+            cause = error.reason
+            if isinstance(cause, ssl.SSLCertVerificationError) and cause.verify_code in STRICT_ERRORS:
+                raise OSError(
+                    f"the cluster's certificate was rejected ({cause.verify_message}); "
+                    "for an older cluster, set strict_tls = false in [sources.kubernetes]"
+                ) from None
+            raise
 
     def _signal(self, kind: str, severity: str, device: Any, detail: str) -> SignalSeen:
         return SignalSeen(
@@ -99,5 +134,5 @@ class KubernetesSource:
             kind=kind,
             severity=severity,
             device=str(device)[:64],
-            detail="".join(letter if letter.isprintable() else " " for letter in detail)[:500],
+            detail=one_line(detail),
         )

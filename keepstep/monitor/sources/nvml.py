@@ -1,150 +1,20 @@
-"""Health source for NVIDIA GPUs through NVML: Xid events as they occur, and readings every few seconds.
-
-Readings that a device does not support are skipped. Limits come from the device.
-"""
+"""Health source for NVIDIA GPUs through NVML: Xid events as they occur, and readings every few seconds."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
-from keepstep.monitor.source import NotHereError, Place, Rises
-from keepstep.monitor.sources.kernel import severity_of_xid
-
-# kind, severity, value, limit, part of the GPU
-Reading = tuple[str, str, float | None, float | None, str]
-# Signal kinds shared with the Prometheus source.
-KINDS: Mapping[str, str] = {
-    "row_remap_pending": "1 if a memory row will be remapped at the next reset",
-    "row_remap_failed": "1 if a memory row could not be remapped",
-    "clocks_thermal": "1 if clocks are thermally throttled",
-    "clocks_power": "1 if clocks are throttled by the power brake",
-    "ecc_volatile": "uncorrected memory errors since the driver was loaded; warns on an increase",
-    "ecc_aggregate": "uncorrected memory errors over the device's lifetime; warns on an increase",
-    "nvlink_errors": "NVLink recoveries and data CRC errors; warns on an increase",
-    "pcie_replays": "PCIe replays; warns on an increase of 100 between two readings",
-}
-COUNTERS = frozenset({"ecc_volatile", "ecc_aggregate", "nvlink_errors", "pcie_replays"})
-
-HEAT = 0x20 | 0x40  # software and hardware thermal slowdown
-POWER_BRAKE = 0x80
-REPLAYS = 100
-MAX_LINKS = 36
-LINK_COUNTERS = (1, 3)  # recoveries and data CRC errors; replay and flow control errors are routine
-RECOVERY_FIELD = 230
-RECOVERY_NAMES = (
-    *("None", "GPU Reset", "Node Reboot", "Drain P2P", "Drain and Reset"),
-    *("Recover IMEX Domain", "Bus Reset", "System Reboot"),
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Gpu:
-    """A GPU's index, NVML handle and UUID (if the driver reports one)."""
-
-    index: int
-    handle: Any
-    uuid: str = ""
-
-
-def readings(nvml: Any, gpu: Gpu, rises: Rises) -> Iterator[Reading]:
-    """Yield all readings of one GPU. Raises NVMLError if the GPU is lost."""
-
-    def query(call: Callable[..., Any], *arguments: Any) -> Any:
-        """Call an NVML function. Return None if the device or driver does not support it."""
-        try:
-            return call(*arguments)
-        except nvml.NVMLError as error:
-            if error.value == nvml.NVML_ERROR_GPU_IS_LOST:
-                raise
-            return None
-
-    handle = gpu.handle
-    yield from _temperatures(nvml, handle, query)
-    if (rows := query(nvml.nvmlDeviceGetRemappedRows, handle)) is not None:
-        yield _flag("row_remap_pending", rows[2], "warn")
-        yield _flag("row_remap_failed", rows[3], "critical")
-    status = nvml.c_nvmlEccSramErrorStatus_v1_t()
-    status.version = nvml.nvmlEccSramErrorStatus_v1
-    if query(nvml.nvmlDeviceGetSramEccErrorStatus, handle, nvml.byref(status)) is not None:
-        yield _flag("ecc_sram_threshold", status.bThresholdExceeded, "warn")
-    if (reasons := query(nvml.nvmlDeviceGetCurrentClocksEventReasons, handle)) is not None:
-        yield _flag("clocks_thermal", reasons & HEAT, "warn")
-        yield _flag("clocks_power", reasons & POWER_BRAKE, "warn")
-    for kind, which in (("ecc_volatile", 0), ("ecc_aggregate", 1)):
-        count = query(nvml.nvmlDeviceGetTotalEccErrors, handle, 1, which)
-        if count is not None:
-            yield _counted(gpu, kind, count, rises)
-    if (errors := _link_errors(nvml, handle, query)) is not None:
-        yield _counted(gpu, "nvlink_errors", errors, rises)
-    if (replays := query(nvml.nvmlDeviceGetPcieReplayCounter, handle)) is not None:
-        yield _counted(gpu, "pcie_replays", replays, rises, REPLAYS)
-    if (memory := query(nvml.nvmlDeviceGetMemoryInfo, handle)) is not None and memory.total:
-        yield "memory_used", "info", round(memory.used / memory.total, 4), None, ""
-
-
-def recovery_action(nvml: Any, gpu: Gpu) -> str:
-    """Return the driver's recommended recovery action, worded like Xid 154, or "" if it is unavailable."""
-    try:
-        (value,) = nvml.nvmlDeviceGetFieldValues(gpu.handle, [RECOVERY_FIELD])
-    except nvml.NVMLError:
-        return ""
-    if value.nvmlReturn != nvml.NVML_SUCCESS:
-        return ""
-    action = int(value.value.uiVal)
-    name = RECOVERY_NAMES[action] if action < len(RECOVERY_NAMES) else "unknown"
-    return f"GPU recovery action changed to {action:#x} ({name})"
-
-
-def _temperatures(nvml: Any, handle: Any, query: Callable[..., Any]) -> Iterator[Reading]:
-    value = query(nvml.nvmlDeviceGetTemperatureV, handle, nvml.NVML_TEMPERATURE_GPU)
-    if value is None:  # an older driver
-        value = query(nvml.nvmlDeviceGetTemperature, handle, nvml.NVML_TEMPERATURE_GPU)
-    if value is not None:
-        slowdown = nvml.NVML_TEMPERATURE_THRESHOLD_SLOWDOWN
-        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, slowdown)
-        if not limit:  # newer devices report only the margin to the limit
-            margin = query(nvml.nvmlDeviceGetMarginTemperature, handle)
-            limit = None if margin is None else value + margin
-        yield _temperature(value, limit, "")
-    fields = query(nvml.nvmlDeviceGetFieldValues, handle, [nvml.NVML_FI_DEV_MEMORY_TEMP])
-    if fields is not None and fields[0].nvmlReturn == nvml.NVML_SUCCESS and fields[0].value.uiVal:
-        most = nvml.NVML_TEMPERATURE_THRESHOLD_MEM_MAX
-        limit = query(nvml.nvmlDeviceGetTemperatureThreshold, handle, most)
-        yield _temperature(fields[0].value.uiVal, limit, "/memory")
-
-
-def _temperature(value: float, limit: float | None, part: str) -> Reading:
-    hot = bool(limit) and value >= (limit or 0)
-    return "temperature", "warn" if hot else "info", float(value), float(limit) if limit else None, part
-
-
-def _link_errors(nvml: Any, handle: Any, query: Callable[..., Any]) -> int | None:
-    """Return the error count summed over all links, or None without NVLink."""
-    total: int | None = None
-    for link in range(MAX_LINKS):
-        for counter in LINK_COUNTERS:
-            count = query(nvml.nvmlDeviceGetNvLinkErrorCounter, handle, link, counter)
-            if count is None:
-                break
-            total = (total or 0) + int(count)
-    return total
-
-
-def _flag(kind: str, value: int, severity: str) -> Reading:
-    return kind, severity if value else "info", 1.0 if value else 0.0, None, ""
-
-
-def _counted(gpu: Gpu, kind: str, value: int, rises: Rises, warn_increase: int = 1) -> Reading:
-    rose = rises.rose((gpu.index, kind), float(value))
-    return kind, "warn" if rose >= warn_increase else "info", float(value), None, ""
-
+from keepstep.core.policy.xids import severity_of_xid
+from keepstep.monitor.counters import Absences
+from keepstep.monitor.source import NotHereError, Place
+from keepstep.monitor.sources.nvml_readings import COUNTERS, KINDS, Gpu, readings, recovery_action
 
 READ_S = 5.0
+MISSING_AFTER = 2  # rounds without any reading
 MAX_EVENTS = 256  # per poll
 XID, DOUBLE_BIT, RECOVERY_ACTION = 0x8, 0x2, 0x8000
 RECOVERY_XID = 154  # the Xid with which the driver reports a recovery action
@@ -159,6 +29,7 @@ class NvmlSource:
     kinds: Mapping[str, str] = {
         "xid": "NVIDIA Xid error codes; 48 is a double-bit error, 154 a recovery action",
         "vanished": "the driver has lost a GPU that it listed at startup",
+        "missing": "1 if a GPU gives no readings, although the driver does not call it lost",
         "temperature": "GPU and memory temperature in °C, compared with the device's limits",
         "ecc_sram_threshold": "1 if the device's SRAM error threshold is exceeded",
         **KINDS,
@@ -169,8 +40,10 @@ class NvmlSource:
         self._place = place
         self._nvml: Any = None
         self._gpus: list[Gpu] = []
+        self._count = 0
         self._events: Any = None
-        self._rises = Rises()
+        self._unopened: dict[int, Any] = {}  # the NVMLError of each GPU that has no handle
+        self._absences = Absences()
         self._due_s = 0.0
 
     def start(self) -> None:
@@ -186,7 +59,13 @@ class NvmlSource:
         count = pynvml.nvmlDeviceGetCount()
         if not count:
             raise NotHereError("an NVIDIA GPU")
-        self._gpus = [self._gpu(index) for index in range(count)]
+        for index in range(count):
+            try:
+                self._gpus.append(self._gpu(index))
+            except pynvml.NVMLError as error:  # keep monitoring the others
+                if error.value != pynvml.NVML_ERROR_NO_PERMISSION:  # another job's GPU
+                    self._unopened[index] = error
+        self._count = count
         self._listen()
 
     def poll(self, now_s: float) -> Iterator[SignalSeen]:
@@ -194,14 +73,16 @@ class NvmlSource:
         if now_s < self._due_s:
             return
         self._due_s = now_s + READ_S
+        for index, error in self._unopened.items():
+            if error.value == self._nvml.NVML_ERROR_GPU_IS_LOST:
+                yield self._vanished(Gpu(index, None))
+            else:
+                yield self._signal(
+                    Gpu(index, None), "missing", "warn", 1.0, detail=f"cannot be opened: {error}"
+                )
+        remaining = self._remaining()
         for gpu in self._gpus:
-            try:
-                for reading in readings(self._nvml, gpu, self._rises):
-                    yield self._signal(gpu, *reading)
-            except self._nvml.NVMLError as error:
-                if error.value != self._nvml.NVML_ERROR_GPU_IS_LOST:
-                    raise
-                yield self._signal(gpu, "vanished", "critical", detail="the driver has lost the GPU")
+            yield from self._read(gpu, remaining)
 
     def close(self) -> None:
         if self._nvml is None:
@@ -210,6 +91,39 @@ class NvmlSource:
             self._nvml.nvmlEventSetFree(self._events)
         self._nvml.nvmlShutdown()
         self._nvml = self._events = None
+
+    def _read(self, gpu: Gpu, remaining: list[str] | None) -> Iterator[SignalSeen]:
+        try:
+            found = list(readings(self._nvml, gpu))
+        except self._nvml.NVMLError as error:
+            if error.value != self._nvml.NVML_ERROR_GPU_IS_LOST:
+                raise
+            yield self._vanished(gpu)
+            return
+        if remaining is not None and (
+            gpu.uuid not in remaining if gpu.uuid and all(remaining) else not found
+        ):
+            yield self._vanished(gpu)
+            return
+        yield from (self._signal(gpu, *reading) for reading in found)
+        # Other errors do not prove a fault: a container can lose its access to a healthy GPU.
+        if severity := self._absences.severity(gpu.index, present=bool(found), patience=MISSING_AFTER):
+            detail = "" if found else "the driver no longer answers for this GPU"
+            yield self._signal(gpu, "missing", severity, float(not found), detail=detail)
+
+    def _remaining(self) -> list[str] | None:
+        """Return the UUIDs ("" if unknown) of the GPUs left if the driver lists fewer than at startup.
+
+        Returns None otherwise, and also if it lists none, which says more about the driver than about a GPU.
+        """
+        try:
+            count = self._nvml.nvmlDeviceGetCount()
+            return [self._gpu(index).uuid for index in range(count)] if 0 < count < self._count else None
+        except self._nvml.NVMLError:
+            return None
+
+    def _vanished(self, gpu: Gpu) -> SignalSeen:
+        return self._signal(gpu, "vanished", "critical", detail="the driver has lost the GPU")
 
     def _gpu(self, index: int) -> Gpu:
         handle = self._nvml.nvmlDeviceGetHandleByIndex(index)
@@ -264,7 +178,7 @@ class NvmlSource:
                 continue
             code = {DOUBLE_BIT: 48, RECOVERY_ACTION: RECOVERY_XID}.get(event.eventType, int(event.eventData))
             detail = recovery_action(nvml, gpu) if code == RECOVERY_XID else ""
-            yield self._signal(gpu, "xid", severity_of_xid(code), code=code, detail=detail)
+            yield self._signal(gpu, "xid", severity_of_xid(code, detail), code=code, detail=detail)
             if time.monotonic() > end_s:
                 return
 

@@ -13,13 +13,16 @@ import subprocess
 from collections.abc import Iterator, Mapping
 
 from keepstep.core.events import SignalSeen
-from keepstep.monitor.source import NotHereError, Place
+from keepstep.monitor.source import NotHereError, Place, one_line
 
 COMMAND = "scontrol"
 TIMEOUT_S = 10.0
 UNAVAILABLE_STATES = frozenset({"DRAIN", "DRAINING", "DRAINED", "FAIL", "FAILING", "DOWN"})
 _STATE = re.compile(r"\bState=(\S+)")
-_REASON = re.compile(r"\bReason=(.*?)(?: \[[^\]]*\])?(?: \w+=.*)?$")
+# The fields that scontrol prints after Reason. Any other "name=value" there is part of the reason.
+_LATER_FIELD = re.compile(r" (?:Comment|Extra|InstanceId|InstanceType|ReservationName|TLSCert\w*|Topology)=")
+# "[user@time]" follows the reason's first line. Further lines are indented; the next field is not.
+_STAMP = re.compile(r" \[[^\s\[\]]+@[^\[\]]*\](?=$|  | \w+=)")
 
 
 class SlurmSource:
@@ -58,14 +61,14 @@ class SlurmSource:
         # For example "IDLE+DRAIN" or "DOWN*": a state, flags, and a suffix such as * for an unresponsive
         # node.
         states = {word.rstrip("*~#!%$@^-") for word in found[1].split("+")}
-        reason = _REASON.search(output)
+        reason = _reason(output)
         yield SignalSeen(
             node=self._place.node,
             source=self.name,
             kind="state",
             severity="warn" if states & UNAVAILABLE_STATES else "info",
             device=self._node[:64],
-            detail=(found[1] + (f": {reason[1]}" if reason else ""))[:500],
+            detail=one_line(f"{found[1]}: {reason}" if reason else found[1]),
         )
 
     def _query(self) -> str:
@@ -79,8 +82,19 @@ class SlurmSource:
             )
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"{COMMAND} did not answer within {self._timeout_s:g} s") from None
-        out = done.stdout.decode("utf-8", "replace").strip()
+        out = done.stdout.decode("utf-8", "replace").strip().replace("\n", " ")
         if done.returncode:
             words = (done.stderr.decode("utf-8", "replace").strip() or out).splitlines()
             raise OSError(words[-1][:200] if words else f"{COMMAND} failed with {done.returncode}")
-        return "".join(letter if letter.isprintable() else " " for letter in out)
+        return out
+
+
+def _reason(output: str) -> str:
+    """Return the whole Reason in scontrol's one-line output, without its author and time, or ""."""
+    before, _, text = output.partition(" Reason=")
+    if _LATER_FIELD.search(before):
+        return ""  # the word is part of a comment
+    if (stamp := _STAMP.search(text)) is None:
+        return _LATER_FIELD.split(text)[0]
+    rest = text[stamp.end() :]
+    return text[: stamp.start()] + (_LATER_FIELD.split(rest)[0] if rest.startswith("  ") else "")

@@ -16,6 +16,7 @@ from keepstep.errors import UsageError
         ("[sources.prometheus]\nurl = 'localhost:9400'", "url in .sources.prometheus. must begin with http"),
         ("[sources.prometheus]\nmetrics = {a = 1}", "metrics in .sources.prometheus. must be a table"),
         ("[sources.slurm]\nhost = 'a'", "unknown setting host in .sources.slurm."),
+        ("[sources.kubernetes]\nstrict_tls = 'no'", "strict_tls in .* must be true or false"),
         ("[sources.dcgm]\nurl = 'a'", "unknown source dcgm"),
     ],
 )

@@ -118,3 +118,17 @@ def test_signals_per_poll_and_per_message_are_limited() -> None:
     )
     assert sum(s.kind != "source" for s in signals) == MAX_SIGNALS_PER_POLL
     assert max(len(m.signals) for m in messages) <= MAX_SIGNALS
+
+
+def test_unreadable_reports_and_absent_metrics_are_logged() -> None:
+    notices = [
+        SignalSeen(node="n", source="a", kind="unreadable", severity="warn", detail="x.json: empty"),
+        SignalSeen(node="n", source="a", kind="source", severity="info", value=1.0, detail="absent: m"),
+        SignalSeen(node="n", source="a", kind="source", severity="info", value=0.0, detail="complete"),
+        signal("a", "last"),
+    ]
+    lines: list[str] = []
+    source = ScriptedSource("a", lambda: notices, list)
+    watch = SourceRunner("n", [source], log_line=lambda text, level: lines.append(text))
+    run_until(watch, lambda signals: notices[-1] in signals)
+    assert lines == ["health source a: x.json: empty", "health source a: absent: m"]

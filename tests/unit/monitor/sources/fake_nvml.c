@@ -2,7 +2,8 @@
 
    FAKE_NVML is the file's path. "gpus N" sets the GPU count, and "N.name" a value of GPU N; missing values are unsupported.
    "N.lost 1" makes all calls on the GPU fail, and on any event set that contains it. "N.uuid M" sets the UUID to GPU-M,
-   and "N.bus B" the PCI bus. "event.I" is the I-th event, encoded as gpu * 10000000000 + type * 100000 + data. */
+   and "N.bus B" the PCI bus. "N.open_error E" is the error for its handle, and "N.links L" its NVLink count (2).
+   "event.I" is the I-th event, encoded as gpu * 10000000000 + type * 100000 + data. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -59,7 +60,13 @@ int nvmlDeviceGetCount_v2(unsigned *count)
     return SUCCESS;
 }
 
-int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **handle) { *handle = (void *)(long)(index + 1); return SUCCESS; }
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, void **handle)
+{
+    unsigned error = 0;
+    *handle = (void *)(long)(index + 1);
+    return whole(*handle, "open_error", &error) == SUCCESS ? (int)error : SUCCESS;
+}
+
 int nvmlDeviceGetIndex(void *handle, unsigned *index) { *index = (unsigned)gpu_of(handle); return SUCCESS; }
 
 int nvmlDeviceGetUUID(void *handle, char *out, unsigned length)
@@ -98,7 +105,8 @@ int nvmlDeviceGetTotalEccErrors(void *handle, int corrected, int aggregate, u64 
 
 int nvmlDeviceGetRemappedRows(void *handle, unsigned *correct, unsigned *uncorrect, unsigned *pending, unsigned *failed)
 {
-    *correct = *uncorrect = 0;
+    whole(handle, "rows_correctable", correct);
+    whole(handle, "rows_uncorrectable", uncorrect);
     int status = whole(handle, "rows_pending", pending);
     return status ? status : whole(handle, "rows_failed", failed);
 }
@@ -119,7 +127,10 @@ int nvmlDeviceGetCurrentClocksEventReasons(void *handle, u64 *out)
 int nvmlDeviceGetNvLinkErrorCounter(void *handle, unsigned link, unsigned counter, u64 *out)
 {
     long long value = 0;
-    int status = link > 1 ? NOT_SUPPORTED : of(handle, counter == 1 ? "link_recoveries" : "link_crc", &value);
+    long long links = 0;
+    if (of(handle, "links", &links) != SUCCESS)
+        links = 2;
+    int status = link >= links ? NOT_SUPPORTED : of(handle, counter == 1 ? "link_recoveries" : "link_crc", &value);
     *out = (u64)value;
     return status;
 }
@@ -166,7 +177,7 @@ int nvmlDeviceGetFieldValues(void *handle, int count, Field *fields)
     for (int i = 0; i < count; i++) {
         snprintf(name, sizeof name, "field%u", fields[i].field);
         fields[i].value.wide = 0;
-        fields[i].status = whole(handle, name, &fields[i].value.whole);
+        fields[i].status = fields[i].scope > 1 ? NOT_SUPPORTED : whole(handle, name, &fields[i].value.whole);
         if (fields[i].status == LOST)
             return LOST;
     }

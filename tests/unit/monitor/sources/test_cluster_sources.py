@@ -9,15 +9,17 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from keepstep.config.health import resolve_sources
 from keepstep.core.events import SignalSeen
-from keepstep.core.policy.engine import AffectedRanks, PolicyEngine
-from keepstep.core.policy.rules import Policy, PolicyAction
+from keepstep.core.policy.rules import PolicyAction
+from keepstep.launcher import health_sources
 from keepstep.monitor.source import NotHereError, Place, Source
 from keepstep.monitor.sources.infiniband import InfinibandSource
 from keepstep.monitor.sources.kubernetes import KubernetesSource
@@ -25,25 +27,9 @@ from keepstep.monitor.sources.prometheus import PrometheusSource
 from keepstep.monitor.sources.slurm import SlurmSource
 from keepstep.wire.tls import TlsFiles
 from tests.support.certificates import Authority
+from tests.support.health_signals import actions, warnings
 
 PLACE = Place("n0", 2)
-
-
-def actions(polls: list[list[SignalSeen]], every_s: float = 10.0) -> list[tuple[str, PolicyAction]]:
-    """Return the default policy's actions for a node with one rank on each of two slots."""
-    engine, found = PolicyEngine(Policy()), []
-    for index, signals in enumerate(polls):
-        for item in signals:
-            ranks = (0, 1) if item.slot is None else (item.slot,)
-            decision = engine.judge(item, AffectedRanks(ranks=ranks, node_ranks=(0, 1)), index * every_s)
-            if decision is not None:
-                engine.settle(decision, index * every_s)
-                found.append((decision.rule.name, decision.action))
-    return found
-
-
-def warnings(signals: list[SignalSeen]) -> set[tuple[str, str]]:
-    return {(item.device, item.kind) for item in signals if item.severity != "info"}
 
 
 @contextmanager
@@ -229,6 +215,26 @@ def test_slurm_drain_drains_the_node_and_reports_the_reason(scontrol: Path) -> N
     assert actions(polls) == [("slurm-node", PolicyAction.DRAIN)]
 
 
+STAMP = "[root@2026-12-17T07:29:36]"
+
+
+@pytest.mark.parametrize(
+    ("printed", "reason"),
+    [
+        (f"Reason=check: gpu=5 errors=2 swap it {STAMP}", "check: gpu=5 errors=2 swap it"),
+        (f"Reason=bad [gpu2] State=x {STAMP} Comment=rack 4 Extra=a", "bad [gpu2] State=x"),
+        (f"Reason=ask [ops@example.org] first {STAMP} NewField=1", "ask [ops@example.org] first"),
+        (f"Reason=first line {STAMP}        then port=2 Comment=rack 4", "first line then port=2"),
+        ("Reason=no author temp=91 [dimm3] InstanceId=i-1", "no author temp=91 [dimm3]"),
+        ("Comment=last Reason=fan", ""),
+    ],
+)
+def test_slurm_reason_is_reported_whole(scontrol: Path, printed: str, reason: str) -> None:
+    scontrol.write_text(f'#!/bin/sh\necho "NodeName=n17 State=IDLE+DRAIN Weight=1 {printed}"\n')
+    [signal] = SlurmSource(PLACE, "n17").poll(0.0)
+    assert signal.detail == f"IDLE+DRAIN: {reason}".removesuffix(": ")
+
+
 def test_scontrol_times_out_and_unknown_node_disables_the_source(
     scontrol: Path,
 ) -> None:
@@ -270,6 +276,72 @@ def test_cordon_drains_the_node_but_permanent_taints_do_not() -> None:
     assert warnings(polls[2]) == {(cordon, "taint"), ("Ready", "condition")}
     assert actions(polls[:2]) == [("others", PolicyAction.ALERT)]
     assert ("kubernetes-node", PolicyAction.DRAIN) in actions(polls)
+
+
+def node_polls(folder: Path, *nodes: str) -> list[list[SignalSeen]]:
+    health_source, polls = KubernetesSource(PLACE, str(folder / "node.json")), []
+    for node in nodes:
+        (folder / "node.json").write_text(node, encoding="utf-8-sig")
+        polls.append(list(health_source.poll(0.0)))
+    return polls
+
+
+def test_soft_taint_does_not_drain_but_the_autoscalers_removal_does(tmp_path: Path) -> None:
+    soft, hard = (
+        "DeletionCandidateOfClusterAutoscaler:PreferNoSchedule",
+        "ToBeDeletedByClusterAutoscaler:NoSchedule",
+    )
+    polls = node_polls(tmp_path, node_object(), node_object(soft), node_object(soft, hard), node_object())
+    assert [warnings(poll) for poll in polls] == [set(), set(), {(hard, "taint")}, set()]
+    assert actions(polls) == [("kubernetes-node", PolicyAction.DRAIN)]
+    assert [(item.device, item.detail) for item in polls[3]] == [(hard, "removed")]
+
+
+@pytest.mark.parametrize(
+    ("condition", "warns_when"),
+    [
+        ("Ready", ["False", "Unknown"]),
+        ("AcceleratedHardwareReady", ["False", "Unknown"]),
+        ("GpuHealthy", ["False", "Unknown"]),
+        ("KernelDeadlock", ["True"]),
+        ("NetworkUnavailable", ["True"]),
+        ("ContainerRuntimeUnhealthy", ["True"]),
+        ("GpuNotReady", ["True"]),
+        ("EtcdIsVoter", []),
+    ],
+)
+def test_condition_warns_in_its_own_direction(tmp_path: Path, condition: str, warns_when: list[str]) -> None:
+    states = ("True", "False", "Unknown")
+    polls = node_polls(tmp_path, *(node_object(**{condition: state}) for state in states))
+    assert [state for state, poll in zip(states, polls, strict=True) if warnings(poll)] == warns_when
+    assert {action for _, action in actions(polls)} <= {PolicyAction.ALERT}
+
+
+def test_strict_tls_can_be_turned_off_without_trusting_other_authorities(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_in_python_3_13(create: Any = ssl.create_default_context, **options: Any) -> Any:
+        context = create(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    def poll(address: str, setting: str) -> list[SignalSeen]:
+        (tmp_path / "keepstep.toml").write_text(f'[sources.kubernetes]\nurl = "{address}/node"\n{setting}')
+        options = resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+        return list(health_sources._source("kubernetes", options, PLACE, tmp_path).poll(0.0))
+
+    monkeypatch.setattr(ssl, "create_default_context", as_in_python_3_13)
+    monkeypatch.setattr(health_sources, "KubernetesSource", partial(KubernetesSource, account=tmp_path))
+    old = Authority(tmp_path / "old")  # its certificate has no key usage extension
+    (tmp_path / "token").write_text("a-token")
+    (tmp_path / "ca.crt").write_bytes(old.certificate.read_bytes())
+    with http_server({"/node": node_object(Ready="True")}, old.issue("api")) as address:
+        with pytest.raises(OSError, match="set strict_tls = false"):
+            poll(address, "")
+        assert [item.device for item in poll(address, "strict_tls = false")] == ["Ready"]
+        (tmp_path / "ca.crt").write_bytes(Authority(tmp_path / "other", "other").certificate.read_bytes())
+        with pytest.raises(OSError, match="CERTIFICATE_VERIFY_FAILED"):
+            poll(address, "strict_tls = false")
 
 
 def test_node_is_read_with_the_pods_service_account(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

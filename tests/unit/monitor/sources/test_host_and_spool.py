@@ -80,7 +80,7 @@ def test_reports_are_read_in_order_and_deleted(tmp_path: Path) -> None:
     assert list(health_source.poll(1.0)) == []
 
 
-def test_invalid_files_are_reported_and_deleted_without_blocking(tmp_path: Path) -> None:
+def test_invalid_files_are_reported_and_kept_without_blocking(tmp_path: Path) -> None:
     health_source = SpoolSource(Place("n1"), tmp_path)
     health_source.start()
     secret = tmp_path / "secret"
@@ -94,8 +94,12 @@ def test_invalid_files_are_reported_and_deleted_without_blocking(tmp_path: Path)
     drop(tmp_path, "7", {"kind": "good"})
     found = list(health_source.poll(0.0))
     assert [s.kind for s in found] == ["unreadable"] * 6 + ["good"]
-    assert {s.severity for s in found[:6]} == {"info"}
-    assert secret.exists() and [p.name for p in tmp_path.iterdir()] == ["secret"]
+    assert {s.severity for s in found[:6]} == {"warn"}
+    assert sorted(p.name for p in tmp_path.iterdir()) == [
+        *(f"{n}.json.unreadable" for n in range(1, 7)),
+        "secret",
+    ]
+    assert list(health_source.poll(1.0)) == []
 
 
 def test_health_report_command_writes_to_the_spool_without_a_controller(tmp_path: Path) -> None:

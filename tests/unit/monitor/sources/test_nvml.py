@@ -145,7 +145,7 @@ def test_healthy_gpu_reports_only_info(machine: Machine) -> None:
     for _ in range(2):
         signals = machine.read(gpus=2, **gpu(0, **HEALTHY), **gpu(1, **HEALTHY))
     assert {item.severity for item in signals} == {"info"}
-    assert {item.kind for item in signals} == set(NvmlSource.kinds) - {"xid", "vanished"}
+    assert {item.kind for item in signals} == set(NvmlSource.kinds) - {"xid", "vanished", "missing"}
     assert {(item.device, item.slot) for item in signals} == {
         *(("gpu0", 0), ("gpu0/memory", 0), ("gpu1", 1), ("gpu1/memory", 1))
     }
@@ -310,3 +310,60 @@ def test_missing_driver_or_gpu_is_reported_in_one_line(
     if not has_driver and "Not Found" not in errors:
         pytest.skip("this machine has a driver")
     assert errors.strip() == expected
+
+
+def warnings(signals: list[SignalSeen]) -> set[tuple[str, str]]:
+    return {(item.device, item.kind) for item in signals if item.severity != "info"}
+
+
+def test_only_uncorrectable_row_remaps_warn(machine: Machine) -> None:
+    machine.read(gpus=1, **gpu(0, **HEALTHY, rows_uncorrectable=2))
+    assert (
+        warnings(machine.read(gpus=1, **gpu(0, **HEALTHY, rows_uncorrectable=2, rows_correctable=1))) == set()
+    )
+    risen = machine.read(gpus=1, **gpu(0, **HEALTHY, rows_uncorrectable=3, rows_correctable=1))
+    assert warnings(risen) == {("gpu0", "rows_uncorrectable")}
+
+
+def test_blackwell_link_errors_are_counted(machine: Machine) -> None:
+    fields = {"field208": 4, "field211": 0, "field215": 1}
+    assert readings_of(machine.read(gpus=1, **gpu(0, **fields)), "gpu0") == {
+        "nvlink_errors": ("info", 10.0, None)
+    }
+    for name in fields:
+        fields[name] += 1
+        assert warnings(machine.read(gpus=1, **gpu(0, **fields))) == {("gpu0", "nvlink_errors")}
+
+
+def test_link_whose_counters_disappear_and_return_is_no_increase(machine: Machine) -> None:
+    for links in (2, 1, 2):
+        signals = machine.read(gpus=1, **gpu(0, **HEALTHY, links=links))
+        assert readings_of(signals, "gpu0")["nvlink_errors"] == ("info", 6.0, None)
+
+
+def test_gpu_that_the_driver_no_longer_lists_has_vanished(machine: Machine) -> None:
+    first, second = gpu(0, **HEALTHY, uuid=70), gpu(1, **HEALTHY, uuid=71)
+    machine.read(gpus=2, **first, **second)
+    assert warnings(machine.read(gpus=0, **first, **second)) == set()
+    signals = machine.read(gpus=1, **first)
+    assert warnings(signals) == {("gpu1", "vanished")}
+    assert actions([signals]) == [("device-vanished", PolicyAction.REBUILD)]
+
+
+def test_gpu_that_stops_answering_only_alerts(machine: Machine) -> None:
+    first, second = gpu(0, **HEALTHY), gpu(1, **HEALTHY)
+    polls = [machine.read(gpus=2, **first, **state) for state in (second, {}, second, {}, {}, second)]
+    assert [warnings(poll) for poll in polls] == [*[set()] * 4, {("gpu1", "missing")}, set()]
+    assert readings_of(polls[-1], "gpu1")["missing"] == ("info", 0.0, None)
+    assert actions(polls) == [("others", PolicyAction.ALERT)]
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [(15, {("gpu0", "vanished")}), (999, {("gpu0", "missing")}), (4, set())]
+)
+def test_gpu_that_cannot_be_opened_does_not_stop_the_source(
+    machine: Machine, error: int, expected: set[tuple[str, str]]
+) -> None:
+    signals = machine.read(gpus=2, **gpu(0, open_error=error), **gpu(1, **HEALTHY))
+    assert warnings(signals) == expected
+    assert readings_of(signals, "gpu1")["temperature"][0] == "info"
