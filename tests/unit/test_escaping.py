@@ -107,7 +107,14 @@ def test_bare_links_are_escaped_in_markdown() -> None:
 
 @pytest.mark.parametrize(
     "template",
-    ["{0}", "first line\n{0}\nlast line", "# {0}", "- {0}", "by {0} and {0}.", "| a | b |\n|---|---|\n| {0} | {0} |"],
+    [
+        "{0}",
+        "first line\n{0}\nlast line",
+        "# {0}",
+        "- {0}",
+        "by {0} and {0}.",
+        "| a | b |\n|---|---|\n| {0} | {0} |",
+    ],
 )
 def test_markdown_renders_as_the_typed_text(template: str) -> None:
     parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])

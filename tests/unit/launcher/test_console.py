@@ -33,6 +33,17 @@ def test_lines_go_to_the_right_stream_in_order(tmp_path: Path) -> None:
     assert (tmp_path / "err").read_text() == "keepstep: error: bad\nits stderr\n"
 
 
+def test_messages_are_escaped_but_the_scripts_output_is_not(tmp_path: Path) -> None:
+    with opened(tmp_path / "out") as out:
+        terminal = Terminal(out=out, err=out)
+        terminal.log_line("queued: echo \x1b[31m[/bold]\rjob ended\njob ended")
+        terminal.line("\x1b[31mred")
+        terminal.close()
+    assert (tmp_path / "out").read_text() == (
+        "keepstep: queued: echo \\x1b[31m[/bold]\\rjob ended\nkeepstep: | job ended\n\x1b[31mred\n"
+    )
+
+
 def test_log_warnings_are_printed_until_close(tmp_path: Path) -> None:
     log = logging.getLogger("keepstep.agent.of_a_test")
     with opened(tmp_path / "out") as out, opened(tmp_path / "err") as err:

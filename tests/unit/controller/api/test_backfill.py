@@ -79,3 +79,18 @@ def test_accepted_request_is_already_in_the_ledger(tmp_path: Path) -> None:
         await job.request("POST", "/api/stop", body=b'{"hard": true}')
 
     run_scenario(tmp_path, machine, scenario)
+
+
+def test_text_in_any_script_or_encoding_is_accepted_and_served(tmp_path: Path) -> None:
+    latin_1_name = "caf\udce9.py"
+    incident = act.Persist(kind="incident", body={"number": 1, "reason": latin_1_name})
+    machine = RejectingMachine({evt.StopRequested: END, BackfillAdded: [incident]})
+
+    async def scenario(job: Job, running: asyncio.Task[int]) -> None:
+        body = {"command": ["python", latin_1_name], "directory": "/実験\u3000一"}
+        assert (await job.request("POST", "/api/fill", body=json.dumps(body).encode()))[0] == 202
+        status, served = await job.request("GET", "/api/status")
+        assert status == 200 and served["incident"]["reason"] == latin_1_name
+        await job.request("POST", "/api/stop", body=b'{"hard": true}')
+
+    run_scenario(tmp_path, machine, scenario)
