@@ -15,6 +15,7 @@ _CONTROL = re.compile(
 
 # Sequences that set colours, and those with which progress bars move the cursor and erase lines.
 _COLOUR_OR_CURSOR = re.compile(r"(\x1b\[[0-9;:]*m)|\x1b\[[0-9;?]*[A-HJKhl]")
+_RESET = "\x1b[0m"
 
 _MARKDOWN = re.compile(
     r"""
@@ -61,15 +62,16 @@ def for_log(message: str) -> list[str]:
     return [first, *(f"| {line}".rstrip() for line in rest)]
 
 
-def for_replay(line: str) -> str:
-    """Return a recorded line of a script's output, to be printed among other lines.
+def for_script_output(line: str) -> str:
+    """Return a line of a script's output, to be printed among other lines.
 
     Colours are kept and end with the line. Cursor movements are removed, and other control characters are
     made visible.
     """
     parts = _COLOUR_OR_CURSOR.split(line)
     parts[::2] = [for_terminal(text, keep="\t") for text in parts[::2]]
-    return "".join(filter(None, parts)) + ("\x1b[0m" if any(parts[1::2]) else "")
+    colours = [_RESET, *filter(None, parts[1::2])]
+    return "".join(filter(None, parts)) + ("" if colours[-1] == _RESET else _RESET)
 
 
 def for_markdown(text: str) -> str:

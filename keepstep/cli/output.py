@@ -7,7 +7,7 @@ from typing import Any
 
 import typer
 
-from keepstep.escaping import for_log, for_replay, for_terminal
+from keepstep.escaping import for_log, for_script_output, for_terminal
 
 
 def echo(*lines: object, err: bool = False) -> None:
@@ -31,7 +31,7 @@ def echo_json(value: Any, *, indent: int | None = 2) -> None:
 
 def echo_script_output(line: str) -> None:
     """Print a recorded line of a script's output, with its colours if stdout is a terminal."""
-    typer.echo(for_replay(line))
+    typer.echo(for_script_output(line))
 
 
 def warn(message: str) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from markdown_it import MarkdownIt
 
-from keepstep.escaping import for_log, for_markdown, for_replay, for_terminal, has_controls
+from keepstep.escaping import for_log, for_markdown, for_script_output, for_terminal, has_controls
 
 ORDINARY = [
     "ECC [gpu3] at 0000:cd:00.0",
@@ -80,8 +80,8 @@ def test_further_lines_of_a_message_are_marked() -> None:
         ("\x1b\x1b[Kc", r"\x1bc"),
     ],
 )
-def test_replayed_output_keeps_only_its_colours(line: str, shown: str) -> None:
-    assert for_replay(line) == shown
+def test_script_output_keeps_only_its_colours(line: str, shown: str) -> None:
+    assert for_script_output(line) == for_script_output(shown) == shown
 
 
 @pytest.mark.parametrize(

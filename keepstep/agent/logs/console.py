@@ -22,7 +22,7 @@ from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce
 from keepstep.core.state.launch import WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
-from keepstep.escaping import for_terminal
+from keepstep.escaping import for_script_output
 from keepstep.wire.messages import JobSpec
 
 POLL_INTERVAL_S = 0.2
@@ -294,7 +294,7 @@ class Console:
 def readable(line: bytes) -> str:
     """Decode a line for display, keeping colours and a progress bar's last state, and escaping control bytes."""
     drawn = line.rstrip(b"\r").rpartition(b"\r")[2]
-    return for_terminal(drawn.decode("utf-8", "backslashreplace"), keep="\t\x1b")
+    return for_script_output(drawn.decode("utf-8", "backslashreplace"))
 
 
 class ConsoleRouter:

@@ -60,7 +60,7 @@ def prove(
     stop: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
     spares: Annotated[int, typer.Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
-    limit: Annotated[float | None, typer.Option(min=1.0, metavar="SECONDS", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]", show_default=False)] = None,
+    limit: Annotated[float | None, typer.Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]", show_default=False)] = None,
     keep: Annotated[Path | None, typer.Option(metavar="DIR", help="Keep the three run directories in this directory.", show_default=False)] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
     module: Annotated[bool, typer.Option("-m", "--module", help="Run SCRIPT as a Python module, like python -m.", show_default=False)] = False,

@@ -14,6 +14,7 @@ from keepstep.core.events import BackfillAdded, BackfillEnded, BackfillRemoved
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.backfill import MAX_QUEUED, BackfillJob, BackfillStage
 from keepstep.core.state.job_state import JobState
+from keepstep.escaping import for_terminal
 
 
 def backfill_rejection(state: JobState, event: BackfillAdded | BackfillRemoved) -> str | None:
@@ -45,7 +46,7 @@ def backfill_added(state: JobState, event: BackfillAdded) -> None:
         by=event.by,
     )
     _persist(state, job)
-    state.log(f"backfill job {job.number} is queued: {' '.join(job.command)[:200]}")
+    state.log(f"backfill job {job.number} is queued: {for_terminal(' '.join(job.command)[:200])}")
 
 
 def backfill_removed(state: JobState, event: BackfillRemoved, now_s: float) -> None:

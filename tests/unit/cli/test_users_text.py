@@ -14,7 +14,7 @@ from keepstep.cli.main import run
 from keepstep.client import job as client
 from keepstep.controller.health import HealthMonitor
 from keepstep.core.actions import Persist
-from keepstep.core.events import AgentJoined, SignalSeen, WorkerExited
+from keepstep.core.events import BackfillAdded, SignalSeen
 from keepstep.core.policy.rules import Policy
 from keepstep.escaping import has_controls
 from keepstep.ledger.store import Ledger
@@ -34,15 +34,15 @@ def wide_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def run_dir(tmp_path: Path) -> str:
-    """A run with one incident, whose reason is `TYPED`."""
+    """A run with one incident, whose reason includes `TYPED`."""
     job = training(world_size=2, spares=1)
-    job.send(AgentJoined(node="b", slots=1, labels={"rack": TYPED}), WorkerExited(worker=1, status=-9))
-    job.wait(1.0)
+    job.die(1)
+    job.advance_time(1.0)
     with Ledger(tmp_path / "ledger.sqlite") as ledger:
         for action in job.past:
             if isinstance(action, Persist):
-                changes = {"reason": TYPED} if action.kind == "incident" else {}
-                ledger.append(action.kind, {**action.body, **changes})
+                body = json.dumps(action.body).replace("was killed", json.dumps(TYPED)[1:-1])
+                ledger.append(action.kind, json.loads(body))
     return str(tmp_path)
 
 
@@ -76,7 +76,7 @@ def test_bundle_redacts_a_secret_before_escaping_it(
     monkeypatch.setenv("SITE_SECRET", "\u202e\nforged")
     output_of(capsys, "incidents", "bundle", "1", "--run", run_dir, "--out", f"{run_dir}/out.tar.gz")
     with tarfile.open(f"{run_dir}/out.tar.gz") as archive:
-        summary = archive.extractfile("incident-1/summary.txt").read().decode()
+        summary = archive.extractfile("incident-1/README.txt").read().decode()
     assert r"\x07\x9b***" in summary and "forged" not in summary
 
 
@@ -90,6 +90,12 @@ def test_backfill_command(
     monkeypatch.setenv("COLUMNS", "70")
     serve(monkeypatch, {"fill": [{**queued, "command": ["Z" * 200]}]})
     assert output_of(capsys, "fill", "list", "--run", run_dir).count("Z") == 200, "no word is cut off"
+
+
+def test_backfill_command_in_the_log() -> None:
+    job = training(world_size=2, spares=1)
+    job.send(BackfillAdded(command=("echo", TYPED), directory=""))
+    assert f"is queued: echo {SHOWN}" in job.log_text()
 
 
 def test_health_reading(
@@ -106,7 +112,7 @@ def test_health_reading(
 
 def test_cause_of_a_simulated_failure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trace = tmp_path / "trace.csv"
-    trace.write_text(f"time_h,cause\n1,{MARKUP} \x1b[31m\n", encoding="utf-8")
+    trace.write_text(f"time_h,kind,cause\n1,process,{MARKUP} \x1b[31m\n", encoding="utf-8")
     assert rf"{MARKUP} \x1b[31m" in output_of(capsys, "simulate", str(trace), "--gpus", "16")
 
 
@@ -130,7 +136,7 @@ def test_recorded_output_of_a_script(run_dir: str, capsys: pytest.CaptureFixture
     assert rf"] {MARKUP}\x1b]0;t\x07\x9b\u202e" + "\n" in output_of(capsys, "logs", run_dir)
 
 
-@pytest.mark.parametrize("command", ["status", "simulate", "run", "policy check"])
+@pytest.mark.parametrize("command", ["status", "simulate --gpus 16", "run", "policy check"])
 def test_path_in_an_error_message(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     output = output_of(capsys, *command.split(), "no\x1b[2J\nforged", code=2)
     assert r"no\x1b[2J\nforged" in output and output.count("\n") == 1

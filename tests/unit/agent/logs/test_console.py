@@ -126,6 +126,7 @@ def test_excess_backlog_is_skipped_with_a_notice(screen: Screen, monkeypatch: py
         (b"\xff\xfe\x00tab\tstays", "\\xff\\xfe\\x00tab\tstays"),
         (b"10%\r50%\r100%", "100%"),
         ("déjà \x1b[31mred\x1b[0m".encode(), "déjà \x1b[31mred\x1b[0m"),
+        (b"\x1b]0;title\x07 50%\x1b[A", r"\x1b]0;title\x07 50%"),
     ],
 )
 def test_arbitrary_bytes_are_rendered_as_one_line(line: bytes, text: str) -> None:
