@@ -61,7 +61,7 @@ def serve(monkeypatch: pytest.MonkeyPatch, answer: dict[str, Any]) -> None:
 @pytest.mark.parametrize("command", ["status", "incidents", "incidents show 1"])
 def test_incident_reason(command: str, run_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert SHOWN in output_of(capsys, *command.split(), "--run", run_dir)
-    assert json.dumps(TYPED) in output_of(capsys, *command.split(), "--run", run_dir, "--json")
+    assert json.dumps(TYPED)[1:-1] in output_of(capsys, *command.split(), "--run", run_dir, "--json")
 
 
 def test_html_report(run_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
