@@ -23,7 +23,7 @@ from prometheus_client.core import Metric
 from keepstep.agent.metrics import NodeMetrics
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.cli.main import COMMAND_GROUPS, command_of
-from keepstep.config.settings import ALL_COMMANDS, Flag, Group, Setting
+from keepstep.config.settings import ALL_COMMANDS, SETTINGS, Flag, Group, Setting
 from keepstep.controller.metrics import EventCounters, JobMetrics
 from keepstep.core.events import AgentJoined, Ticked
 from keepstep.core.job.machine import JobConfig, JobMachine
@@ -88,7 +88,7 @@ def settings() -> str:
 
 def setting_row(flag: Flag) -> tuple[str, str, str]:
     names = code(f"{flag.short + ', ' if flag.short else ''}--{flag.name} {flag.metavar}".rstrip())
-    if isinstance(flag, Setting):
+    if isinstance(flag, Setting) and flag in SETTINGS:
         names += f"<br>`{flag.variable}`"
     description = escape(flag.description)
     if set(flag.commands) != set(ALL_COMMANDS):

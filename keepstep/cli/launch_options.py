@@ -9,13 +9,13 @@ from typer.core import TyperCommand, TyperOption
 from keepstep.config.settings import (
     ALL_COMMANDS,
     ARGUMENTS_ONLY,
-    DEFAULT_FILE,
     JOB_COMMANDS,
     RUN_ONLY,
     SETTINGS,
     Flag,
     Group,
 )
+from keepstep.config.settings_file import DEFAULT_FILE
 from keepstep.config.torchrun_flags import WITHOUT_EFFECT
 
 _HIDDEN_TORCHRUN_VALUES = (*WITHOUT_EFFECT, "master_addr", "master_port", "local_addr", "role")
@@ -96,7 +96,8 @@ _ALIASES = {("controller", "log-dir"): ["--run"]}
 
 _EPILOG = (
     "Most options can also be set in the environment (--token-file as KEEPSTEP_TOKEN_FILE) or in the [run] "
-    f"table of {DEFAULT_FILE} (as token_file). A flag overrides the environment, which overrides the file."
+    f"table of {DEFAULT_FILE} (as token_file). A flag overrides the environment, which overrides the file. "
+    "A DURATION is a number of seconds, or has units, such as 10min or 1h30min."
 )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import importlib
 import io
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -20,6 +21,8 @@ from typer.core import TyperGroup
 from typer.main import get_command as build_command
 
 from keepstep import __version__
+from keepstep.cli.numeric_options import use_shared_parsers
+from keepstep.cli.output import echo, echo_document, warn, warn_with_details
 from keepstep.errors import InvariantError, KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_INTERNAL, EXIT_INTERRUPTED, EXIT_USAGE
 
@@ -64,6 +67,7 @@ def command_of(name: str) -> Any:
     command.name = name
     for one in (command, *getattr(command, "commands", {}).values()):
         one.short_help = (one.help or "").partition("\n")[0]  # otherwise Typer truncates it to fit the line
+        use_shared_parsers(one)
     return command
 
 
@@ -78,7 +82,7 @@ def _show_version(asked: bool) -> None:
     if asked:
         from keepstep.wire.messages import PROTOCOL_VERSION
 
-        typer.echo(f"keepstep {__version__} (protocol {PROTOCOL_VERSION})")
+        echo(f"keepstep {__version__} (protocol {PROTOCOL_VERSION})")
         raise typer.Exit
 
 
@@ -92,6 +96,10 @@ def _root(
 
     Run `keepstep COMMAND --help` for the options of a command.
     """
+    from keepstep.config.variables import variable_warnings
+
+    for warning in variable_warnings(os.environ):
+        warn(f"warning: {warning}")
 
 
 def main() -> NoReturn:
@@ -112,9 +120,11 @@ def run(arguments: Sequence[str]) -> int:
     except UsageError as error:
         return _fail(str(error), EXIT_USAGE)
     except InvariantError as error:
-        return _fail(f"this is a bug in Keepstep, please report it: {error}", EXIT_INTERNAL)
+        warn_with_details(f"this is a bug in Keepstep, please report it: {error}")
+        return EXIT_INTERNAL
     except KeepstepError as error:
-        return _fail(str(error), EXIT_FAILED)
+        warn_with_details(str(error))  # may quote a job's output
+        return EXIT_FAILED
     except (KeyboardInterrupt, typer.Abort):
         return _fail("interrupted", EXIT_INTERRUPTED)
     except PermissionError as error:
@@ -129,7 +139,7 @@ def run(arguments: Sequence[str]) -> int:
             raise
         text = str(error.format_message())
         if text.startswith("Usage:"):  # a subcommand is missing, so the message is the help page
-            print(text, file=sys.stderr)
+            echo_document(text, err=True)
             return EXIT_USAGE
         asked = getattr(error, "ctx", None)
         more = f": see {asked.command_path} --help" if asked is not None else ""
@@ -137,7 +147,7 @@ def run(arguments: Sequence[str]) -> int:
 
 
 def _fail(message: str, code: int) -> int:
-    print(f"keepstep: {message}", file=sys.stderr)
+    warn(message)
     return code
 
 

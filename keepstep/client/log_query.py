@@ -11,16 +11,16 @@ from keepstep.agent.logs.reader import Query, read_roles, workers_with_logs
 from keepstep.client.job import Job, RemoteJob, Warn, status_of
 from keepstep.client.logs import Stream, from_files, from_node, nodes_in_ledger, saved_tails
 from keepstep.errors import UsageError
+from keepstep.inputs.quantities import duration_s
 from keepstep.ledger.rundir import RunDirectory
 
 MAX_NODES_NAMED = 16
-_UNITS = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
 def parse_since(text: str, now_s: float) -> int:
     """Parse --since into Unix time in nanoseconds. Raises UsageError."""
-    if job := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
-        return int((now_s - float(job[1]) * _UNITS[job[2]]) * 1e9)
+    if text.rstrip()[-1:].isalpha() and not re.search(r"[:-]|^\d{8}T", text):  # not a date that ends in Z
+        return int(max(0.0, now_s - duration_s(text.removesuffix(" ago"), "--since")) * 1e9)
     try:
         if re.fullmatch(r"\d\d:\d\d(:\d\d)?", text):
             today = datetime.datetime.fromtimestamp(now_s).date().isoformat()

@@ -15,6 +15,8 @@ from typing import Any
 
 from keepstep.config.addresses import Endpoint, parse_join
 from keepstep.errors import UsageError
+from keepstep.inputs.files import decode, read_bytes, read_limited, wide_encoding
+from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.wire.tls import TlsFiles, check_files
 
 TOKEN_VARIABLE = "KEEPSTEP_JOB_TOKEN"
@@ -55,7 +57,7 @@ def read_secret(path: Path, what: str) -> str:
     """Read a small file that only its owner can read. Raises UsageError, which calls the file `what`."""
     try:
         # Check and read through one descriptor, so that the file cannot be swapped in between.
-        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), encoding="utf-8") as file:
+        with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
             info = os.fstat(file.fileno())
             if not stat.S_ISREG(info.st_mode):
                 raise UsageError(f"{what} {path} is not a regular file")
@@ -64,12 +66,10 @@ def read_secret(path: Path, what: str) -> str:
                 raise UsageError(f"{what} {path} can be read by others (mode {mode:03o}): chmod 600 {path}")
             if info.st_uid not in (os.geteuid(), 0):
                 raise UsageError(f"{what} {path} belongs to another user (UID {info.st_uid})")
-            text = file.read(MAX_TOKEN_LENGTH + 3)
+            content = read_limited(file, f"{what} {path}", MAX_PEM_BYTES)
     except OSError as error:
         raise UsageError(f"{what} {path} cannot be read: {error.strerror}") from None
-    except UnicodeDecodeError:
-        raise UsageError(f"{what} {path} is not a text file") from None
-    return text
+    return decode(content, f"{what} {path}")
 
 
 def check_token(text: str, source: str) -> str:
@@ -149,5 +149,15 @@ def resolve_tls(settings: Mapping[str, Any]) -> TlsFiles | None:
     # Workers may run in another directory.
     cert, key, ca = (str(Path(settings[name]).absolute()) for name in names)
     files = TlsFiles(cert=cert, key=key, ca=ca)
+    for path in (cert, key, ca):
+        _check_pem(path)
     check_files(files)
     return files
+
+
+def _check_pem(path: str) -> None:
+    """Refuse a file that OpenSSL would read without end or misreport. `check_files` reports the rest."""
+    if os.access(path, os.R_OK) and not os.path.isdir(path):
+        encoding = wide_encoding(read_bytes(path, limit_bytes=MAX_PEM_BYTES))
+        if encoding is not None:
+            raise UsageError(f"{path} is in {encoding[:6].upper()}: save the file as UTF-8")

@@ -5,7 +5,6 @@ It complements the ledger, which records only what has happened. It contains no 
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +14,10 @@ from keepstep.agent.control.failover import ENTRIES_FILE, FAILOVER_STATE_FILE
 from keepstep.config.policy_file import write_policy
 from keepstep.core.failover.election import Quorum
 from keepstep.core.policy.rules import Policy
-from keepstep.errors import UsageError, in_short
+from keepstep.errors import UsageError
+from keepstep.inputs.documents import parse_json
+from keepstep.inputs.files import read_text
+from keepstep.inputs.limits import MAX_FAILOVER_STATE_BYTES
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
@@ -60,7 +62,8 @@ def build_failover_state(
 def read_failover_state(folder: Path) -> FailoverState:
     """Read the failover state that this node's agent wrote. Raises UsageError."""
     try:
-        raw = json.loads((folder / FAILOVER_STATE_FILE).read_text())
+        text = read_text(folder / FAILOVER_STATE_FILE, limit_bytes=MAX_FAILOVER_STATE_BYTES)
+        raw = parse_json(text, FAILOVER_STATE_FILE)
         kit = raw["kit"]
         spec = stored_job_spec(kit["spec"])
         if not isinstance(spec, JobSpec):
@@ -76,5 +79,5 @@ def read_failover_state(folder: Path) -> FailoverState:
             gone_since_s=float(raw["gone_since_s"]),
             entries=folder / ENTRIES_FILE,
         )
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise UsageError(f"{folder} has no usable failover state: {in_short(error)}") from None
+    except (UsageError, ValueError, KeyError, TypeError) as error:
+        raise UsageError(f"{folder} has no usable failover state: {error}") from None

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from keepstep.config.parsers import SOURCES
-from keepstep.config.settings import CONFIG_VARIABLE, DEFAULT_FILE
 from keepstep.errors import UsageError
+from keepstep.inputs.messages import closest, shortened
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,15 +68,10 @@ VALIDATORS: Mapping[str, Mapping[str, Callable[[Any], str | None]]] = {
 assert set(VALIDATORS) == set(SOURCES)
 
 
-def resolve_sources(
-    settings: Mapping[str, Any],
-    given: Mapping[str, str | None],
-    environ: Mapping[str, str],
-    directory: Path,
-) -> SourceOptions:
-    """Resolve and validate the source options. Raises UsageError."""
+def resolve_sources(settings: Mapping[str, Any]) -> SourceOptions:
+    """Validate the source options among the resolved settings. Raises UsageError."""
     named: tuple[str, ...] = settings["sources"]
-    table = _table(given.get("config") or environ.get(CONFIG_VARIABLE), directory)
+    table = _validated(settings["file"].sources, settings["file"].path)
     if named == ("none",):
         return SourceOptions((), settings=table)
     if named == ("auto",):
@@ -85,22 +79,30 @@ def resolve_sources(
     return SourceOptions(named, asked=True, settings=table)
 
 
-def _table(named: str | None, directory: Path) -> dict[str, dict[str, Any]]:
-    path = Path(named) if named else directory / DEFAULT_FILE
-    try:
-        content = tomllib.loads(path.read_text(encoding="utf-8")).get("sources", {})
-    except (OSError, ValueError):
-        return {}  # already reported by settings.resolve
+def _validated(content: Any, path: Path) -> dict[str, dict[str, Any]]:
     if not isinstance(content, dict):
         raise UsageError(f"{path}: sources must be a table")
     for source, table in content.items():
         if source not in VALIDATORS:
-            raise UsageError(f"{path}: unknown source {source[:40]} in [sources]: {', '.join(SOURCES)}")
+            raise UsageError(f"{path}: unknown source {shortened(source)} in [sources]: {', '.join(SOURCES)}")
         if not isinstance(table, dict):
             raise UsageError(f"{path}: sources.{source} must be a table")
         for key, value in table.items():
             if key not in VALIDATORS[source]:
-                raise UsageError(f"{path}: unknown setting {key[:40]} in [sources.{source}]")
+                hint = _hint(key, source)
+                raise UsageError(f"{path}: unknown setting {shortened(key)} in [sources.{source}]{hint}")
             if (wrong := VALIDATORS[source][key](value)) is not None:
                 raise UsageError(f"{path}: {key} in [sources.{source}] {wrong}")
     return content
+
+
+def tables_with(key: str) -> str:
+    """Return the `[sources.NAME]` tables that may have this key, as text; empty if there is none."""
+    return " or ".join(f"[sources.{source}]" for source, known in VALIDATORS.items() if key in known)
+
+
+def _hint(key: str, source: str) -> str:
+    if tables := tables_with(key):
+        return f": it is a setting of {tables}"
+    similar = closest(key, VALIDATORS[source])
+    return f": did you mean {similar}?" if similar else ""

@@ -171,7 +171,7 @@ def resolve_run_options(
         raise missing_token_error("a job on several nodes" if nnodes > 1 else f"a listener on {bind.host}")
     node = None
     if not controller_only:
-        sources = resolve_sources(settings, given, environ, directory)
+        sources = resolve_sources(settings)
         node = _node(settings, given, trust, sources, alone=endpoint is None, node_rank=known_rank)
     # torchrun accepts any text as an id, while a job's name is part of file names.
     rdzv_id = re.sub(r"^\.|[^A-Za-z0-9_.-]", "-", (given.get("rdzv_id") or "")[-64:])
@@ -316,7 +316,7 @@ def resolve_agent_options(
     if not given.get("join"):
         raise UsageError("--join is required: keepstep agent --join HOST:PORT [OPTIONS]")
     endpoint, trust = resolve_controller(given, settings, environ)
-    sources = resolve_sources(settings, given, environ, directory)
+    sources = resolve_sources(settings)
     host = short_host()
     labels = {"host": host, **({"keepstep": "spare"} if settings["spare_node"] else {}), **settings["labels"]}
     node = NodeOptions(

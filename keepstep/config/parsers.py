@@ -1,8 +1,12 @@
-"""Parsers for setting values. Each takes text and raises ValueError with what it expected."""
+"""Parsers for setting values. Each takes text and raises ValueError with what it expected.
+
+Numbers are parsed by `keepstep.inputs.quantities`, without a name: the caller knows where the text came from.
+"""
 
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -10,12 +14,13 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from keepstep.config.addresses import Endpoint, parse_endpoint
-from keepstep.config.units import duration_s
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
-from keepstep.errors import UsageError
+from keepstep.inputs import quantities
+from keepstep.inputs.messages import quoted
 from keepstep.wire.shared_memory import MAX_RECORD_BYTES
 
 MAX_RANKS = 4096
+MAX_DURATION_S = 1e9
 _NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
 
 # Health sources (keepstep.monitor), in the order of docs/reference/signals.md.
@@ -26,52 +31,32 @@ Parse = Callable[[str], Any]
 
 def integer(least: int, most: int = 1_000_000) -> Parse:
     """Return a parser for an integer between `least` and `most`."""
-
-    def parse(text: str) -> int:
-        try:
-            number = int(text)
-        except ValueError:
-            raise ValueError(f"must be a whole number, not {text!r}") from None
-        if number < least:
-            raise ValueError(f"must be {least} or more, not {number}")
-        if number > most:
-            raise ValueError(f"must be {most} or less, not {number}")
-        return number
-
-    return parse
-
-
-def seconds(text: str) -> float:
-    """Parse a non-negative number of seconds."""
-    try:
-        number = float(text)
-    except ValueError:
-        raise ValueError(f"must be a number of seconds, not {text!r}") from None
-    if not 0 <= number < 1e9:
-        raise ValueError(f"must be 0 or more seconds, not {text}")
-    return number
+    return lambda text: quantities.count(text, "", least=least, most=most)
 
 
 def duration(text: str) -> float:
-    """Parse seconds, or a duration with units such as 10min."""
-    try:
-        return seconds(str(duration_s(text, "")) if text.strip()[-1:].isalpha() else text)
-    except (UsageError, ValueError):
-        raise ValueError(f"must be a duration such as 90, 90s or 10min, not {text!r}") from None
+    """Parse a duration into seconds. A number without a unit is in seconds."""
+    value_s = quantities.duration_s(text, "", bare_unit_s=1.0)
+    if value_s >= MAX_DURATION_S:
+        raise ValueError(f"must be less than {MAX_DURATION_S:,.0f} seconds, not {quoted(text)}")
+    return value_s
 
 
 def timeouts(text: str) -> dict[str, float]:
     """Parse a list such as members=30min,vote=300 into seconds by name."""
     found: dict[str, float] = {}
-    for part in filter(None, (part.strip() for part in text.split(","))):
+    # A comma that is followed by a digit is part of a duration, as in 1,800s.
+    for part in filter(None, (part.strip() for part in re.split(r",(?! ?\d)", text))):
         name, equals, value = (piece.strip() for piece in part.partition("="))
         if not equals or name not in RULES:
-            raise ValueError(f"must be NAME=DURATION pairs with names from {', '.join(RULES)}, not {part!r}")
+            raise ValueError(
+                f"must be NAME=DURATION pairs with names from {', '.join(RULES)}, not {quoted(part)}"
+            )
         if name in found:
             raise ValueError(f"lists {name} twice")
         found[name] = duration(value)
         if not 0 < found[name] <= MAX_TIMEOUT_S:
-            raise ValueError(f"must be above 0 and at most {MAX_TIMEOUT_S:.0f} seconds, not {part!r}")
+            raise ValueError(f"must be above 0 and at most {MAX_TIMEOUT_S:.0f} seconds, not {quoted(part)}")
     return found
 
 
@@ -79,28 +64,22 @@ def one_of(*choices: str) -> Parse:
     """Return a parser that accepts only these choices."""
 
     def parse(text: str) -> str:
-        if text not in choices:
-            raise ValueError(f"must be {' or '.join(choices)}, not {text!r}")
-        return text
+        if text.strip() not in choices:
+            raise ValueError(f"must be {' or '.join(choices)}, not {quoted(text)}")
+        return text.strip()
 
     return parse
 
 
 def size(text: str) -> int:
-    """Parse a byte count with an optional unit: KiB, MiB or GiB (or K, M, G)."""
-    units = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30}
-    digits = text.strip().lower().removesuffix("b").removesuffix("i").strip()
-    unit = digits[-1:] if digits[-1:].isalpha() else ""
-    number = digits.removesuffix(unit).strip()
-    if unit not in units or not number.isdecimal():
-        raise ValueError(f"must be a size such as 4MiB, not {text!r}")
-    return int(number) * units[unit]
+    """Parse a byte count with an optional unit."""
+    return quantities.size_bytes(text, "")
 
 
 def partition(text: str) -> str:
     """Parse the name of a Slurm partition."""
     if not text or not all(c.isalnum() or c in "-_." for c in text) or text.startswith("-"):
-        raise ValueError(f"must be the name of a partition, not {text!r}")
+        raise ValueError(f"must be the name of a partition, not {quoted(text)}")
     return text
 
 
@@ -109,7 +88,9 @@ def modules(text: str) -> str:
     names = [name.strip() for name in text.split(",") if name.strip()]
     for name in names:
         if not all(part.isidentifier() for part in name.split(".")):
-            raise ValueError(f"must be names of Python modules, such as torch,transformers, not {name!r}")
+            raise ValueError(
+                f"must be names of Python modules, such as torch,transformers, not {quoted(name)}"
+            )
     return ",".join(names)
 
 
@@ -117,7 +98,7 @@ def signal_name(text: str) -> signal.Signals:
     """Parse the name of a catchable signal, with or without SIG."""
     name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
     if name not in ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2"):
-        raise ValueError(f"must be TERM, INT, HUP, QUIT, USR1 or USR2, not {text!r}")
+        raise ValueError(f"must be TERM, INT, HUP, QUIT, USR1 or USR2, not {quoted(text)}")
     return signal.Signals[name]
 
 
@@ -127,7 +108,7 @@ def signal_names(text: str) -> tuple[signal.Signals, ...]:
     for part in text.split(","):
         name = "SIG" + part.strip().upper().removeprefix("SIG")
         if name not in signal.Signals.__members__ or name[3:] in _NOT_FORWARDED:
-            raise ValueError(f"must be signals such as SIGTERM,SIGUSR1, not {part!r}")
+            raise ValueError(f"must be signals such as SIGTERM,SIGUSR1, not {quoted(part)}")
         found.append(signal.Signals[name])
     return tuple(found)
 
@@ -165,7 +146,7 @@ def streams(text: str) -> str:
             or (colon and not slot.isdecimal())
             or (not colon and len(parts) > 1)
         ):
-            raise ValueError(f"must be 0, 1, 2 or 3, or pairs such as 0:1,1:3, not {text!r}")
+            raise ValueError(f"must be 0, 1, 2 or 3, or pairs such as 0:1,1:3, not {quoted(text)}")
     return text
 
 
@@ -191,7 +172,7 @@ def labels(text: str) -> dict[str, str]:
         key, equals, value = (piece.strip() for piece in part.partition("="))
         plain = all(c.isascii() and (c.isalnum() or c in "-_.") for c in key + value)
         if not equals or not key or not value or not plain or max(len(key), len(value)) > 64:
-            raise ValueError(f"must be KEY=VALUE pairs such as rack=r1,zone=a, not {part!r}")
+            raise ValueError(f"must be KEY=VALUE pairs such as rack=r1,zone=a, not {quoted(part)}")
         if found.setdefault(key, value) != value:
             raise ValueError(f"lists {key} twice")
     return found
@@ -214,17 +195,17 @@ def yes_or_no(text: str) -> bool:
         "no": False,
         "off": False,
     }
-    if text.lower() not in words:
-        raise ValueError(f"must be yes or no, not {text!r}")
-    return words[text.lower()]
+    if text.strip().lower() not in words:
+        raise ValueError(f"must be yes or no, not {quoted(text)}")
+    return words[text.strip().lower()]
 
 
 def job_name(text: str) -> str:
     """Parse a job name. It must be short and simple, because it is used in file names under /dev/shm."""
     if not text or len(text) > 64 or not all(c.isascii() and (c.isalnum() or c in "-_.") for c in text):
-        raise ValueError(f"must be 1 to 64 letters, digits, - _ or ., not {text!r}")
+        raise ValueError(f"must be 1 to 64 letters, digits, - _ or ., not {quoted(text)}")
     if text.startswith("."):
-        raise ValueError(f"must not begin with a dot: {text!r}")
+        raise ValueError(f"must not begin with a dot: {quoted(text)}")
     return text
 
 
@@ -232,7 +213,7 @@ def address(text: str) -> str:
     """Parse an address or host name of this machine."""
     bare = text.strip().removeprefix("[").removesuffix("]")
     if not bare or any(c.isspace() or c in "/,[]" for c in bare):
-        raise ValueError(f"must be an address of this machine, not {text!r}")
+        raise ValueError(f"must be an address of this machine, not {quoted(text)}")
     return bare
 
 
@@ -240,7 +221,7 @@ def web_address(text: str) -> str:
     """Parse a webhook URL."""
     parts = urlsplit(text)
     if parts.scheme not in ("http", "https") or not parts.hostname or any(c.isspace() for c in text):
-        raise ValueError(f"must be an http:// or https:// address, not {text!r}")
+        raise ValueError(f"must be an http:// or https:// address, not {quoted(text)}")
     if parts.username is not None or parts.password is not None:
         raise ValueError("must not contain a user name or password: use --webhook-secret-file")
     return text
@@ -251,9 +232,9 @@ def sources(text: str) -> tuple[str, ...]:
     names = tuple(filter(None, (part.strip() for part in text.split(","))))
     for name in names:
         if name not in (*SOURCES, "auto", "none"):
-            raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {name[:40]!r}")
+            raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {quoted(name)}")
     if not names or (len(names) > 1 and {"auto", "none"} & set(names)):
-        raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {text!r}")
+        raise ValueError(f"must be auto, none, or some of {','.join(SOURCES)}, not {quoted(text)}")
     return names
 
 
@@ -261,4 +242,7 @@ def folder(text: str) -> Path:
     """Parse a non-empty path."""
     if not text.strip():
         raise ValueError("must name a directory")
-    return Path(text).expanduser()
+    try:
+        return Path(text).expanduser()
+    except RuntimeError:
+        raise ValueError(f"begins with the home directory of an unknown user: {quoted(text)}") from None

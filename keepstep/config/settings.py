@@ -8,7 +8,6 @@ overrides the file, which overrides the default.
 from __future__ import annotations
 
 import signal
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -17,10 +16,10 @@ from typing import Any
 
 from keepstep.config import parsers
 from keepstep.config.parsers import MAX_RANKS, SOURCES
+from keepstep.config.settings_file import read_settings_file
 from keepstep.core.timeouts import DRAIN
-from keepstep.errors import UsageError, in_short
+from keepstep.errors import UsageError
 
-DEFAULT_FILE = "keepstep.toml"
 CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)  # always handled
 DEFAULT_SIGNALS = (*STOP_SIGNALS, signal.SIGUSR1, signal.SIGUSR2)
@@ -87,6 +86,7 @@ class Setting(Flag):
 
     Attributes:
         parse: Converts text to the value. Raises ValueError.
+        is_list: Whether the text is comma-separated, so that the file may give an array or a table instead.
         unset_value: The value when the setting is omitted and has no `default_text`.
         torchrun: Whether torchrun's PET_ variable is read when the KEEPSTEP_ variable is not set.
         fallback: Another torchrun variable, read last.
@@ -95,6 +95,7 @@ class Setting(Flag):
     """
 
     parse: parsers.Parse
+    is_list: bool = False
     unset_value: Any = None
     torchrun: bool = False
     fallback: str = ""
@@ -116,6 +117,16 @@ class Setting(Flag):
                 if foreign and environ.get(foreign):
                     return environ[foreign], foreign
         return environ.get(self.variable), self.variable
+
+    def value_of(self, given: Any) -> Any:
+        """Convert text, or a TOML value of any type, to the setting's value. Raises ValueError."""
+        if not isinstance(given, list | dict):
+            return self.parse(str(given))
+        if not self.is_list:
+            self.parse(str(given))  # most parsers explain what they expect
+            raise ValueError("must be a single value, not an array or a table")
+        items = [f"{key}={one}" for key, one in given.items()] if isinstance(given, dict) else given
+        return self.parse(",".join(map(str, items)))
 
 
 def _switch(enabled: bool) -> str | None:
@@ -161,6 +172,7 @@ SETTINGS = (
         group=Group.JOB,
         commands=JOB_COMMANDS,
         parse=parsers.modules,
+        is_list=True,
         metavar="MODULES",
         unset="none",
         description="Comma-separated Python modules that each node imports once, before it forks its "
@@ -209,9 +221,9 @@ SETTINGS = (
         name="spare-timeout",
         group=Group.SPARES,
         commands=JOB_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="600",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="10min",
         description="How long a failed rank waits for a replacement worker before the job exits.",
         failover=True,
     ),
@@ -219,9 +231,9 @@ SETTINGS = (
         name="spare-check",
         group=Group.SPARES,
         commands=JOB_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="3600",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="1h",
         description="Interval between self-tests of an idle spare; 0 tests it only at startup.",
         failover=True,
     ),
@@ -240,9 +252,9 @@ SETTINGS = (
         name="fill-grace",
         group=Group.SPARES,
         commands=JOB_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="5",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="5s",
         description="Time between SIGTERM and SIGKILL when a backfill job is evicted from its slot.",
         failover=True,
     ),
@@ -334,6 +346,7 @@ SETTINGS = (
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
         parse=parsers.timeouts,
+        is_list=True,
         metavar="LIST",
         unset="scaled with step time and state size",
         description="Fixed timeouts for recovery and migration, such as members=30min,switch=300.",
@@ -377,9 +390,9 @@ SETTINGS = (
         name="record-ack",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="0.2",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="0.2s",
         description="How long the commit barrier waits for the backup node to acknowledge per-rank state.",
         failover=True,
     ),
@@ -444,6 +457,7 @@ SETTINGS = (
         group=Group.CLUSTER,
         commands=NODE_COMMANDS,
         parse=parsers.labels,
+        is_list=True,
         metavar="KEY=VALUE,...",
         unset="none",
         description="Node labels, such as rack=r1,zone=a. Placement treats zone and rack as failure domains.",
@@ -453,27 +467,27 @@ SETTINGS = (
         name="join-timeout",
         group=Group.CLUSTER,
         commands=NODE_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="600",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="10min",
         description="How long this node waits for the controller at startup.",
     ),
     Setting(
         name="isolation-timeout",
         group=Group.CLUSTER,
         commands=NODE_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="600",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="10min",
         description="How long this node keeps training without a controller before it stops its workers.",
     ),
     Setting(
         name="takeover-timeout",
         group=Group.CLUSTER,
         commands=JOB_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
-        default_text="15",
+        parse=parsers.duration,
+        metavar="DURATION",
+        default_text="15s",
         description="How long the controller may be unreachable before another node replaces it; 0 "
         "disables failover.",
         failover=True,
@@ -532,6 +546,7 @@ SETTINGS = (
         group=Group.LOGGING,
         commands=JOB_COMMANDS,
         parse=parsers.streams,
+        is_list=True,
         metavar="STREAMS",
         default_text="0",
         description="Worker streams written to both the console and the log files: 0 (none), 1 (stdout), "
@@ -545,6 +560,7 @@ SETTINGS = (
         group=Group.LOGGING,
         commands=JOB_COMMANDS,
         parse=parsers.streams,
+        is_list=True,
         metavar="STREAMS",
         default_text="0",
         description="Worker streams written only to the log files, in the same format as --tee.",
@@ -585,6 +601,7 @@ SETTINGS = (
         group=Group.MONITORING,
         commands=NODE_COMMANDS,
         parse=parsers.sources,
+        is_list=True,
         metavar="LIST",
         default_text="auto",
         description=f"Health sources on this node: auto, none, or a comma-separated list of {', '.join(SOURCES)}.",
@@ -620,10 +637,10 @@ SETTINGS = (
         name="shutdown-timeout",
         group=Group.SHUTDOWN,
         commands=ALL_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
+        parse=parsers.duration,
+        metavar="DURATION",
         description="Time between forwarding a signal to the workers and SIGKILL.",
-        unset=f"{SIGNAL_GRACE_S:g}, or {FAILURE_GRACE_S:g} after a failure",
+        unset=f"{SIGNAL_GRACE_S:g}s, or {FAILURE_GRACE_S:g}s after a failure",
         fallback="TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
         torchrun=True,
         failover=True,
@@ -633,6 +650,7 @@ SETTINGS = (
         group=Group.SHUTDOWN,
         commands=ALL_COMMANDS,
         parse=parsers.signal_names,
+        is_list=True,
         metavar="LIST",
         unset="SIGUSR1,SIGUSR2",
         description="Signals that are forwarded to the ranks and start a shutdown, in addition to TERM, "
@@ -656,11 +674,11 @@ SETTINGS = (
         name="drain-grace",
         group=Group.SHUTDOWN,
         commands=NODE_COMMANDS,
-        parse=parsers.seconds,
-        metavar="SECONDS",
+        parse=parsers.duration,
+        metavar="DURATION",
         description="Time allowed for migrating this node's ranks after --drain-signal; 0 stops them "
         "without migration.",
-        unset=f"scaled with the workload, at least {DRAIN.minimum_s:g}",
+        unset=f"scaled with the workload, at least {DRAIN.minimum_s:g}s",
     ),
 )
 SETTINGS_BY_KEY = {setting.key: setting for setting in SETTINGS}
@@ -705,43 +723,20 @@ def resolve(
     directory: Path,
     config: str | None = None,
 ) -> dict[str, Any]:
-    """Return the value of every setting by key. Raises UsageError with the source of the first bad value."""
-    file, from_file = _read_file(config or environ.get(CONFIG_VARIABLE), directory)
-    values: dict[str, Any] = {}
+    """Return the value of every setting by key, and the `SettingsFile` under "file".
+
+    Raises UsageError with the source of the first bad value.
+    """
+    file = read_settings_file(config or environ.get(CONFIG_VARIABLE), directory, SETTINGS_BY_KEY)
+    values: dict[str, Any] = {"file": file}
     for setting in (*SETTINGS, *ARGUMENTS_ONLY):
-        text, source = arguments.get(setting.key), f"--{setting.name}"
-        if text is None and setting not in ARGUMENTS_ONLY:
-            text, source = setting.from_environment(environ)
-            if text is None and setting.key in from_file:
-                text, source = str(from_file[setting.key]), f"{file}: {setting.key}"
-        if text is None:
-            values[setting.key] = setting.default
-            continue
+        given, source = arguments.get(setting.key), f"--{setting.name}"
+        if given is None and setting not in ARGUMENTS_ONLY:
+            given, source = setting.from_environment(environ)
+            if given is None:
+                given, source = file.run.get(setting.key), f"{file.path}: {setting.key}"
         try:
-            values[setting.key] = setting.parse(text)
+            values[setting.key] = setting.default if given is None else setting.value_of(given)
         except ValueError as error:
             raise UsageError(f"{source} {error}") from None
     return values
-
-
-def _read_file(named: str | None, directory: Path) -> tuple[Path, Mapping[str, Any]]:
-    """Read the `[run]` table of keepstep.toml, or of the `named` file, which must exist."""
-    path = Path(named) if named else directory / DEFAULT_FILE
-    try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        if named:
-            raise UsageError(f"there is no configuration file {path}") from None
-        return path, {}
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {path}: {in_short(error)}") from None
-    except tomllib.TOMLDecodeError as error:
-        raise UsageError(f"{path} is not valid TOML: {error}") from None
-    table = content.get("run", {})
-    if not isinstance(table, dict):
-        raise UsageError(f"{path}: run must be a table")
-    given = {key.replace("-", "_"): value for key, value in table.items()}
-    unknown = sorted(given.keys() - SETTINGS_BY_KEY.keys())
-    if unknown:
-        raise UsageError(f"{path}: unknown setting {unknown[0]} in [run]")
-    return path, given

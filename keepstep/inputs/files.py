@@ -10,6 +10,7 @@ import codecs
 import io
 import os
 from collections.abc import Iterator
+from typing import BinaryIO
 
 from keepstep.errors import UsageError, in_short
 from keepstep.inputs.limits import MAX_LINE_BYTES, MIB, format_bytes
@@ -43,18 +44,23 @@ class MissingFileError(UsageError):
 
 def read_bytes(path: FilePath, *, limit_bytes: int) -> bytes:
     """Return the content of a file, pipe or device. Raises UsageError if it is unreadable or too large."""
-    content = io.BytesIO()
     try:
         with open(path, "rb") as file:
-            size = os.fstat(file.fileno()).st_size  # 0 for a pipe or device
-            while size <= limit_bytes and (chunk := file.read(min(MIB, limit_bytes + 1))):
-                content.write(chunk)
-                size = max(size, content.tell())
+            return read_limited(file, str(path), limit_bytes)
     except OSError as error:
         kind = MissingFileError if isinstance(error, FileNotFoundError) else UsageError
         raise kind(f"cannot read {path}: {in_short(error)}") from None
+
+
+def read_limited(file: BinaryIO, name: str, limit_bytes: int) -> bytes:
+    """Return the content of an open file. Raises OSError, or UsageError if it is too large."""
+    content = io.BytesIO()
+    size = os.fstat(file.fileno()).st_size  # 0 for a pipe or device
+    while size <= limit_bytes and (chunk := file.read(min(MIB, limit_bytes + 1))):
+        content.write(chunk)
+        size = max(size, content.tell())
     if size > limit_bytes:
-        raise UsageError(f"{path} is larger than the limit of {format_bytes(limit_bytes)}")
+        raise UsageError(f"{name} is larger than the limit of {format_bytes(limit_bytes)}")
     return content.getvalue()
 
 
@@ -88,7 +94,7 @@ def _normalized(data: bytes, name: str) -> bytes:
     for magic, problem in _BINARY_FORMATS:
         if data.startswith(magic):
             raise UsageError(f"{name} is {problem}")
-    if encoding := _wide_encoding(data):
+    if encoding := wide_encoding(data):
         try:
             data = b"".join(text.encode() for text in codecs.iterdecode(_chunks(data), encoding))
         except UnicodeError:
@@ -104,7 +110,7 @@ def _chunks(data: bytes) -> Iterator[bytes]:
     return (data[start : start + MIB] for start in range(0, len(data), MIB))
 
 
-def _wide_encoding(data: bytes) -> str | None:
+def wide_encoding(data: bytes) -> str | None:
     """Recognize UTF-16 and UTF-32 by their mark, or UTF-16 by the NUL bytes of its first ASCII characters."""
     for mark, encoding in _MARKS:
         if data.startswith(mark):

@@ -5,12 +5,19 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 
+from keepstep.escaping import for_terminal
+
 _QUOTED_CHARS = 40
 
 
+def shortened(text: str) -> str:
+    """Return the beginning of a user's text, so that it fits in a one-line message."""
+    return text if len(text) <= _QUOTED_CHARS else text[:_QUOTED_CHARS] + "..."
+
+
 def quoted(text: str) -> str:
-    """Return a user's text for a one-line message: shortened, in quotes, with control characters escaped."""
-    return repr(text if len(text) <= _QUOTED_CHARS else text[:_QUOTED_CHARS] + "...")
+    """Return a user's text shortened, in quotes, and with control characters escaped."""
+    return repr(shortened(text))
 
 
 def closest(name: str, known: Iterable[str], *, cutoff: float = 0.7) -> str | None:
@@ -24,4 +31,4 @@ def closest(name: str, known: Iterable[str], *, cutoff: float = 0.7) -> str | No
 
 def warn(message: str) -> None:
     """Print a warning about input that is accepted but may not do what the user intends."""
-    print(f"keepstep: warning: {message}", file=sys.stderr, flush=True)
+    print(f"keepstep: warning: {for_terminal(message)}", file=sys.stderr, flush=True)

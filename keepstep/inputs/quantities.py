@@ -1,4 +1,4 @@
-"""Parse typed numbers, counts, prices, percentages and durations.
+"""Parse typed numbers, counts, sizes, prices, percentages and durations.
 
 Every parser takes the text and the name of its source, such as "--gpus" or "trace.csv, line 3: rank", and
 raises `QuantityError`. A spelling with two common readings, such as 1,5 or 10:30, is refused with the fix.
@@ -25,6 +25,7 @@ _PRICE = re.compile(
     rf"{_CURRENCY}?\s*(.*?)\s*{_CURRENCY}?(?:\s*/\s*(?:gpu[-/ ]?)?(?:h|hr|hour))?", re.IGNORECASE | re.DOTALL
 )
 _PERCENT = re.compile(r"(.*?)\s*(?:%|percent)", re.IGNORECASE)
+_SIZE = re.compile(r"(.*?)\s*([kmgt]?)\s*i?b?", re.IGNORECASE | re.ASCII)
 
 _DAY_S = 86_400.0
 _UNIT_S = {
@@ -48,11 +49,10 @@ _ISO_DURATION = re.compile(r"p((?:[\d.]+[wd])*)(?:t((?:[\d.]+[hms])+))?")
 
 
 class QuantityError(UsageError, ValueError):
-    """A typed value is invalid. `problem` is the message without the value's name."""
+    """A typed value is invalid. If `name` is empty, the caller puts it in front of the message."""
 
     def __init__(self, name: str, problem: str) -> None:
-        super().__init__(f"{name} {problem}")
-        self.problem = problem
+        super().__init__(f"{name} {problem}".lstrip())
 
 
 def number(text: str, name: str, *, decimal_comma: bool = False) -> float:
@@ -76,10 +76,19 @@ def count(text: str, name: str, *, least: int = 0, most: int) -> int:
     if exact is None or exact != exact.to_integral_value():
         raise QuantityError(name, f"must be a whole number, not {quoted(text)}")
     if exact < least:
-        raise QuantityError(name, f"must be {least:,} or more, not {stripped}")
+        raise QuantityError(name, f"must be {_limit(least)} or more, not {stripped}")
     if exact > most:
-        raise QuantityError(name, f"must be {most:,} or less, not {stripped}")
+        raise QuantityError(name, f"must be {_limit(most)} or less, not {stripped}")
     return int(exact)
+
+
+def size_bytes(text: str, name: str) -> int:
+    """Parse a size such as 4096, 64KiB or 1.5G. Units are powers of 1,024, with or without the "i"."""
+    size = _SIZE.fullmatch(_stripped(text, name))
+    amount = _decimal(_ungrouped(size[1])) if size and _float(size[1]) is not None else None
+    if size is None or amount is None or amount < 0 or (not size[2] and amount != int(amount)):
+        raise _invalid(name, "a size such as 4MiB", text)
+    return int(amount * (1 << 10 * " kmgt".index(size[2].lower() or " ")))
 
 
 def money(text: str, name: str) -> float:
@@ -154,6 +163,10 @@ def _parts_s(text: str, name: str) -> float | None:
         total_s += float(part[1].replace(",", "")) * _UNIT_S[part[2]]
         end = part.end()
     return total_s if text and end == len(text) else None
+
+
+def _limit(value: int) -> str:
+    return f"{value:,}" if abs(value) >= 100_000 else str(value)  # ports are written without a comma
 
 
 def _stripped(text: str, name: str) -> str:

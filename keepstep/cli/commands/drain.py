@@ -17,7 +17,7 @@ def drain(
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="How long to wait for the migrations; 0 returns immediately.")] = 600.0,
+    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migrations; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
     """Migrate all ranks off a node and stop using it.
 

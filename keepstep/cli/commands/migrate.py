@@ -18,7 +18,7 @@ def migrate(
     run: Run = None,
     join: Join = None,
     token_file: TokenFile = None,
-    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="SECONDS", help="How long to wait for the migration; 0 returns immediately.")] = 600.0,
+    wait: Annotated[float, typer.Option("--wait", min=0.0, metavar="DURATION", help="How long to wait for the migration; 0 returns immediately.")] = 600.0,
 ) -> None:  # fmt: skip
     """Migrate a rank to a spare while training continues.
 

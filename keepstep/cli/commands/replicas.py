@@ -29,7 +29,7 @@ def replicas(
     token_file: TokenFile = None,
     ranks: Annotated[int | None, typer.Option("--ranks", min=1, max=4096, metavar="N", help="Run SCRIPT on this machine with N ranks for two optimizer steps, and inspect its state.", show_default=False)] = None,
     nodes: Annotated[int, typer.Option("--nodes", min=1, max=4096, metavar="M", help="With --ranks, assume that the ranks are spread over M nodes.")] = 1,
-    limit: Annotated[float, typer.Option("--limit", min=1.0, metavar="SECONDS", help="With --ranks, the time limit for the two steps.")] = 600.0,
+    limit: Annotated[float, typer.Option("--limit", min=1.0, metavar="DURATION", help="With --ranks, the time limit for the two steps.")] = 600.0,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
 ) -> None:  # fmt: skip
     """Show how a job's state is replicated across ranks.

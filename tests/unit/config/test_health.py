@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.config.health import resolve_sources
+from keepstep.config.settings import resolve
 from keepstep.errors import UsageError
 
 
@@ -23,4 +24,4 @@ from keepstep.errors import UsageError
 def test_invalid_source_setting_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     (tmp_path / "keepstep.toml").write_text(text)
     with pytest.raises(UsageError, match=message):
-        resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+        resolve_sources(resolve({}, {}, tmp_path))

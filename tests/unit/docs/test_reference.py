@@ -12,6 +12,7 @@ from keepstep import exit_codes
 from keepstep.agent.diagnostics.host_dump import RECENT_S
 from keepstep.config.health import resolve_sources
 from keepstep.config.parsers import SOURCES
+from keepstep.config.settings import resolve
 from keepstep.core.accounting import classify
 from keepstep.core.accounting.guarantee import Terms
 from keepstep.core.accounting.job_history import SILENT_S
@@ -92,7 +93,7 @@ def test_every_signal_is_listed_with_its_rule() -> None:
 def test_settings_example_configures_every_source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [example] = re.findall(r"```toml\n(.*?)```", reference("signals.md"), re.DOTALL)
     (tmp_path / "keepstep.toml").write_text(example)
-    options = resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+    options = resolve_sources(resolve({}, {}, tmp_path))
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
     watch = build_source_runner(options, "n0", 2, tmp_path, lambda text, level: None)
     assert watch is not None

@@ -1,0 +1,65 @@
+"""Find environment variables that look like Keepstep's but have no effect."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+
+from keepstep.config.settings import SETTINGS
+from keepstep.inputs.messages import closest, quoted, shortened
+
+PREFIX = "KEEPSTEP_"
+# All names below lack the prefix.
+DOCUMENTED = (
+    *(setting.variable.removeprefix(PREFIX) for setting in SETTINGS),
+    *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "FINGERPRINT"),
+    *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES"),
+)
+# Set by Keepstep for its child processes, or by its tools for the jobs that they start.
+INTERNAL = (
+    *("BOOTSTRAP", "DRY_RUN", "FAULTS", "FAULT_SEED", "FILL", "FIXED_RANK", "LOCAL_RANK_IS_VIRTUAL"),
+    *("NCCL_ERROR_HANDLING_DEFAULT", "PAGE", "RESUME", "SOCKET", "STACKS", "WORKER"),
+)
+# Set for workers too. Outside a worker, the user has mistaken them for settings.
+WORKER_ONLY = {
+    "JOB": "use --job",
+    "NODE": "use --node",
+    "RUN_DIR": "use KEEPSTEP_LOG_DIR to start a job, or --run to select one",
+    "SLOT": "did you mean KEEPSTEP_SLOTS?",
+    "TOKEN": "did you mean KEEPSTEP_JOB_TOKEN?",
+}
+# The test suite's variables, and those that Kubernetes sets for a Service whose name begins with "keepstep".
+_FOREIGN = re.compile(r"(TEST|SOAK)_.*|FUZZ|(.*_)?(SERVICE_(HOST|PORT.*)|PORT_\d+_(TCP|UDP|SCTP).*)")
+_SIMILAR_NAME = re.compile(r"KE+P+S?[_-]?S?TE+P+S?[_-]*(.+)", re.IGNORECASE)
+
+
+def variable_warnings(environ: Mapping[str, str]) -> list[str]:
+    """Return a warning for each variable that is probably a mistake. Values may be secret and are omitted."""
+    in_worker = f"{PREFIX}PAGE" in environ or f"{PREFIX}SOCKET" in environ
+    warnings = [
+        f"the environment variable {shortened(name)} is ignored: {fix}"
+        for name in sorted(environ)
+        if (fix := _fix(name, environ[name], in_worker))
+    ]
+    disable = environ.get(f"{PREFIX}DISABLE", "")
+    if disable.lower() not in ("", "0", "1", "no", "false", "off"):
+        warnings.append(f"{PREFIX}DISABLE={quoted(disable)} is ignored: only 1 turns Keepstep off")
+    return warnings
+
+
+def _fix(name: str, value: str, in_worker: bool) -> str | None:
+    """Return what to do about a variable, or None if it is valid or belongs to another program."""
+    similar = _SIMILAR_NAME.fullmatch(name)
+    if similar is None:
+        return None
+    ours = name.startswith(PREFIX)
+    rest = name.removeprefix(PREFIX) if ours else similar[1]
+    if ours and (rest in DOCUMENTED or rest in INTERNAL or _FOREIGN.fullmatch(rest)):
+        return None
+    if ours and rest in WORKER_ONLY:
+        return None if in_worker else WORKER_ONLY[rest]
+    if rest.endswith("PORT") and value.startswith(("tcp://", "udp://")):  # Kubernetes again
+        return None
+    if meant := closest(rest, DOCUMENTED):
+        return f"did you mean {PREFIX}{meant}?"
+    return "Keepstep has no such setting" if ours else None
