@@ -8,22 +8,28 @@ from __future__ import annotations
 
 import json
 import re
-import tomllib
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
-from keepstep.errors import UsageError, in_short
+from keepstep.errors import UsageError
+from keepstep.inputs import files, quantities
+from keepstep.inputs.documents import parse_toml
+from keepstep.inputs.limits import MAX_SETTINGS_BYTES
+from keepstep.inputs.messages import closest, quoted
 
-MAX_FILE_BYTES = 1 << 20
-FLOAT_KEYS = ("above", "window_s", "cooldown_s", "cure_s")
-INT_KEYS = ("times", "windows")
+MAX_BUDGET = 1_000_000
+MAX_TEXT_CHARS = 500
+DURATION_KEYS = ("window_s", "cooldown_s", "cure_s")
 RULE_KEYS = tuple(field.name for field in fields(Rule))
-TOP_LEVEL_KEYS = {"dry_run": bool, "defaults": bool, "spares_per_hour": int, "moves_per_rank_per_hour": int}
+BUDGET_KEYS = ("spares_per_hour", "moves_per_rank_per_hour")
+TOP_LEVEL_KEYS = ("dry_run", "defaults", *BUDGET_KEYS)
 _DEFAULTS = {field.name: field.default for field in fields(Rule)}
 _KEY = re.compile(r"""\s*["']?([A-Za-z0-9_-]+)["']?\s*=""")
+_TABLE = re.compile(r"\s*\[{1,2}\s*([A-Za-z_][A-Za-z0-9_-]*)")
 _RULE = re.compile(r"\s*\[\[\s*rule\s*\]\]")
 
 
@@ -37,7 +43,7 @@ class PolicyError:
 
 def read_policy(path: Path) -> Policy:
     """Read a policy file. Raises UsageError for its first error."""
-    policy, errors = check_policy(read_text(path))
+    policy, errors = check_policy(read_text(path), str(path))
     if policy is None:
         more = f" (and {len(errors) - 1} more: keepstep policy check {path})" if len(errors) > 1 else ""
         raise UsageError(f"{path}:{errors[0].line}: {errors[0].text}{more}")
@@ -46,62 +52,45 @@ def read_policy(path: Path) -> Policy:
 
 def read_text(path: Path) -> str:
     """Read a policy file's text. Raises UsageError if it is unreadable or too large."""
-    try:
-        with path.open("rb") as file:
-            data = file.read(MAX_FILE_BYTES + 1)
-        if len(data) > MAX_FILE_BYTES:
-            raise UsageError(f"{path} is larger than {MAX_FILE_BYTES >> 20} MiB, the limit for a policy file")
-        return data.decode()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {path}: {in_short(error)}") from None
+    return files.read_text(path, limit_bytes=MAX_SETTINGS_BYTES)
 
 
-def check_policy(text: str) -> tuple[Policy | None, list[PolicyError]]:
-    """Parse a policy. If it is invalid, return None and all errors in line order."""
+def check_policy(text: str, file: str = "policy") -> tuple[Policy | None, list[PolicyError]]:
+    """Parse the text of a policy file. If it is invalid, return None and all errors in line order."""
     try:
-        content = tomllib.loads(text)
-    except (tomllib.TOMLDecodeError, RecursionError) as error:
-        where = re.search(r"line (\d+)", str(error))
-        line = int(where.group(1)) if where else len(text.splitlines())
-        return None, [PolicyError(max(1, line), f"not valid TOML: {str(error).split(' (at ')[0]}")]
+        content = parse_toml(text, "")
+    except UsageError as error:
+        return None, [_syntax_error(str(error), text)]
     lines = _Lines(text)
-    errors = [*_top_level_errors(content, lines)]
-    tables = content.get("rule", [])
+    errors: list[PolicyError] = []
+    tables = content.pop("rule", [])
+    top = _settings(
+        content, TOP_LEVEL_KEYS, lambda key, why: errors.append(PolicyError(lines.of(None, key), why))
+    )
     if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
         return None, [*errors, PolicyError(lines.of(None, "rule"), "each rule must begin with [[rule]]")]
     rules: list[Rule] = []
     names: dict[str, int] = {}
     for index, table in enumerate(tables):
-        wrong = list(_rule_errors(table, index, lines))
-        name = table.get("name")
+        name, line = table.get("name"), lines.of(index, "name")
         if isinstance(name, str) and name in names:
-            text_ = f"two rules are named {name!r}: the first is on line {names[name]}"
-            wrong.append(PolicyError(lines.of(index, "name"), text_))
-        elif isinstance(name, str):
-            names[name] = lines.of(index, "name")
-        if not wrong:
-            try:
-                rules.append(_rule(table))
-            except ValueError as error:
-                key = str(error).split()[0]
-                wrong.append(PolicyError(lines.of(index, key), f"rule {name!r}: {error}"))
-        errors += wrong
+            errors.append(
+                PolicyError(line, f"two rules are named {name!r}: the first is on line {names[name]}")
+            )
+            continue
+        if isinstance(name, str):
+            names[name] = line
+        if (rule := _rule(table, index, lines, errors)) is not None:
+            rules.append(rule)
     if errors:
         return None, sorted(errors, key=lambda error: error.line)
-    top = {key: content[key] for key in TOP_LEVEL_KEYS if key in content and key != "defaults"}
-    if content.get("defaults", True):
+    if top.pop("defaults", True):
         own = {rule.name: rule for rule in rules}
         builtin = {rule.name for rule in DEFAULT_RULES}
         rules = [rule for rule in rules if rule.name not in builtin]
         rules += [own.get(rule.name, rule) for rule in DEFAULT_RULES]
-    return Policy(rules=tuple(rules), **top), []
-
-
-def lines_of_rules(text: str) -> dict[str, int]:
-    """Return the line of each rule's name in a valid file."""
-    lines = _Lines(text)
-    tables = tomllib.loads(text).get("rule", [])
-    return {table["name"]: lines.of(index, "name") for index, table in enumerate(tables)}
+    origins = {name: f"{file}:{line}" for name, line in names.items()}
+    return Policy(rules=tuple(rules), origins=origins, **top), []
 
 
 def write_policy(policy: Policy) -> str:
@@ -128,63 +117,102 @@ def write_policy(policy: Policy) -> str:
 def _toml(value: Any) -> str:
     if isinstance(value, tuple):
         return f"[{', '.join(map(str, value))}]"
-    return json.dumps(str(value) if isinstance(value, str) else value)
+    if isinstance(value, float):
+        return repr(value)  # JSON spells infinity differently
+    return json.dumps(value, ensure_ascii=False)  # TOML has no surrogate pairs
 
 
-def _top_level_errors(content: Mapping[str, Any], lines: _Lines) -> Iterator[PolicyError]:
-    for key, value in content.items():
-        line = lines.of(None, key)
-        if key == "rule":
-            continue
-        if key not in TOP_LEVEL_KEYS:
-            yield PolicyError(
-                line, f"unknown setting {key!r}: valid settings are {', '.join(TOP_LEVEL_KEYS)} and [[rule]]"
-            )
-        elif TOP_LEVEL_KEYS[key] is bool and not isinstance(value, bool):
-            yield PolicyError(line, f"{key} must be true or false")
-        elif TOP_LEVEL_KEYS[key] is int and (type(value) is not int or not 0 <= value <= 1_000_000):
-            yield PolicyError(line, f"{key} must be a whole number, 0 or more")
+def _syntax_error(message: str, text: str) -> PolicyError:
+    """Move the position in a message of `parse_toml` to the line number. Limits concern the whole file."""
+    position = re.search(r" \(at (?:line (\d+), column \d+|end of document)\)", message)
+    if position is not None:
+        message = message.replace(position[0], "")
+    line = 1 if position is None else int(position[1] or max(1, len(text.splitlines())))
+    return PolicyError(line, message.lstrip(": ").removeprefix("is "))
 
 
-def _rule_errors(table: Mapping[str, Any], index: int, lines: _Lines) -> Iterator[PolicyError]:
-    who = f"rule {table['name']!r}" if isinstance(table.get("name"), str) else f"rule {index + 1}"
-    for key in ("name", "action"):
-        if key not in table:
-            yield PolicyError(lines.of(index, ""), f"{who} has no {key}")
+def _rule(table: Mapping[str, Any], index: int, lines: _Lines, errors: list[PolicyError]) -> Rule | None:
+    """Return the rule, or append its errors and return None."""
+    who = f"rule {quoted(table['name'])}" if isinstance(table.get("name"), str) else f"rule {index + 1}"
+    before = len(errors)
+
+    def reject(key: str, why: str) -> None:
+        errors.append(PolicyError(lines.of(index, key), f"{who}: {why}"))
+
+    missing = (key for key in ("name", "action") if key not in table)
+    errors += (PolicyError(lines.of(index, ""), f"{who} has no {key}") for key in missing)
+    values = _settings(table, RULE_KEYS, reject)
+    try:
+        return Rule(**values) if len(errors) == before else None
+    except ValueError as error:
+        reject(str(error).split()[0], str(error))
+        return None
+
+
+def _settings(
+    table: Mapping[str, Any], known: tuple[str, ...], reject: Callable[[str, str], None]
+) -> dict[str, Any]:
+    """Return the valid settings of a table, and call `reject(key, why)` for the others."""
+    values = {}
     for key, value in table.items():
-        if (text := _value_error(key, value)) is not None:
-            yield PolicyError(lines.of(index, key), f"{who}: {text}")
+        try:
+            if key not in known:
+                raise ValueError(_unknown(key, known))
+            values[key] = _value(key, value)
+        except ValueError as error:
+            reject(key, str(error))
+    return values
 
 
-def _value_error(key: str, value: Any) -> str | None:
-    """Check the type of one rule field. Return an error message, or None."""
-    if key not in RULE_KEYS:
-        return f"unknown setting {key!r}: valid settings are {', '.join(RULE_KEYS)}"
-    if key == "action":
-        acts = [act.value for act in PolicyAction]
-        return None if value in acts else f"action must be one of {', '.join(acts)}, not {value!r}"
+def _unknown(key: str, known: tuple[str, ...]) -> str:
+    if key in TOP_LEVEL_KEYS:
+        return f"{key} concerns the whole policy: move it above the first [[rule]]"
+    names = (*known, "[[rule]]") if known == TOP_LEVEL_KEYS else known
+    meant = "[[rule]]" if known == TOP_LEVEL_KEYS and closest(key, ("rule",)) else closest(key, known)
+    fix = f"did you mean {meant}?" if meant else f"valid settings are {', '.join(names)}"
+    return f"unknown setting {quoted(key)}: {fix}"
+
+
+def _value(key: str, value: Any) -> Any:
+    """Convert one setting. Numbers may be quoted, and durations may have units. Raises ValueError."""
+    if key in ("dry_run", "defaults", "over_limit"):
+        if not isinstance(value, bool):
+            raise ValueError(f"{key} must be true or false, not {quoted(str(value))}")
+        return value
     if key == "codes":
-        whole = isinstance(value, list) and all(type(code) is int for code in value)
-        return None if whole else "codes must be a list of whole numbers"
-    if key == "over_limit":
-        return None if isinstance(value, bool) else "over_limit must be true or false"
-    if key in INT_KEYS:
-        return None if type(value) is int else f"{key} must be a whole number"
-    if key in FLOAT_KEYS:
-        number = type(value) in (int, float) and value == value
-        return None if number else f"{key} must be a number"
-    plain = isinstance(value, str) and value.isprintable() and len(value) <= 500 and (value or key != "name")
-    return None if plain else f"{key} must be a line of text"
+        if not isinstance(value, list):
+            raise ValueError("codes must be a list of whole numbers, such as [48, 79]")
+        return tuple(_integer(code, "each code") for code in value)
+    if key in BUDGET_KEYS:
+        return quantities.count(str(value), key, most=MAX_BUDGET)
+    if key in ("times", "windows"):
+        return _integer(value, key)
+    if key in (*DURATION_KEYS, "above"):
+        if type(value) in (int, float) and value == value:
+            return float(value)
+        text = str(value)
+        return (
+            quantities.number(text, key)
+            if key == "above"
+            else quantities.duration_s(text, key, bare_unit_s=1.0)
+        )
+    if not isinstance(value, str) or not value.isprintable() or len(value) > MAX_TEXT_CHARS:
+        raise ValueError(
+            f"{key} must be a line of text, in quotes and of at most {MAX_TEXT_CHARS} characters"
+        )
+    if key == "name" and not value:
+        raise ValueError("name must not be empty")
+    if key == "action":
+        if (word := value.strip().lower()) not in tuple(PolicyAction):
+            raise ValueError(f"action must be one of {', '.join(PolicyAction)}, not {quoted(value)}")
+        return PolicyAction(word)
+    if key == "severity":
+        return value.strip().lower().replace("warning", "warn")
+    return value.strip().lower() if key == "quarantine" else value
 
 
-def _rule(table: Mapping[str, Any]) -> Rule:
-    values: dict[str, Any] = {
-        key: float(value) if key in FLOAT_KEYS else value for key, value in table.items()
-    }
-    values["action"] = PolicyAction(values["action"])
-    if "codes" in values:
-        values["codes"] = tuple(values["codes"])
-    return Rule(**values)
+def _integer(value: Any, name: str) -> int:
+    return value if type(value) is int else quantities.count(str(value), name, most=sys.maxsize)
 
 
 class _Lines:
@@ -193,13 +221,15 @@ class _Lines:
     def __init__(self, text: str) -> None:
         self._at: dict[tuple[int | None, str], int] = {}
         index, quoted = -1, ""
-        for number, line in enumerate(text.splitlines(), 1):
+        for number, line in enumerate(text.split("\n"), 1):
             if not quoted:
                 if _RULE.match(line):
                     index += 1
                     self._at[(index, "")] = number
                 elif (found := _KEY.match(line)) is not None:
                     self._at.setdefault((index if index >= 0 else None, found.group(1)), number)
+                elif (found := _TABLE.match(line)) is not None:
+                    self._at.setdefault((None, found.group(1)), number)
             for mark in ('"""', "'''"):
                 if quoted in ("", mark) and line.count(mark) % 2:
                     quoted = "" if quoted else mark

@@ -46,6 +46,7 @@ from keepstep.launcher import failover
 from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.health_sources import build_source_runner
+from keepstep.launcher.policy_lint import policy_warnings
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
@@ -67,6 +68,7 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
 
     Raises UsageError only before anything has been started.
     """
+    warnings = [*warnings, *policy_warnings(options.policy)]
     run_dir = RunDirectory(options.run_dir)
     if options.reusable_name and (archive := _archive_finished_run(run_dir, options)) is not None:
         warnings = [*warnings, f"the previous run with this --rdzv-id was moved to {archive}"]

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from keepstep.cli.output import echo, echo_document, echo_json
 from keepstep.exit_codes import EXIT_USAGE
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
@@ -26,7 +27,7 @@ def show(policy: _File = None) -> None:
     """Print the policy as TOML, with its rules in order."""
     from keepstep.config.policy_file import write_policy
 
-    typer.echo(write_policy(_load_policy(policy)), nl=False)
+    echo_document(write_policy(_load_policy(policy)))
 
 
 @app.command()
@@ -34,20 +35,16 @@ def check(file: Annotated[str, typer.Argument(metavar="FILE", help="Policy file 
     """Check a policy file for errors and unreachable rules."""
     from pathlib import Path
 
-    from keepstep.config.policy_file import check_policy, lines_of_rules, read_text
-    from keepstep.tools.policy_lint import unreachable_rules
+    from keepstep.config.policy_file import check_policy, read_text
+    from keepstep.launcher.policy_lint import policy_warnings
 
-    text = read_text(Path(file))
-    policy, errors = check_policy(text)
+    policy, errors = check_policy(read_text(Path(file)), file)
     for error in errors:
-        typer.echo(f"{file}:{error.line}: {error.text}", err=True)
+        echo(f"{file}:{error.line}: {error.text}", err=True)
     if policy is None:
         raise typer.Exit(EXIT_USAGE)
-    lines = lines_of_rules(text)
-    for name, why in unreachable_rules(policy):
-        if name in lines:
-            typer.echo(f"{file}:{lines[name]}: rule {name!r} is unreachable: {why}", err=True)
-    typer.echo(f"{file}: {len(policy.rules)} rules{', dry run' if policy.dry_run else ''}")
+    echo(*policy_warnings(policy), err=True)
+    echo(f"{file}: {len(policy.rules)} rules{', dry run' if policy.dry_run else ''}")
 
 
 @app.command("test")
@@ -57,24 +54,26 @@ def replay_signals(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per decision.", show_default=False)] = False,
 ) -> None:  # fmt: skip
     """Replay recorded signals and show the policy's decisions."""
-    import json
     from pathlib import Path
 
+    from keepstep.client.views.progress_bar import progress_bar
     from keepstep.core.policy.replay import replay
-    from keepstep.tools.policy_signals import read_signals
+    from keepstep.tools.policy_signals import Recording
 
-    count = 0
-    for at_s, decision in replay(_load_policy(policy), read_signals(Path(events))):
-        count += 1
+    loaded, recording = _load_policy(policy), Recording(Path(events))
+    # Print afterwards, so that a bad line leaves no partial result and the progress bar stays intact.
+    with progress_bar("Replaying signals", len(recording)) as advance:
+        decisions = list(replay(loaded, recording, advance))
+    for at_s, decision in decisions:
         if as_json:
-            typer.echo(json.dumps({"at_s": at_s, **decision.body()}))
+            echo_json({"at_s": at_s, **decision.body()}, indent=None)
             continue
         ranks = ", ".join(map(str, decision.ranks))
         what = decision.action.value + (f" rank {ranks}" if ranks else "")
         prefix = f"no {what}, because {decision.refused}; " if decision.refused else f"{what}; "
-        typer.echo(f"{at_s:10.1f} s  {prefix}{decision.reason}")
-    if not as_json and not count:
-        typer.echo("the policy would take no action")
+        echo(f"{at_s:10.1f} s  {prefix}{decision.reason}")
+    if not as_json and not decisions:
+        echo("the policy would take no action")
 
 
 def _load_policy(file: str | None) -> Any:
@@ -82,5 +81,10 @@ def _load_policy(file: str | None) -> Any:
 
     from keepstep.config.policy_file import read_policy
     from keepstep.core.policy.rules import Policy
+    from keepstep.launcher.policy_lint import policy_warnings
 
-    return Policy() if file is None else read_policy(Path(file))
+    if file is None:
+        return Policy()
+    policy = read_policy(Path(file))
+    echo(*policy_warnings(policy), err=True)
+    return policy

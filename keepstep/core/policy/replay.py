@@ -6,7 +6,8 @@ migrated rank moves immediately to a new node of its own.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
 
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.engine import AffectedRanks, Decision, PolicyEngine
@@ -14,28 +15,54 @@ from keepstep.core.policy.rules import Policy
 
 
 def replay(
-    policy: Policy, signals: Iterable[tuple[float, SignalSeen, int | None]]
+    policy: Policy,
+    signals: Iterable[tuple[float, SignalSeen, int | None]],
+    advance: Callable[[], None] = lambda: None,
 ) -> Iterator[tuple[float, Decision]]:
-    """Yield (time, decision) pairs. `signals` holds (time in seconds, signal, rank or None if not recorded)."""
-    engine = PolicyEngine(policy)
-    places: dict[int, tuple[str, int]] = {}  # rank -> node, slot
-    seen: set[tuple[str, int]] = set()
+    """Yield (time, decision) pairs, and call `advance` once per signal.
+
+    `signals` holds (time in seconds, signal, rank or None if not recorded).
+    """
+    engine, ranks = PolicyEngine(policy), _Ranks()
     for at_s, signal, named in signals:
+        advance()
         if signal.slot is not None:
-            here = (signal.node, signal.slot)
-            if named is not None:
-                places = {rank: place for rank, place in places.items() if place != here}
-                places[named] = here
-            elif here not in seen:
-                places[max(places, default=-1) + 1] = here
-            seen.add(here)
-        on_node = tuple(sorted(rank for rank, (node, _) in places.items() if node == signal.node))
-        ranks = tuple(rank for rank in on_node if signal.slot in (None, places[rank][1]))
-        decision = engine.judge(signal, AffectedRanks(ranks=ranks, node_ranks=on_node), at_s)
+            ranks.observe(signal.node, signal.slot, named)
+        decision = engine.judge(signal, ranks.affected_by(signal), at_s)
         if decision is None:
             continue
         engine.settle(decision, at_s)
         yield at_s, decision
         if not decision.refused:
             for rank in decision.ranks:
-                places[rank] = (f"spare-{rank}", 0)
+                ranks.move(rank, f"spare-{rank}", 0)
+
+
+class _Ranks:
+    """Where each rank runs. No operation looks at another node's ranks."""
+
+    def __init__(self) -> None:
+        self._places: dict[int, tuple[str, int]] = {}
+        self._nodes: defaultdict[str, dict[int, int]] = defaultdict(dict)  # node -> slot -> rank
+        self._seen: set[tuple[str, int]] = set()
+        self._next_rank = 0
+
+    def observe(self, node: str, slot: int, named: int | None) -> None:
+        if named is not None or (node, slot) not in self._seen:
+            self.move(self._next_rank if named is None else named, node, slot)
+        self._seen.add((node, slot))
+
+    def move(self, rank: int, node: str, slot: int) -> None:
+        if (before := self._places.pop(rank, None)) is not None:
+            del self._nodes[before[0]][before[1]]
+        if (displaced := self._nodes[node].get(slot)) is not None:
+            del self._places[displaced]
+        self._places[rank], self._nodes[node][slot] = (node, slot), rank
+        self._next_rank = max(self._next_rank, rank + 1)
+
+    def affected_by(self, signal: SignalSeen) -> AffectedRanks:
+        slots = self._nodes[signal.node]
+        on_node = tuple(sorted(slots.values()))
+        if signal.slot is None:
+            return AffectedRanks(ranks=on_node, node_ranks=on_node)
+        return AffectedRanks(ranks=(slots[signal.slot],) if signal.slot in slots else (), node_ranks=on_node)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -112,12 +113,14 @@ class Policy:
         dry_run: Record decisions without executing them.
         spares_per_hour: Ranks that may be migrated or rebuilt in any hour, across the job.
         moves_per_rank_per_hour: The same limit for each rank.
+        origins: "FILE:LINE" by rule name, for the rules that come from a file.
     """
 
     rules: tuple[Rule, ...] = field(default_factory=lambda: DEFAULT_RULES)
     dry_run: bool = False
     spares_per_hour: int = 8
     moves_per_rank_per_hour: int = 2
+    origins: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         for name in ("spares_per_hour", "moves_per_rank_per_hour"):

@@ -192,7 +192,7 @@ def test_straggler_is_migrated_once_and_only_alerts_if_it_stays_slow(tmp_path: P
 @pytest.mark.timeout(120)
 def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
     policy = tmp_path / "policy.toml"
-    policy.write_text("dry_run = true\n")
+    policy.write_text('dry_run = true\n[[rule]]\nname = "typo"\naction = "drain"\nsource = "Prometheus"\n')
     arguments = ("--parallel", "ddp", "--samples", "400", "--until", "12")
     with paused_job(tmp_path, arguments, ranks=2, spares=0, options=("--policy", str(policy))) as job:
         job.wait_for(lambda s: s["step"] >= HELD, "training")
@@ -217,6 +217,7 @@ def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
         job.resume()
         ended = job.finish()
     assert ended.status == 0
+    assert f"{policy}:3: rule 'typo' is unreachable" in ended.stderr
     decided = [note for note in ended.ledger("note") if note["about"] == "policy"]
     assert [(note["did"], note["ranks"], note["dry_run"]) for note in decided] == [
         ("rebuild", [1], True),

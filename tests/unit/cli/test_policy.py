@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from keepstep.cli.main import run
 from keepstep.config.policy_file import check_policy, read_policy, write_policy
+from keepstep.core.policy.replay import replay
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction
 from keepstep.errors import UsageError
-from keepstep.tools.policy_lint import unreachable_rules
+from keepstep.launcher.policy_lint import unreachable_rules
+from keepstep.tools import policy_signals
 
 
 def test_show_output_passes_check_and_round_trips(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -152,10 +155,18 @@ def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.Capt
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ("nothing", "not a recorded signal"),
-        ('{"at_s": 1}', "required keyword"),
-        ('{"node": "a", "source": "x", "kind": "y"}', "at_s' is missing"),
-        ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slot": "0"}', "slot cannot be '0'"),
+        ("nothing", "not valid JSON"),
+        ("[", "one whole JSON object per line"),
+        ('{"at_s": 1}', "node, source, kind are missing"),
+        ('{"at_s": 1, "source": "x", "kind": "y"}', "node is missing"),
+        ('{"at_s": NaN, "node": "a", "source": "x", "kind": "y"}', "at_s must be a finite number"),
+        ('{"at_s": 1e999, "node": "a", "source": "x", "kind": "y"}', "at_s must be a finite number"),
+        ('{"at_s": "nan", "node": "a", "source": "x", "kind": "y"}', "at_s must be a duration"),
+        ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slots": 0}', "did you mean slot?"),
+        pytest.param('{"at_s": 1' + "0" * 400 + "}", "limit of 100 digits", id="long number"),
+        pytest.param("[" * 5000, "limit of 64 levels", id="deep nesting"),
+        ('{"node": "a", "source": "x", "kind": "y"}', "at_s is missing"),
+        ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slot": 0.5}', "slot must be a whole number"),
         (
             '{"at_s": 1, "node": "a", "source": "x", "kind": "y", "severity": "bad"}',
             "severity must be one of",
@@ -170,3 +181,117 @@ def test_invalid_signal_is_rejected_with_line_number(
     assert run(["policy", "test", str(file)]) == 2
     printed = capsys.readouterr().err
     assert f"{file}:1: " in printed and why in printed
+
+
+RULE = '[[rule]]\nname = "mine"\naction = "drain"\n'
+LOST = {"at_s": 90, "node": "a", "source": "kernel", "kind": "xid", "slot": 0, "code": 79}
+
+
+def events_file(tmp_path: Path, *events: dict) -> str:
+    file = tmp_path / "events.jsonl"
+    file.write_text("".join(json.dumps(event) + "\n" for event in events))
+    return str(file)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
+def test_files_saved_on_windows_are_read_or_the_encoding_is_named(
+    encoding: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    policy, events = tmp_path / "policy.toml", tmp_path / "events.jsonl"
+    policy.write_text(RULE + 'kind = "xid"\nwhy = "défaut"\n', encoding, newline="\r\n")
+    events.write_text(json.dumps(LOST | {"node": "é"}, ensure_ascii=False) + "\n", encoding, newline="\r\n")
+    for command in (["check", str(policy)], ["test", str(events)]):
+        refused = run(["policy", *command]) == 2
+        assert refused == (encoding == "cp1252") == ("save the file as UTF-8" in capsys.readouterr().err)
+    if encoding != "cp1252":
+        assert run(["policy", "test", str(events), "--policy", str(policy)]) == 0
+        assert "mine: xid 79 on slot 0 of é, seen by kernel (défaut)" in capsys.readouterr().out
+
+
+def test_rules_accept_typed_durations_and_counts() -> None:
+    typed = (
+        'window_s = "10min"\ncooldown_s = 01:00:00\ncure_s = "2 days"\ntimes = "1,000"\nseverity = "Warning"'
+    )
+    plain = 'window_s = 600\ncooldown_s = 3600\ncure_s = 172800\ntimes = 1000\nseverity = "warn"'
+    policy, errors = check_policy(f'spares_per_hour = "2,048"\n{RULE}{typed}')
+    assert not errors and policy == check_policy(f"spares_per_hour = 2048\n{RULE}{plain}")[0]
+
+
+@pytest.mark.parametrize(
+    ("text", "line", "why"),
+    [
+        (RULE + 'window_s = "soon"', 4, "window_s must be a duration"),
+        (RULE + "above = nan", 4, "above must be a number"),
+        (RULE + "window = 5", 4, "did you mean window"),
+        (RULE + "dry_run = true", 4, "move it above the first [[rule]]"),
+        ('dry_run = true\n[[rules]]\nname = "a"', 2, "did you mean [[rule]]?"),
+        pytest.param(RULE + "above = 1" + "0" * 400, 1, "limit of 100 digits", id="long number"),
+        pytest.param("a = " + "[" * 5000, 1, "limit of 64 levels", id="deep nesting"),
+    ],
+)
+def test_policy_errors_name_the_fix(text: str, line: int, why: str) -> None:
+    _, (error,) = check_policy(text)
+    assert error.line == line and why in error.text
+
+
+def test_written_policy_keeps_any_text_and_number() -> None:
+    policy = Policy(rules=(replace(DEFAULT_RULES[0], why='\U0001f525 "hot" \\', above=float("inf")),))
+    assert check_policy(write_policy(policy)) == (policy, [])
+
+
+@pytest.mark.parametrize(("command", "limit"), [("check", "1 MiB"), ("test", "256 MiB")])
+def test_huge_file_is_refused(
+    command: str, limit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with (tmp_path / "huge").open("wb") as file:
+        file.truncate(2 << 30)
+    assert run(["policy", command, file.name]) == 2
+    assert f"limit of {limit}" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("limit", "unit"), [("MAX_LINES", "lines"), ("MAX_SLOTS_PER_NODE", "slots")])
+def test_too_many_signals_are_refused_before_any_decision(
+    limit: str, unit: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(policy_signals, limit, 2)
+    assert run(["policy", "test", events_file(tmp_path, *(LOST | {"slot": slot} for slot in range(3)))]) == 2
+    printed = capsys.readouterr()
+    assert f"limit of 2 {unit}" in printed.err and not printed.out
+
+
+def test_signals_exported_from_a_table_give_the_same_decisions(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["policy", "test", events_file(tmp_path, LOST), "--json"]) == 0
+    clean = capsys.readouterr().out
+    exported = LOST | {"at_s": "1min30s", "slot": "0", "code": 79.0, "severity": "WARNING", "ticket": 5}
+    exported |= {"detail": None, "value": float("nan"), "rank": ""}
+    assert run(["policy", "test", events_file(tmp_path, exported, exported), "--json"]) == 0
+    printed = capsys.readouterr()
+    assert printed.out == clean and printed.err.count("ignoring the unknown field 'ticket'") == 1
+
+
+def test_replay_shows_control_characters(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["policy", "test", events_file(tmp_path, LOST | {"detail": "[/b] \x1b[2J\nnext"})]) == 0
+    (line,) = capsys.readouterr().out.splitlines()
+    assert r"[/b] \x1b[2J\nnext" in line
+
+
+def test_replay_reports_progress_for_every_signal(tmp_path: Path) -> None:
+    recording = policy_signals.Recording(Path(events_file(tmp_path, LOST, LOST, LOST)))
+    steps: list[int] = []
+    assert len(list(replay(Policy(), recording, lambda: steps.append(1)))) == 1
+    assert len(steps) == len(recording) == 3
+
+
+@pytest.mark.parametrize("setting", ['source = "Prometheus"', 'kind = "XID"'])
+def test_replay_warns_like_check(
+    setting: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("policy.toml").write_text(RULE + setting)
+    assert run(["policy", "check", "policy.toml"]) == 0
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith("policy.toml:2: rule 'mine' is unreachable")
+    assert run(["policy", "test", events_file(tmp_path, LOST), "--policy", "policy.toml"]) == 0
+    assert warning in capsys.readouterr().err

@@ -6,16 +6,31 @@ from collections.abc import Iterator
 
 from keepstep.core.events import SEVERITIES
 from keepstep.core.policy.rules import ANY, Policy, Rule
+from keepstep.escaping import for_terminal
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 MIN_READ_INTERVAL_S = 5.0  # no source reads a value more often
 CONTROLLER_SIGNALS = {"straggler": ("slow_rank",)}
+MAX_COMPARED_RULES = 500  # comparing every pair takes quadratic time
+
+
+def policy_warnings(policy: Policy) -> list[str]:
+    """Return one line, with the file and line number, for each of the user's rules that is unreachable."""
+    warnings = [
+        f"{policy.origins[name]}: rule {name!r} is unreachable: {why}"
+        for name, why in unreachable_rules(policy)
+        if name in policy.origins
+    ]
+    if len(policy.rules) > MAX_COMPARED_RULES:
+        warnings.append(f"only the policy's first {MAX_COMPARED_RULES} rules were compared with each other")
+    return [for_terminal(warning) for warning in warnings]
 
 
 def unreachable_rules(policy: Policy) -> Iterator[tuple[str, str]]:
     """Yield each unreachable rule's name and the reason. Signals from custom sources are not known here."""
     for index, rule in enumerate(policy.rules):
-        before = next((one for one in policy.rules[:index] if _covers(one, rule)), None)
+        earlier = policy.rules[:index] if index < MAX_COMPARED_RULES else ()
+        before = next((one for one in earlier if _covers(one, rule)), None)
         if before is not None:
             yield rule.name, f"the earlier rule {before.name!r} takes every signal that it matches"
         elif (why := _unknown_signal(rule) or _too_often(rule)) is not None:
@@ -43,6 +58,8 @@ def _unknown_signal(rule: Rule) -> str | None:
     if rule.source != ANY and rule.source not in sent:
         return f"there is no source {rule.source!r} ({', '.join(sent)}), unless you post its signals yourself"
     known_kinds = {kind for name, kinds in sent.items() if rule.source in (ANY, name) for kind in kinds}
+    if rule.kind not in known_kinds and rule.kind.strip().lower() in known_kinds:
+        return f"the kind is spelt {rule.kind.strip().lower()!r}, unless your own check sends {rule.kind!r}"
     if rule.source == ANY or ANY in known_kinds or rule.kind in (ANY, *known_kinds):
         return None  # custom checks can send any kind
     return f"{rule.source} sends no {rule.kind!r}, only {', '.join(sorted(known_kinds))}"
