@@ -156,6 +156,9 @@ def matching_rules(source: str, kind: str) -> str:
     ]
     if any(rule.codes for rule in found):
         return "depends on the code"
+    if kind == "unreadable":  # never critical
+        found = [rule for rule in found if rule.severity != "critical"]
+    found = [rule for rule in found if rule.kind == kind] or found  # these come before the source's rule
     return ", ".join(f"`{rule.name}` ({rule.action.value})" for rule in found)
 
 

@@ -26,6 +26,9 @@ def default_action(source: str, kind: str) -> str:
     rules = rules_for(source, kind)
     if any(rule.codes for rule in rules):
         return "depends on the code"
+    if kind == "unreadable":  # never critical
+        rules = [rule for rule in rules if rule.severity != "critical"]
+    rules = [rule for rule in rules if rule.kind == kind] or rules
     return ", ".join(f"`{rule.name}` ({rule.action.value})" for rule in rules)
 
 
