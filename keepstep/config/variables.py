@@ -44,6 +44,9 @@ def variable_warnings(environ: Mapping[str, str]) -> list[str]:
     disable = environ.get(f"{PREFIX}DISABLE", "")
     if disable.lower() not in ("", "0", "1", "no", "false", "off"):
         warnings.append(f"{PREFIX}DISABLE={quoted(disable)} is ignored: only 1 turns Keepstep off")
+    for name in (f"{PREFIX}LOG_BYTES", f"{PREFIX}SHARD_LOG_BYTES"):
+        if (text := environ.get(name)) and not text.isdecimal():
+            warnings.append(f"{name}={quoted(text)} is ignored: give a number of bytes, in digits only")
     return warnings
 
 
