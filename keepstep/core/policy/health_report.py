@@ -32,6 +32,7 @@ _OTHER_SEVERITIES = {
     **dict.fromkeys(("warning", "error", "err"), "warn"),
     **dict.fromkeys(("crit", "fatal"), "critical"),
 }
+_NOT_MEASURED = ("nan", "n/a", "[n/a]")  # nvidia-smi prints the last two
 _COLOR = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -75,8 +76,11 @@ def _fields(body: Mapping[Any, Any]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for key, value in body.items():
         name, value = str(key).strip().lower(), value.strip() if isinstance(value, str) else value
-        if value not in (None, "") and fields.setdefault(name, value) != value:
+        if value in (None, ""):
+            continue
+        if name in fields and fields[name] != value:
             raise ValueError(f"{_shown(name)} is given twice, with different values")
+        fields[name] = value
     for other, name in _OTHER_NAMES.items():
         if other in fields:
             fields.setdefault(name, fields.pop(other))
@@ -128,7 +132,7 @@ def _integer(value: Any, name: str, minimum: int, limit: int) -> int | None:
 
 
 def _number(value: Any, name: str) -> float | None:
-    if value is None:
+    if value is None or str(value).lower() in _NOT_MEASURED:
         return None
     if not math.isfinite(number := _float(value)):
         raise ValueError(f"{name} must be a number, not {_shown(value)}")

@@ -36,6 +36,7 @@ def read(folder: Path, text: str, encoding: str = "utf-8") -> list[SignalSeen]:
         ("too hot", r"too \u001b[31mhot\u001b[0m"),
         ("{", '{"timestamp": 1800000000, "gpu_model": "H100", "value": null, '),
         ("{", '{"node": "N0.cluster.example", '),
+        ("{", '{"value": NaN, "limit": "N/A", '),
         (CLEAN, f"[{CLEAN}]"),
     ],
 )
