@@ -52,7 +52,7 @@ def parse_report(body: Any, *, node: str) -> SignalSeen:
         node=node,
         source="report",
         kind=_name(fields["kind"], "kind"),
-        severity=_severity(fields.get("severity", "warn")),
+        severity=parse_severity(fields.get("severity", "warn")),
         slot=gpu,
         device=device or ("" if gpu is None else f"gpu{gpu}"),
         value=_number(fields.get("value"), "value"),
@@ -101,7 +101,8 @@ def _is_same_host(one: str, other: str) -> bool:
     return long == short or long.startswith(f"{short}.")
 
 
-def _severity(value: Any) -> str:
+def parse_severity(value: Any) -> str:
+    """Return the severity that a word such as "CRITICAL" or "warning" means. Raises ValueError."""
     word = str(value).lower()
     if (severity := _OTHER_SEVERITIES.get(word, word)) not in SEVERITIES:
         raise ValueError(f"severity must be {', '.join(SEVERITIES)}, not {_shown(value)}")

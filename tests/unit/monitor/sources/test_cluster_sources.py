@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 
 from keepstep.config.health import resolve_sources
+from keepstep.config.settings import resolve
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.rules import PolicyAction
 from keepstep.launcher import health_sources
@@ -327,7 +328,7 @@ def test_strict_tls_can_be_turned_off_without_trusting_other_authorities(
 
     def poll(address: str, setting: str) -> list[SignalSeen]:
         (tmp_path / "keepstep.toml").write_text(f'[sources.kubernetes]\nurl = "{address}/node"\n{setting}')
-        options = resolve_sources({"sources": ("auto",)}, {}, {}, tmp_path)
+        options = resolve_sources(resolve({}, {}, tmp_path))
         return list(health_sources._source("kubernetes", options, PLACE, tmp_path).poll(0.0))
 
     monkeypatch.setattr(ssl, "create_default_context", as_in_python_3_13)
