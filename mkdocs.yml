@@ -74,6 +74,8 @@ nav:
       - reference/unsupported.md
       - reference/cli.md
       - reference/settings.md
+      - reference/input.md
+      - reference/output.md
       - reference/timeouts.md
       - reference/exit-codes.md
       - reference/metrics.md

@@ -30,7 +30,6 @@ def _time_limit_s(text: str, name: str) -> float:
 
 _BY_METAVAR: dict[str, _Parse] = {
     "DURATION": _time_limit_s,
-    "SECONDS": _time_limit_s,
     "MONEY": quantities.money,
 }
 

@@ -5,13 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from keepstep.config.settings import SETTINGS
 from keepstep.inputs.messages import closest, quoted, shortened
 
 PREFIX = "KEEPSTEP_"
 # All names below lack the prefix.
-DOCUMENTED = (
-    *(setting.variable.removeprefix(PREFIX) for setting in SETTINGS),
+BESIDES_SETTINGS = (
     *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "FINGERPRINT"),
     *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES"),
 )
@@ -55,14 +53,17 @@ def _fix(name: str, value: str, in_worker: bool) -> str | None:
     similar = _SIMILAR_NAME.fullmatch(name)
     if similar is None:
         return None
+    from keepstep.config.settings import SETTINGS  # too slow to import for every command
+
+    documented = (*(setting.variable.removeprefix(PREFIX) for setting in SETTINGS), *BESIDES_SETTINGS)
     ours = name.startswith(PREFIX)
     rest = name.removeprefix(PREFIX) if ours else similar[1]
-    if ours and (rest in DOCUMENTED or rest in INTERNAL or _FOREIGN.fullmatch(rest)):
+    if ours and (rest in documented or rest in INTERNAL or _FOREIGN.fullmatch(rest)):
         return None
     if ours and rest in WORKER_ONLY:
         return None if in_worker else WORKER_ONLY[rest]
     if rest.endswith("PORT") and value.startswith(("tcp://", "udp://")):  # Kubernetes again
         return None
-    if meant := closest(rest, DOCUMENTED):
+    if meant := closest(rest, documented):
         return f"did you mean {PREFIX}{meant}?"
     return "Keepstep has no such setting" if ours else None

@@ -68,6 +68,8 @@ def _toml_hint(text: str, error: str) -> str:
     value = line.partition("=")[2].partition("#")[0].strip()
     if re.search("[\u2018\u2019\u201c\u201d]", line):
         return '; replace the typographic quotes with "'
+    if re.search("[\u00a0\u200b\u202f\ufeff]", line):
+        return "; remove the no-break space or other invisible character"
     if value.startswith('"') and "\\" in value:
         return "; put text with backslashes in single quotes"
     if value.lower() in ("true", "false"):

@@ -94,7 +94,7 @@ def run_rejected(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:
         ("incidents", "no run found"),
         ("incidents --run folder show 1", "has no ledger"),
         ("incidents show", "Missing argument 'N': see keepstep incidents show --help"),
-        ("incidents show zero", "Invalid value"),
+        ("incidents show zero", "N must be a whole number"),
         ("incidents show 0", "Invalid value"),
     ],
 )

@@ -81,6 +81,7 @@ def test_deep_nesting_and_long_numbers_are_refused(size: int) -> None:
     [
         ("10min", "put the value in quotes"),
         ("2,048", "put the value in quotes"),
+        ("\u00a01", "no-break space"),
         ("True", "write true"),
         ("\u201ca\u201d", "replace the typographic quotes"),
         ('"C:\\logs"', "single quotes"),
