@@ -1,4 +1,4 @@
-"""Failure traces in CSV or JSON Lines format (see docs/guides/cost-estimates.md).
+"""Read failure traces (see docs/reference/traces.md).
 
 The bundled sample has the causes and counts published for Llama 3. Times and ranks were not published and are
 random.
@@ -6,25 +6,26 @@ random.
 
 from __future__ import annotations
 
-import csv
-import io
-import json
-import math
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
 from typing import Any
 
-from keepstep.errors import UsageError, in_short
+from keepstep.errors import UsageError
+from keepstep.inputs.messages import quoted
+from keepstep.inputs.tables import Table, is_missing, listed, read_table
 from keepstep.sim.rates import CAUSES
+from keepstep.sim.trace_columns import Columns, describe_columns, header_score, match_columns
+from keepstep.sim.trace_options import KINDS, Record, TraceOptions
+from keepstep.sim.trace_ranks import read_ranks
+from keepstep.sim.trace_times import TimeReader
 
 SAMPLE = "llama3"
 SAMPLE_FILE = Path(__file__).with_name("llama3.csv")
 SAMPLE_DAYS, SAMPLE_RANKS = 54, 16_384
-KINDS = ("process", "device", "hang", "link", "node", "bug")
-COLUMNS = ("time_h", "kind", "cause", "rank", "repair_h")
-_KIND_OF = {cause.lower(): kind for cause, kind, _ in CAUSES}
+_KIND_OF = {cause.lower(): kind for cause, kind, _ in CAUSES} | {kind: kind for kind in KINDS}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,90 +39,179 @@ class Failure:
     repair_h: float | None = None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trace:
+    """The failures of a trace in order of time, and what was assumed to read them.
+
+    Attributes:
+        gpus: The size of the cluster that was observed, or None if nothing indicates it.
+        duration_h: How long it was observed.
+        assumptions: Sentences for the user.
+    """
+
+    failures: list[Failure]
+    gpus: int | None
+    duration_h: float
+    assumptions: tuple[str, ...]
+
+    def summary(self) -> str:
+        """Return a phrase such as "3 failures on 41 GPUs in 720 h"."""
+        size = f" on {_counted(self.gpus, 'GPU')}" if self.gpus is not None else ""
+        return f"{_counted(len(self.failures), 'failure')}{size} in {_hours(self.duration_h)}"
+
+    def assuming(self, sentence: str) -> Trace:
+        return replace(self, assumptions=(*self.assumptions, sentence))
+
+    def describe(self) -> list[str]:
+        return [f"Trace: {self.summary()}.", *self.assumptions]
+
+    def body(self) -> dict[str, Any]:
+        """Return the trace's size and assumptions as JSON values."""
+        return {
+            "summary": self.summary(),
+            "failures": len(self.failures),
+            "gpus": self.gpus,
+            "duration_h": self.duration_h,
+            "assumptions": list(self.assumptions),
+        }
+
+
 def load(path: Path) -> list[Failure]:
-    """Load the failures, sorted by time. "llama3" selects the sample. Raises UsageError with the line number."""
+    """Return the failures of a trace that needs no options."""
+    return read(path, TraceOptions()).failures
+
+
+def read(path: Path, options: TraceOptions) -> Trace:
+    """Read a trace. "llama3" selects the sample. Raises UsageError, with the line of a bad value."""
     if str(path) == SAMPLE and not path.exists():
         path = SAMPLE_FILE
-    try:
-        text = path.read_text(encoding="utf-8-sig")
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"cannot read {path}: {in_short(error)}") from None
-    rows = _json_rows(text) if text.lstrip().startswith("{") else _csv_rows(text)
-    found: list[Failure] = []
-    number = 1
-    try:
-        for line, row in rows:
-            number = line
-            found.append(_failure(row))
-    except (ValueError, TypeError, csv.Error, RecursionError) as error:
-        raise UsageError(f"{path}:{number}: {error}") from None
-    if not found:
-        raise UsageError(f"{path} has no failures; its columns are {', '.join(COLUMNS)}")
-    return sorted(found, key=lambda failure: failure.time_h)
-
-
-def _csv_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
-    reader = csv.DictReader(io.StringIO(text), strict=True)
-    _check_columns(reader.fieldnames or ())
-    for row in reader:
-        if None in row:
-            raise ValueError(f"more values than columns in the row with time_h {row['time_h']!r}")
-        yield reader.line_num, {name: value for name, value in row.items() if value}
-
-
-def _json_rows(text: str) -> Iterable[tuple[int, Mapping[str, Any]]]:
-    for number, line in enumerate(text.splitlines(), 1):
-        if line.strip():
-            try:
-                row = json.loads(line)
-            except ValueError as error:
-                yield number, {"": f"not a JSON object: {error}"}
-                return
-            yield number, row if isinstance(row, dict) else {"": "not a JSON object"}
-
-
-def _check_columns(names: Iterable[str]) -> None:
-    unknown = [name for name in names if name not in COLUMNS]
-    if unknown:
-        raise ValueError(f"unknown column {unknown[0]!r}; known: {', '.join(COLUMNS)}")
-
-
-def _failure(row: Mapping[str, Any]) -> Failure:
-    if "" in row:
-        raise ValueError(row[""])
-    _check_columns(row)
-    if "time_h" not in row:
-        raise ValueError("time_h is missing (hours since the start of the trace)")
-    cause = str(row.get("cause", ""))
-    kind = str(row.get("kind", _KIND_OF.get(cause.lower(), "")))
-    if kind not in KINDS:
-        raise ValueError(
-            f"kind is {kind!r}; expected one of: {', '.join(KINDS)} (optional if the cause is a known one)"
+        options = replace(
+            options, gpus=options.gpus or SAMPLE_RANKS, duration_h=options.duration_h or SAMPLE_DAYS * 24.0
         )
-    rank = row.get("rank")
-    return Failure(
-        time_h=_number(row, "time_h"),
-        kind=kind,
-        cause=cause or kind,
-        rank=None if rank is None else _integer(rank),
-        repair_h=_number(row, "repair_h") if row.get("repair_h") is not None else None,
-    )
+    table = read_table(path, lambda cells: header_score(cells, options.columns))
+    if not table.columns:
+        raise UsageError(f"{path} has no failures")
+    columns = match_columns(table, options.columns)
+    notes: list[str] = []
+    rows = _select(table, columns, options, notes)
+    records = _failures_among(rows, columns, notes)
+    if not records:
+        raise UsageError(f"{path} has no failures" + (" that match --where" if options.where else ""))
+    clock = TimeReader(records, columns, options, table.delimiter, notes)
+    times_h, repairs_h = clock.times_h(), clock.repairs_h()
+    kinds = _kinds(records, columns, options, notes)
+    ranks, gpus = read_ranks(records, rows, columns, options, notes)
+    failures = [
+        Failure(time_h=time_h, kind=kind, cause=record.cause or kind, rank=rank, repair_h=repair_h)
+        for record, time_h, kind, rank, repair_h in zip(
+            records, times_h, kinds, ranks, repairs_h, strict=True
+        )
+    ]
+    failures.sort(key=lambda failure: failure.time_h)
+    if repeats := len(failures) - len(set(failures)):
+        notes.append(f"Counted {_counted(repeats, 'row')} that repeat an earlier failure exactly.")
+    duration_h = _duration_h(failures[-1].time_h, clock.dated, options, notes)
+    return Trace(failures=failures, gpus=gpus, duration_h=duration_h, assumptions=(*table.notes, *notes))
 
 
-def _number(row: Mapping[str, Any], name: str) -> float:
-    try:
-        value = float(row[name])
-    except (TypeError, ValueError):
-        value = math.nan
-    if not 0 <= value < math.inf:
-        raise ValueError(f"{name} must be a non-negative number, not {row[name]!r}")
-    return value
+def _select(table: Table, columns: Columns, options: TraceOptions, notes: list[str]) -> list[Record]:
+    """Return the fields of the rows that match --where."""
+    layout = columns.layout
+    filters = {
+        columns.require(name, table.where, "--where"): {value.casefold() for value in values}
+        for name, values in options.where.items()
+    }
+    named = () if "cause" in options.columns else layout.causes
+    causes = [place for name in named if (place := columns.find(name)) is not None]
+    system = columns.find(layout.system) if layout.system else None
+    notes += describe_columns(columns, [*filters, *causes, *(() if system is None else (system,))])
+    records, total = [], 0
+    for row in table.rows:
+        total += 1
+        if any(row.cells[place].casefold() not in values for place, values in filters.items()):
+            continue
+        fields = {
+            of: cell for of, place in columns.places.items() if not is_missing(cell := row.cells[place])
+        }
+        if cause := next(
+            (columns.names[place] for place in causes if not is_missing(row.cells[place])), None
+        ):
+            fields["cause"] = cause
+        record = Record(row.where, system="" if system is None else row.cells[system], **fields)
+        # pandas writes an empty row as its index and missing values.
+        if fields or any(
+            name and not is_missing(cell) for name, cell in zip(columns.names, row.cells, strict=True)
+        ):
+            records.append(record)
+    if filters:
+        notes.append(f"Selected {len(records):,} of {_counted(total, 'row')} (--where).")
+    if system is not None and len(systems := dict.fromkeys(record.system for record in records)) > 1:
+        example = f"--where {columns.names[system]}={next(iter(systems))}"
+        notes.append(f"Warning: the trace mixes {len(systems):,} systems. Select one, as in {example}.")
+    return records
 
 
-def _integer(value: Any) -> int:
-    if isinstance(value, bool) or not str(value).isdecimal():
-        raise ValueError(f"rank must be a non-negative integer, not {value!r}")
-    return int(value)
+def _failures_among(rows: list[Record], columns: Columns, notes: list[str]) -> list[Record]:
+    if not columns.layout.only_with_cause or "cause" not in columns.places:
+        return rows
+    records = [row for row in rows if row.cause]
+    if skipped := len(rows) - len(records):
+        notes.append(
+            f"Skipped {_counted(skipped, 'row')} without {quoted(columns.name('cause'))}: no failure."
+        )
+    return records
+
+
+def _kinds(records: Sequence[Record], columns: Columns, options: TraceOptions, notes: list[str]) -> list[str]:
+    """Return each failure's kind: the user's choice, the row's own, a known cause's, or the default."""
+    layout = columns.layout
+    by_node = "node" in columns.places and not {"rank", "gpu"} & columns.places.keys()
+    default = options.default_kind or layout.kind or ("node" if by_node else "device")
+    known = {} if layout.kind else _KIND_OF
+    kinds = []
+    defaulted: Counter[str] = Counter()
+    for record in records:
+        own, cause = record.kind.casefold(), record.cause.casefold()
+        kind = options.kinds.get(cause) or options.kinds.get(own) or _KIND_OF.get(own)
+        if kind is None and own and options.default_kind is None:
+            raise UsageError(
+                f"{record.where}: kind is {quoted(record.kind)}; expected one of: {', '.join(KINDS)} "
+                "(or translate it with --kind VALUE=KIND)"
+            )
+        kind = kind or known.get(cause)
+        if kind is None:
+            defaulted[record.kind or record.cause] += 1
+        kinds.append(kind or default)
+    if defaulted:
+        labels = listed((label for label, _ in defaulted.most_common() if label), most=5)
+        notes.append(
+            f"Assumed the kind {default!r} for {_counted(defaulted.total(), 'failure')}"
+            f"{labels and ': '}{labels} (--kind)."
+        )
+    labels_seen = {label.casefold() for record in records for label in (record.kind, record.cause)}
+    if unused := [label for label in options.kinds if label not in labels_seen]:
+        notes.append(f"Warning: --kind names no cause or kind in the trace: {listed(unused)}.")
+    return kinds
+
+
+def _duration_h(last_h: float, dated: bool, options: TraceOptions, notes: list[str]) -> float:
+    if options.duration_h is None:
+        start = "the first failure" if dated else "time 0"
+        notes.append(f"Assumed that the trace lasts from {start} to the last failure (--trace-duration).")
+        return last_h
+    if options.duration_h < last_h:
+        raise UsageError(
+            f"--trace-duration is {_hours(options.duration_h)}, but the last failure comes after {_hours(last_h)}"
+        )
+    return options.duration_h
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def _hours(time_h: float) -> str:
+    return f"{time_h:,.0f} h" if time_h >= 100 else f"{time_h:.3g} h"
 
 
 def sample(seed: int = 3) -> str:
@@ -136,4 +226,4 @@ def sample(seed: int = 3) -> str:
         f"{time_h:.3f},{kind},{cause},{rng.randrange(SAMPLE_RANKS)}"
         for time_h, (cause, kind) in zip(times, causes, strict=True)
     ]
-    return "\n".join([",".join(COLUMNS[:4]), *lines]) + "\n"
+    return "\n".join(["time_h,kind,cause,rank", *lines]) + "\n"

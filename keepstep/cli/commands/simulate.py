@@ -6,52 +6,86 @@ from typing import Annotated
 
 import typer
 
+from keepstep.cli import trace_options
+
+MAX_GPUS = 65_536
+MAX_NODE_GPUS = 1_024
+
 
 def simulate(
-    trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV or JSON Lines), or 'llama3' for the bundled sample.")],
-    gpus: Annotated[int, typer.Option(min=1, max=65_536, metavar="N", help="Number of GPUs in the job, with one rank each.")],
-    spares: Annotated[int | None, typer.Option(min=0, max=65_536, metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
-    node_gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = 8,
-    replicas: Annotated[int, typer.Option(min=1, metavar="N", help="Number of ranks that hold the same state.")] = 2,
+    trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV, JSON Lines or JSON), or 'llama3' for the bundled sample.")],
+    gpus: Annotated[str, typer.Option(metavar="N", help="Number of GPUs in the job, with one rank each.")],
+    spares: Annotated[str | None, typer.Option(metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
+    node_gpus: Annotated[str, typer.Option(metavar="N", help="GPUs per node.")] = "8",
+    replicas: Annotated[str, typer.Option(metavar="N", help="Number of ranks that hold the same state.")] = "2",
     repair: Annotated[str, typer.Option(metavar="TIME", help="Mean repair time of a failed machine, where the trace gives none.")] = "12h",
     recovery: Annotated[str, typer.Option(metavar="TIME", help="Time from reassigning the ranks to the first new step.")] = "5s",
     start: Annotated[str, typer.Option(metavar="TIME", help="Startup time of a new worker.")] = "2min",
-    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
+    seed: Annotated[str, typer.Option(metavar="N", help="Random seed.")] = "1",
     verbose: Annotated[bool, typer.Option("--verbose", help="Print the controller's log.", show_default=False)] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print every failure and the rates as JSON.", show_default=False)] = False,
+    column: trace_options.Column = None,
+    where: trace_options.Where = None,
+    kind: trace_options.Kind = None,
+    date_order: trace_options.DateOrder = None,
+    time_unit: trace_options.TimeUnit = None,
+    repair_unit: trace_options.RepairUnit = None,
+    decimal_mark: trace_options.DecimalMark = None,
+    trace_gpus: trace_options.Gpus = None,
+    trace_duration: trace_options.Duration = None,
 ) -> None:  # fmt: skip
     """Simulate recovery from the failures in a trace.
 
     Replays the trace through the real controller in virtual time, and reports which failures would have
     been resolved and how. TIME is a duration such as 30s, 15min or 3h.
     """
-    import json
     from pathlib import Path
 
+    from keepstep.cli.output import echo, echo_json
     from keepstep.cli.simulate_view import json_body, show
-    from keepstep.config.units import duration_s
+    from keepstep.client.views.progress_bar import progress_bar
     from keepstep.errors import UsageError
+    from keepstep.inputs.quantities import count
     from keepstep.sim.fleet import FleetConfig
     from keepstep.sim.replay import replay
-    from keepstep.sim.trace import load
+    from keepstep.sim.trace import read
 
-    failures = load(Path(trace))
-    if replicas > gpus:
-        raise UsageError(f"--replicas {replicas} exceeds the number of ranks ({gpus})")
+    per_node = count(node_gpus, "--node-gpus", least=1, most=MAX_NODE_GPUS)
     month = FleetConfig(
-        ranks=gpus,
-        spares=2 * node_gpus if spares is None else spares,
-        slots=node_gpus,
-        replicas=replicas,
-        repair_s=max(1.0, duration_s(repair, "--repair")),
-        recovery_s=max(0.001, duration_s(recovery, "--recovery")),
-        start_s=max(0.001, duration_s(start, "--start")),
-        seed=seed,
+        ranks=count(gpus, "--gpus", least=1, most=MAX_GPUS),
+        spares=2 * per_node if spares is None else count(spares, "--spares", most=MAX_GPUS),
+        slots=per_node,
+        replicas=count(replicas, "--replicas", least=1, most=MAX_GPUS),
+        repair_s=max(1.0, trace_options.bounded_duration_s(repair, "--repair")),
+        recovery_s=max(0.001, trace_options.bounded_duration_s(recovery, "--recovery")),
+        start_s=max(0.001, trace_options.bounded_duration_s(start, "--start")),
+        seed=count(seed, "--seed", least=-trace_options.MAX_SEED, most=trace_options.MAX_SEED),
     )
-    found = replay(
-        month, failures, (lambda text: typer.echo(text, err=True)) if verbose else lambda text: None
+    if month.replicas > month.ranks:
+        raise UsageError(f"--replicas {month.replicas} exceeds the number of ranks ({month.ranks})")
+    options = trace_options.parse(
+        column=column,
+        where=where,
+        kind=kind,
+        date_order=date_order,
+        time_unit=time_unit,
+        repair_unit=repair_unit,
+        decimal_mark=decimal_mark,
+        gpus=trace_gpus,
+        duration=trace_duration,
+        node_gpus=per_node,
     )
+    loaded = read(Path(trace), options)
+    if loaded.gpus is not None and loaded.gpus > month.ranks:
+        loaded = loaded.assuming(
+            f"Replayed every failure on {month.ranks:,} GPUs, with ranks modulo that number."
+        )
+    if not as_json:
+        echo(*loaded.describe())
+    log_line = (lambda text: echo(text, err=True)) if verbose else lambda text: None
+    with progress_bar("Simulating", len(loaded.failures)) as advance:
+        found = replay(month, loaded.failures, log_line, advance=advance)
     if as_json:
-        typer.echo(json.dumps(json_body(month, found), indent=2))
+        echo_json({**json_body(month, found), "trace": loaded.body()})
     else:
         show(month, found)

@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.tools.cost.closed_form import goodput
 from keepstep.tools.cost.inputs import YEAR_H, Inputs
 from keepstep.tools.cost.simulation import Deviations, simulate
 from keepstep.tools.cost.strategies import Strategy, migration, strategies
+
+if TYPE_CHECKING:
+    from keepstep.sim.trace import Trace
 
 MAX_SPARES = 1_000
 QUOTED = (0.5, 0.3)  # the shares of theoretical performance that vendors quote for clusters
@@ -62,6 +65,8 @@ class Analysis:
     spares: tuple[Spares, ...]
     sensitivities: tuple[Sensitivity, ...]
     quoted: dict[float, float]  # goodput -> the mean time to failure that results in it
+    assumptions: tuple[str, ...] = ()  # how the failure rate was obtained
+    trace: Trace | None = None
 
     def row(self, key: str) -> Row | None:
         return next((row for row in self.rows if row.strategy.key == key), None)
@@ -160,6 +165,8 @@ def body(analysis: Analysis) -> dict[str, Any]:
     inputs = analysis.inputs
     return {
         "inputs": {name: getattr(inputs, name) for name in inputs.__slots__},
+        "assumptions": list(analysis.assumptions),
+        "trace": analysis.trace.body() if analysis.trace is not None else None,
         "strategies": [
             {
                 "key": row.strategy.key,

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from keepstep.config.units import duration_s
 from keepstep.errors import UsageError
-from keepstep.tools.cost.inputs import DAY_H, FailureRate
+from keepstep.inputs.quantities import duration_s, number
+from keepstep.sim.trace import Trace, read
+from keepstep.sim.trace_options import TraceOptions
+from keepstep.tools.cost.inputs import DAY_H
 
 if TYPE_CHECKING:
     from keepstep.core.accounting.classify import FailureRecord
@@ -17,30 +20,43 @@ if TYPE_CHECKING:
 DEFAULT_PER_1000_NODE_DAYS = 6.5
 
 
-def job_mttf_h(given: dict[str, Any], gpus: int, node_gpus: int, per_job_day: float) -> float:
-    """Return the job's mean time to failure in hours, from the one rate option that was given."""
-    names = [name for name, value in given.items() if value is not None]
-    if len(names) > 1:
-        raise UsageError(f"{' and '.join(names)} are mutually exclusive")
-    name = names[0] if names else "--failures-per-1000-node-days"
-    value: Any = given[name] if names else DEFAULT_PER_1000_NODE_DAYS
-    if name == "--failures-per-1000-node-days":
-        per_node_day = value / 1000
-    elif name == "--failures-per-gpu-hour":
-        per_node_day = value * node_gpus * DAY_H
-    elif name == "--mttf":
-        length_h = duration_s(value, "--mttf") / 3600
+@dataclass(frozen=True, slots=True)
+class SourcedRate:
+    """Failures per node and day, with sentences on where the figure comes from."""
+
+    per_node_day: float
+    assumptions: tuple[str, ...] = ()
+    trace: Trace | None = None
+
+
+def failure_rate(given: Mapping[str, str | None], gpus: int, options: TraceOptions) -> SourcedRate:
+    """Return the rate from the one option in `given` that has a value. `options` has the GPUs per node."""
+    values = {name: value for name, value in given.items() if value is not None}
+    if len(values) > 1:
+        raise UsageError(f"{' and '.join(values)} are mutually exclusive")
+    if "--trace" not in values and options != TraceOptions(node_gpus=options.node_gpus):
+        raise UsageError("the options that describe a trace require --trace FILE")
+    if not values:
+        default = f"Assumed {DEFAULT_PER_1000_NODE_DAYS} failures per 1,000 node-days, the default rate."
+        return SourcedRate(DEFAULT_PER_1000_NODE_DAYS / 1000, (default,))
+    [(name, value)] = values.items()
+    if name == "--trace":
+        return _of_trace(Path(value), gpus, options)
+    if name == "--ledger":
+        return _of_ledger(Path(value), options.node_gpus)
+    if name == "--mttf":
+        length_h = duration_s(value, name) / 3600
         if length_h <= 0:
             raise UsageError("--mttf must be above 0")
-        per_node_day = DAY_H / length_h / (gpus / node_gpus)
-    else:
-        read = of_ledger if name == "--ledger" else of_trace
-        per_node_day = read(Path(value)) * node_gpus * DAY_H
-    return FailureRate(per_node_day=per_node_day, per_job_day=per_job_day).mttf_h(gpus / node_gpus)
+        return SourcedRate(DAY_H / length_h / (gpus / options.node_gpus))
+    rate = number(value, name)
+    if rate < 0:
+        raise UsageError(f"{name} must be 0 or more, not {value}")
+    return SourcedRate(rate * options.node_gpus * DAY_H if name == "--failures-per-gpu-hour" else rate / 1000)
 
 
-def of_ledger(place: Path) -> float:
-    """Return the failures per GPU-hour over the period of a ledger. `place` may be its run directory.
+def _of_ledger(place: Path, node_gpus: int) -> SourcedRate:
+    """Return the rate over the period of a ledger. `place` may be its run directory.
 
     Failures are counted as in the guarantee report, which includes migrations after a health warning.
     """
@@ -54,8 +70,10 @@ def of_ledger(place: Path) -> float:
     history = read_history(
         ((one.sequence, one.time_s, one.kind, one.value()) for one in entries), time.time()
     )
-    span_h = (entries[-1].time_ns - entries[0].time_ns) / 3.6e12 if entries else 0.0
-    return _rate(sum(map(_failed, history.failures)), span_h, history.world_size, path)
+    span_h = (history.last_s - history.begun_s) / 3600 if entries else 0.0
+    count, gpus = sum(map(_failed, history.failures)), history.world_size
+    summary = f"Ledger: {count:,} failure{'' if count == 1 else 's'} on {gpus:,} GPUs in {span_h:,.4g} h."
+    return SourcedRate(_rate(count, span_h, gpus, path) * node_gpus * DAY_H, (summary,))
 
 
 def _failed(seen: FailureRecord) -> bool:
@@ -67,18 +85,22 @@ def _failed(seen: FailureRecord) -> bool:
     return classify(seen).counted
 
 
-def of_trace(path: Path) -> float:
-    """Return the failures per GPU-hour of a trace.
-
-    The job's size is taken from the highest rank, and its duration from the last failure.
-    """
-    from keepstep.sim.trace import load
-
-    failures = load(path)
-    ranks = 1 + max((failure.rank for failure in failures if failure.rank is not None), default=-1)
-    if not ranks:
-        raise UsageError(f"{path} has no ranks, so the size of the job is unknown: use --mttf instead")
-    return _rate(len(failures), failures[-1].time_h, ranks, path)
+def _of_trace(path: Path, gpus: int, options: TraceOptions) -> SourcedRate:
+    """Return the rate of a trace. One without a size is taken to come from a job of `gpus`."""
+    trace = read(path, options)
+    size = trace.gpus or gpus
+    if trace.gpus is None:
+        note = (
+            "The trace names no ranks or nodes. Assumed that it comes from a job of this size (--trace-gpus)."
+        )
+        trace = replace(trace.assuming(note), gpus=size)
+    elif size != gpus:
+        note = f"Scaled the trace's failure rate by {gpus / size:,.4g}, from {size:,} to {gpus:,} GPUs."
+        trace = trace.assuming(note)
+    if trace.duration_h <= 0:
+        raise UsageError(f"{path} has {trace.summary()}: give its length with --trace-duration")
+    per_gpu_h = _rate(len(trace.failures), trace.duration_h, size, path)
+    return SourcedRate(per_gpu_h * options.node_gpus * DAY_H, tuple(trace.describe()), trace)
 
 
 def _rate(count: int, span_h: float, ranks: int, path: Path) -> float:

@@ -7,6 +7,7 @@ other.
 from __future__ import annotations
 
 import heapq
+from collections import deque
 from dataclasses import dataclass
 from random import Random
 
@@ -89,7 +90,7 @@ class _Run:
         self.now_h = self.trained_h = self.position_h = self.down_h = 0.0
         self.restarting = False
         self.returns: list[tuple[float, bool]] = []  # (time a used spare returns, whether it is faulty)
-        self.idle = [False] * strategy.spares  # idle spares; True if it will fail again
+        self.idle = deque([False] * strategy.spares)  # idle spares; True if it will fail again
         self.repeat_failures: list[float] = []
         self.in_place = self.no_spare = 0
         self.segment_h = strategy.interval_h * (1 + strategy.overhead) + strategy.write_h
@@ -146,7 +147,7 @@ class _Run:
         if len(self.idle) < needed:
             return False
         for _ in range(needed):
-            if self.idle.pop(0):
+            if self.idle.popleft():
                 heapq.heappush(
                     self.repeat_failures, self.now_h + self.rng.expovariate(1 / deviations.offender_h)
                 )
@@ -161,7 +162,8 @@ def _drop_groups(
     strategy: Strategy, mttf_h: float, failures: int, rng: Random, deviations: Deviations
 ) -> Simulated:
     """Simulate replica dropping. A failure in a group that is already down has no effect."""
-    back_h = [0.0] * strategy.groups
+    returns: deque[tuple[float, int]] = deque()  # (time, group) of the groups that are down, in order
+    down: set[int] = set()
     repeat_failures: list[tuple[float, int]] = []  # (time, group)
     now_h = lost_h = 0.0
     next_h = rng.expovariate(1 / mttf_h)
@@ -172,14 +174,18 @@ def _drop_groups(
         else:
             now_h, group, machines = next_h, rng.randrange(strategy.groups), deviations.draw_machines(rng)
             next_h += rng.expovariate(1 / mttf_h)
-        if back_h[group] <= now_h:
-            back_h[group] = now_h + strategy.restart_h
-            for when_h in deviations.repeat_failures_h(machines, back_h[group], rng):
+        while returns and returns[0][0] <= now_h:
+            down.remove(returns.popleft()[1])
+        if group not in down:
+            back_h = now_h + strategy.restart_h
+            if back_h > now_h:
+                returns.append((back_h, group))
+                down.add(group)
+            for when_h in deviations.repeat_failures_h(machines, back_h, rng):
                 heapq.heappush(repeat_failures, (when_h, group))
-            away = sum(until_h > now_h for until_h in back_h)
             # The failed group is down until its restart, and the others pause briefly.
             lost_h += strategy.restart_h / strategy.groups
-            lost_h += strategy.recovery_h * (strategy.groups - away) / strategy.groups
+            lost_h += strategy.recovery_h * (strategy.groups - len(down)) / strategy.groups
             dropped += 1
     return Simulated(
         goodput=max(0.0, 1 - lost_h / now_h) / (1 + strategy.overhead),

@@ -88,6 +88,7 @@ def describe_inputs(analysis: Analysis) -> list[str]:
     return [
         f"{one.gpus:,} GPUs in nodes of {one.node_gpus}, at ${one.gpu_hour:g} an hour. A failure every "
         f"{hours(one.mttf_h)}; its machine is repaired or replaced after {hours(one.lead_time_h)}.",
+        *analysis.assumptions,
         f"Checkpoints: every {hours(one.interval_h)}, written in {hours(one.write_h)}. A failure is "
         f"detected after {hours(one.detect_h)}; the first new step comes {hours(one.restart_h)} later. "
         f"In memory: every {hours(one.memory_interval_h)}, written in {hours(one.memory_write_h)}.",

@@ -13,9 +13,7 @@ HEADING_WIDTH = 8
 
 def show(analysis: Analysis) -> None:
     """Print the inputs, the tables and the text sections."""
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
+    from keepstep.client.views.console import Console, Table, Text
 
     console = Console()
     for sentence in describe_inputs(analysis):

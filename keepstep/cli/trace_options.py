@@ -1,0 +1,108 @@
+"""The options that `keepstep cost` and `keepstep simulate` share, which describe a failure trace."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from keepstep.errors import UsageError
+
+if TYPE_CHECKING:
+    from keepstep.sim.trace_options import TraceOptions
+
+MAX_SEED = 10**99
+MAX_DURATION_YEARS = 10_000
+
+# fmt: off
+Column = Annotated[list[str] | None, typer.Option("--column", metavar="FIELD=NAME", help="Trace: column that holds time, date, kind, cause, rank, node, gpu, repair or end. An empty NAME leaves the field out. Repeatable.", show_default=False)]
+Where = Annotated[list[str] | None, typer.Option("--where", metavar="NAME=VALUE", help="Trace: read only rows with this value in this column. Repeat it to allow more values or to test more columns.", show_default=False)]
+Kind = Annotated[list[str] | None, typer.Option("--kind", metavar="[CAUSE=]KIND", help="Trace: kind of the failures with this cause, or of all that have none. KIND is process, device, hang, link, node or bug. Repeatable.", show_default=False)]
+DateOrder = Annotated[str | None, typer.Option("--date-order", metavar="dmy|mdy|ymd", help="Trace: order of day, month and year in dates such as 01/02/2025. [default: the only order that fits]", show_default=False)]
+TimeUnit = Annotated[str | None, typer.Option("--time-unit", metavar="ms|s|min|h|d", help="Trace: unit of times that are plain numbers, counted from the start. [default: from the column's name and values]", show_default=False)]
+RepairUnit = Annotated[str | None, typer.Option("--repair-unit", metavar="ms|s|min|h|d", help="Trace: unit of repair times that are plain numbers. [default: from the column's name, or h]", show_default=False)]
+DecimalMark = Annotated[str | None, typer.Option("--decimal-mark", metavar="point|comma", help="Trace: decimal mark of numbers such as 1,234. [default: from the other numbers]", show_default=False)]
+Gpus = Annotated[str | None, typer.Option("--trace-gpus", metavar="N", help="Trace: number of GPUs that were observed. [default: from its ranks or nodes]", show_default=False)]
+Duration = Annotated[str | None, typer.Option("--trace-duration", metavar="TIME", help="Trace: how long they were observed. [default: until the last failure]", show_default=False)]
+# fmt: on
+
+
+def parse(
+    *,
+    column: list[str] | None,
+    where: list[str] | None,
+    kind: list[str] | None,
+    date_order: str | None,
+    time_unit: str | None,
+    repair_unit: str | None,
+    decimal_mark: str | None,
+    gpus: str | None,
+    duration: str | None,
+    node_gpus: int,
+) -> TraceOptions:
+    """Validate the options as typed. Raises UsageError."""
+    from keepstep.inputs.quantities import count
+    from keepstep.inputs.times import ORDERS
+    from keepstep.sim.trace_columns import FIELDS, OWN_NAMES, unit_of
+    from keepstep.sim.trace_options import KINDS, MAX_TRACE_GPUS, TraceOptions
+
+    fields = {name: of for of, name in OWN_NAMES.items()}
+    columns = {}
+    for text in column or ():
+        of, name = _pair(text, "--column", "FIELD=NAME, such as time=Started")
+        columns[_choice(fields.get(of, of), "the field in --column", FIELDS)] = name
+    filters: dict[str, list[str]] = {}
+    for text in where or ():
+        name, value = _pair(text, "--where", "NAME=VALUE, such as cluster=a")
+        filters.setdefault(name, []).append(value)
+    kinds = {
+        cause.strip().casefold(): _choice(value, "--kind", KINDS)
+        for cause, _, value in (text.rpartition("=") for text in kind or ())
+    }
+    default_kind = kinds.pop("", None)
+    duration_h = None if duration is None else bounded_duration_s(duration, "--trace-duration") / 3600
+    if duration_h == 0:
+        raise UsageError("--trace-duration must be above 0")
+
+    def unit(text: str | None, option: str) -> str | None:
+        return text and _choice(unit_of(text) or text, option, ("ms", "s", "min", "h", "d"))
+
+    mark = decimal_mark and {".": "point", ",": "comma"}.get(decimal_mark, decimal_mark)
+    return TraceOptions(
+        columns=columns,
+        where=filters,
+        kinds=kinds,
+        default_kind=default_kind,
+        date_order=date_order and _choice(date_order, "--date-order", ORDERS),
+        time_unit=unit(time_unit, "--time-unit"),
+        repair_unit=unit(repair_unit, "--repair-unit"),
+        decimal_comma=_choice(mark, "--decimal-mark", ("point", "comma")) == "comma" if mark else None,
+        gpus=None if gpus is None else count(gpus, "--trace-gpus", least=1, most=MAX_TRACE_GPUS),
+        duration_h=duration_h,
+        node_gpus=node_gpus,
+    )
+
+
+def bounded_duration_s(text: str, option: str) -> float:
+    """Parse a duration that is short enough for the models' arithmetic. Raises UsageError."""
+    from keepstep.inputs.quantities import duration_s
+
+    length_s = duration_s(text, option)
+    if length_s > MAX_DURATION_YEARS * 365 * 86_400:
+        raise UsageError(f"{option} must be {MAX_DURATION_YEARS:,} years or less, not {text}")
+    return length_s
+
+
+def _pair(text: str, option: str, form: str) -> tuple[str, str]:
+    left, equals, right = text.partition("=")
+    if not equals or not left.strip():
+        raise UsageError(f"{option} must be {form}, not {text!r}")
+    return left.strip(), right.strip()
+
+
+def _choice(text: str, option: str, choices: Collection[str]) -> str:
+    choice = text.strip().lower()
+    if choice not in choices:
+        raise UsageError(f"{option} must be one of {', '.join(choices)}, not {text!r}")
+    return choice

@@ -1,0 +1,283 @@
+"""Read a table as spreadsheets, pandas and scripts save it: delimited text, JSON Lines or JSON."""
+
+from __future__ import annotations
+
+import csv
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any
+
+from keepstep.errors import UsageError
+from keepstep.inputs.documents import parse_json
+from keepstep.inputs.files import read_text
+from keepstep.inputs.limits import MAX_LINE_BYTES, MAX_TRACE_BYTES
+from keepstep.inputs.messages import quoted
+
+MAX_DOCUMENT_CHARS = 16 << 20  # one JSON value is parsed at once, and can take 25 times its size
+MAX_ROWS = 1_000_000
+MAX_COLUMNS = 1_000
+HEADER_LINES = 50  # how many lines with text are searched for the header
+
+_DELIMITERS = ",;\t|"
+_LINE = re.compile(r"[^\n]+\n?|\n")
+_SEPARATOR_HINT = re.compile(r"\"?sep=(\\t|[^\r\n\"])\"?[,;\t ]*\s*", re.IGNORECASE)
+_JSON_START = re.compile(r"\s*(?:\{|\[\s*[\[\]{])")
+_MISSING = frozenset({"", "nan", "nat", "na", "n/a", "#n/a", "<na>", "null", "\\n"})
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One stripped cell per column. `where` locates the row for a message, such as "trace.csv:4"."""
+
+    where: str
+    cells: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """A table whose rows can be iterated once.
+
+    Attributes:
+        where: The location of the header.
+        columns: The names as written. An unnamed column, such as pandas' index, is "".
+        rows: The rows that are not empty. Iterating raises UsageError for a malformed one.
+        delimiter: The delimiter, or "" for JSON.
+        notes: Sentences about text that was skipped, complete once the rows have been read.
+    """
+
+    where: str
+    columns: tuple[str, ...]
+    rows: Iterator[Row]
+    delimiter: str
+    notes: list[str]
+
+
+def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> Table:
+    """Read a table, detecting its format, delimiter and header.
+
+    Args:
+        header_score: Rates a line's cells as the header, with 0 for none. The first best line is used.
+
+    Raises:
+        UsageError: If the file is unreadable, empty, malformed or too large.
+    """
+    text = read_text(path, limit_bytes=MAX_TRACE_BYTES)
+    if not text or text.isspace():
+        raise UsageError(f"{path} is empty")
+    if _JSON_START.match(text):
+        return _json_table(str(path), text)
+    return _delimited_table(str(path), text, header_score)
+
+
+def is_missing(cell: str) -> bool:
+    """Return whether a cell is empty, or holds what pandas, R, Excel or a database writes for no value."""
+    return cell.lower() in _MISSING
+
+
+def listed(names: Iterable[str], most: int = 30) -> str:
+    """Quote names for a one-line message, shortening a long list."""
+    every = list(names)
+    more = f" and {len(every) - most:,} more" if len(every) > most else ""
+    return ", ".join(map(quoted, every[:most])) + more
+
+
+def _lines(name: str, text: str, limit_chars: int) -> Iterator[tuple[int, str]]:
+    # str.splitlines would also split at form feeds and Unicode separators, which editors do not count.
+    for number, line in enumerate(_LINE.finditer(text), 1):
+        if line.end() - line.start() > limit_chars:
+            raise UsageError(f"{name}:{number}: the line is longer than the limit of {limit_chars >> 20} MiB")
+        if number > 2 * MAX_ROWS + HEADER_LINES:
+            raise UsageError(f"{name} has more than the limit of {2 * MAX_ROWS:,} lines: split the file")
+        yield number, line[0].removeprefix("\ufeff")  # each of several concatenated files may have one
+
+
+def _check_size(where: str, rows: int, columns: int) -> None:
+    if rows > MAX_ROWS:
+        raise UsageError(f"{where}: more than the limit of {MAX_ROWS:,} rows: split the file")
+    if columns > MAX_COLUMNS:
+        raise UsageError(f"{where}: more than the limit of {MAX_COLUMNS:,} columns")
+
+
+# ---- delimited text -------------------------------------------------------------------------------
+
+
+def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]], int]) -> Table:
+    filled = (item for item in _lines(name, text, MAX_LINE_BYTES) if item[1].strip(_DELIMITERS + ' "\r\n'))
+    head = list(islice(filled, HEADER_LINES))
+    delimiters = _DELIMITERS
+    if head and (hint := _SEPARATOR_HINT.fullmatch(head[0][1])):  # Excel's "sep=;"
+        delimiters, head = hint[1].replace("\\t", "\t"), head[1:]
+    if not head:
+        raise UsageError(f"{name} is empty")
+    splits = [(number, one, _split(line, one)) for number, line in head for one in delimiters]
+    for number, _, cells in splits[: len(delimiters)]:
+        _check_size(f"{name}:{number}", 0, len(cells))
+    scores = [header_score(cells[:MAX_COLUMNS]) for _, _, cells in splits]
+    if not any(scores):  # the first of the widest lines makes the best message
+        scores = [len(cells) for _, _, cells in splits]
+    start, delimiter, _ = splits[scores.index(max(scores))]
+    records = _records(name, islice(_lines(name, text, MAX_LINE_BYTES), start - 1, None), delimiter)
+    columns = tuple(next(records)[1])
+    _check_size(f"{name}:{start}", 0, len(columns))
+    titles = sum(number < start for number, _ in head)
+    notes = [f"Skipped the text above the header, which is on line {start}."] if titles else []
+    return Table(
+        where=f"{name}:{start}",
+        columns=columns,
+        rows=_rows(name, columns, records, delimiter, notes),
+        delimiter=delimiter,
+        notes=notes,
+    )
+
+
+def _split(line: str, delimiter: str) -> list[str]:
+    """Split one line leniently, and drop empty cells at its end."""
+    try:
+        return _trimmed(next(csv.reader([line], delimiter=delimiter, skipinitialspace=delimiter != " "), []))
+    except csv.Error:
+        return []
+
+
+def _trimmed(cells: list[str]) -> list[str]:
+    cells = [cell.strip() for cell in cells]
+    while cells and not cells[-1]:
+        cells.pop()
+    return cells
+
+
+def _records(name: str, lines: Iterator[tuple[int, str]], delimiter: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield each record with the line on which it starts. A quoted cell may span lines."""
+    taken: list[tuple[int, str]] = []
+
+    def feed() -> Iterator[str]:
+        for item in lines:
+            taken.append(item)
+            yield item[1]
+
+    reader = csv.reader(feed(), delimiter=delimiter, skipinitialspace=delimiter != " ", strict=True)
+    while True:
+        taken.clear()
+        try:
+            cells = _trimmed(next(reader))
+        except StopIteration:
+            return
+        except csv.Error as error:
+            number, line = taken[0]
+            if len(taken) > 1 or line.count('"') % 2:
+                raise UsageError(
+                    f'{name}:{number}: a quote (") is not closed; write a quote inside quotes as ""'
+                ) from None
+            cells = _split(line, delimiter)  # text follows a closing quote, usually padding
+            if not cells:
+                raise UsageError(f"{name}:{number}: {error}") from None
+        yield taken[0][0], cells
+
+
+def _rows(
+    name: str,
+    columns: tuple[str, ...],
+    records: Iterator[tuple[int, list[str]]],
+    delimiter: str,
+    notes: list[str],
+) -> Iterator[Row]:
+    header, count, comments = list(columns), 0, 0
+    for number, cells in records:
+        if not cells or cells == header:  # the header repeats in concatenated files
+            continue
+        if cells[0].startswith("#") and (
+            len(cells) == 1 or (cells[0][1:2].isspace() and len(cells) != len(header))
+        ):
+            comments += 1
+            continue
+        if len(cells) > len(columns):
+            raise UsageError(
+                f"{name}:{number}: {len(cells):,} values, but the header has {len(columns)} columns; "
+                f"put quotes around a value that contains {delimiter!r}"
+            )
+        count += 1
+        _check_size(name, count, 0)
+        yield Row(f"{name}:{number}", cells + [""] * (len(columns) - len(cells)))
+    if comments:
+        notes.append(f"Skipped comment lines: {comments:,}.")
+
+
+# ---- JSON -----------------------------------------------------------------------------------------
+
+
+def _json_table(name: str, text: str) -> Table:
+    columns: dict[str, None] = {}
+    records: list[tuple[str, dict[str, str]]] = []
+    for where, record in _json_records(name, text):
+        if not isinstance(record, dict):
+            raise UsageError(f"{where}: not a JSON object")
+        columns.update(dict.fromkeys(record))
+        _check_size(where, len(records) + 1, len(columns))
+        if cells := {key: cell for key, value in record.items() if (cell := _cell(value))}:
+            records.append((where, cells))
+    return Table(
+        where=name,
+        columns=tuple(column.strip() for column in columns),
+        rows=(Row(where, [cells.get(column, "") for column in columns]) for where, cells in records),
+        delimiter="",
+        notes=[],
+    )
+
+
+def _json_records(name: str, text: str) -> Iterator[tuple[str, Any]]:
+    filled = (item for item in _lines(name, text, MAX_DOCUMENT_CHARS) if item[1].strip())
+    head = list(islice(filled, 2))
+    if len(head) == 2 and head[0][1].lstrip()[0] == "{" and _ends_a_record(head[0][1], head[1][1]):
+        for number, line in chain(head, filled):
+            yield f"{name}:{number}", parse_json(line.rstrip(), f"{name}:{number}")
+        return
+    if len(text) > MAX_DOCUMENT_CHARS:
+        raise UsageError(
+            f"{name} is larger than the limit of {MAX_DOCUMENT_CHARS >> 20} MiB for one JSON document: "
+            "save it as CSV or JSON Lines"
+        )
+    where = f"{name}:{head[0][0]}" if len(head) == 1 else name
+    document = parse_json(text.strip() if len(head) == 1 else text, where)
+    records = _unfolded(document)
+    if records is None:
+        yield where, document
+    else:
+        for number, record in enumerate(records, 1):
+            yield f"{name}: record {number}", record
+
+
+def _ends_a_record(first: str, second: str) -> bool:
+    """Distinguish JSON Lines, even with a malformed first line, from an object that spans lines."""
+    return first.rstrip().endswith("}") or (second.lstrip()[0] == "{" and not first.rstrip().endswith("["))
+
+
+def _unfolded(document: Any) -> Iterable[Any] | None:
+    """Return the records of a document in one of pandas' orientations, or None if it is a single record."""
+    if isinstance(document, list):  # "records"
+        return document
+    names, data = document.get("columns"), document.get("data")
+    if isinstance(names, list) and isinstance(data, list):  # "split"
+        return (
+            dict(zip(map(str, names), row, strict=False)) if isinstance(row, list) else row for row in data
+        )
+    values = list(document.values())
+    if values and all(isinstance(value, dict) for value in values):
+        if all(key.isdecimal() for key in document):  # "index"
+            return values
+        labels = dict.fromkeys(chain.from_iterable(values))  # "columns"
+        return ({key: column.get(label) for key, column in document.items()} for label in labels)
+    lists = [value for value in values if isinstance(value, list) and value and isinstance(value[0], dict)]
+    if len(lists) == 1:  # "table", or an API's {"failures": [...]}
+        return lists[0]
+    if values and all(isinstance(value, list) and len(value) == len(values[0]) for value in values):
+        return (dict(zip(document, row, strict=True)) for row in zip(*values, strict=True))
+    return None
+
+
+def _cell(value: Any) -> str:
+    if value is None:
+        return ""
+    return value.strip() if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
