@@ -190,7 +190,10 @@ class TimeReader:
     ) -> list[float] | None:
         """Return Unix times if the numbers are Unix times or a spreadsheet's day numbers."""
         name = quoted(self._name)
-        if unix_s := _unix_s(values):
+        # 10^8 milliseconds since the start are only 28 hours.
+        if (unix_s := _unix_s(values)) and not (
+            unit == "ms" and any((value or 0) < 1e11 for value in values)
+        ):
             unix_unit = times.unix_unit(values[0] or 0.0)
             assert unix_unit is not None
             note = f"the numbers in {name} as Unix times in {unix_unit[0]}"

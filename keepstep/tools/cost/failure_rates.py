@@ -70,7 +70,7 @@ def _of_ledger(place: Path, node_gpus: int) -> SourcedRate:
     history = read_history(
         ((one.sequence, one.time_s, one.kind, one.value()) for one in entries), time.time()
     )
-    span_h = (history.last_s - history.begun_s) / 3600 if entries else 0.0
+    span_h = (history.last_s - entries[0].time_s) / 3600 if entries else 0.0
     count, gpus = sum(map(_failed, history.failures)), history.world_size
     summary = f"Ledger: {count:,} failure{'' if count == 1 else 's'} on {gpus:,} GPUs in {span_h:,.4g} h."
     return SourcedRate(_rate(count, span_h, gpus, path) * node_gpus * DAY_H, (summary,))

@@ -13,6 +13,8 @@ HEADING_WIDTH = 8
 
 def show(analysis: Analysis) -> None:
     """Print the inputs, the tables and the text sections."""
+    from rich.console import Group
+
     from keepstep.client.views.console import Console, Table, Text
 
     console = Console()
@@ -22,7 +24,7 @@ def show(analysis: Analysis) -> None:
         drawn = Table(box=None, padding=(0, 1, 0, 0))
         for place, column in enumerate(table.columns):
             # Wrap headings but not cells, so that the table fits in 80 columns.
-            heading = "\n".join(wrap(column, HEADING_WIDTH, break_long_words=False))
+            heading = Group(*wrap(column, HEADING_WIDTH, break_long_words=False))
             drawn.add_column(heading, justify="right" if place else "left", no_wrap=True)
         for row in table.rows:
             drawn.add_row(*map(Text, row))

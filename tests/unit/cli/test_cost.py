@@ -240,8 +240,8 @@ def test_failure_rate_counts_migrations_after_health_warnings(
 @pytest.mark.parametrize(
     ("arguments", "part"),
     [
-        (("--restart", "soon"), "--restart: 'soon' is not a duration"),
-        (("--resolved", "130%"), "--resolved: '130%' is not a share"),
+        (("--restart", "soon"), "--restart must be a duration"),
+        (("--resolved", "130%"), "--resolved must be a percentage from 0% to 100%"),
         (("--mttf", "8h", "--trace", "llama3"), "--mttf and --trace are mutually exclusive"),
         (("--replace-unit", "rack"), "--replace-unit must be node or rank"),
         (("--checkpoint-interval", "0"), "interval_h must be above 0"),
@@ -290,9 +290,9 @@ def test_jsonl_and_csv_traces_are_equivalent(tmp_path: Path) -> None:
     [
         ("time_h,kind\n1,device\nsoon,device\n", ":3: time_h must be a non-negative number, not 'soon'"),
         ("time_h,kind\n1,meteor\n", ":2: kind is 'meteor'; expected one of: process"),
-        ("time_h,what\n1,device\n", ":1: unknown column 'what'"),
+        ("what,kind\n1,device\n", ":1: no time column"),
         ("time_h,kind,rank\n1,device,-3\n", ":2: rank must be a non-negative integer"),
-        ('{"time_h": 1, "kind": "node"}\n{"time_h"\n', ":2: not a JSON object"),
+        ('{"time_h": 1, "kind": "node"}\n{"time_h"\n', ":2: not valid JSON"),
         ("time_h,kind\n", "has no failures"),
     ],
 )
