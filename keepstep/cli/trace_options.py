@@ -12,7 +12,6 @@ from keepstep.errors import UsageError
 if TYPE_CHECKING:
     from keepstep.sim.trace_options import TraceOptions
 
-MAX_SEED = 10**99
 MAX_DURATION_YEARS = 10_000
 
 # fmt: off
@@ -23,7 +22,7 @@ DateOrder = Annotated[str | None, typer.Option("--date-order", metavar="dmy|mdy|
 TimeUnit = Annotated[str | None, typer.Option("--time-unit", metavar="ms|s|min|h|d", help="Trace: unit of times that are plain numbers, counted from the start. [default: from the column's name and values]", show_default=False)]
 RepairUnit = Annotated[str | None, typer.Option("--repair-unit", metavar="ms|s|min|h|d", help="Trace: unit of repair times that are plain numbers. [default: from the column's name, or h]", show_default=False)]
 DecimalMark = Annotated[str | None, typer.Option("--decimal-mark", metavar="point|comma", help="Trace: decimal mark of numbers such as 1,234. [default: from the other numbers]", show_default=False)]
-Gpus = Annotated[str | None, typer.Option("--trace-gpus", metavar="N", help="Trace: number of GPUs that were observed. [default: from its ranks or nodes]", show_default=False)]
+Gpus = Annotated[int | None, typer.Option("--trace-gpus", min=1, max=10**9, metavar="N", help="Trace: number of GPUs that were observed. [default: from its ranks or nodes]", show_default=False)]
 Duration = Annotated[str | None, typer.Option("--trace-duration", metavar="TIME", help="Trace: how long they were observed. [default: until the last failure]", show_default=False)]
 # fmt: on
 
@@ -37,15 +36,14 @@ def parse(
     time_unit: str | None,
     repair_unit: str | None,
     decimal_mark: str | None,
-    gpus: str | None,
+    gpus: int | None,
     duration: str | None,
     node_gpus: int,
 ) -> TraceOptions:
     """Validate the options as typed. Raises UsageError."""
-    from keepstep.inputs.quantities import count
     from keepstep.inputs.times import ORDERS
     from keepstep.sim.trace_columns import FIELDS, OWN_NAMES, unit_of
-    from keepstep.sim.trace_options import KINDS, MAX_TRACE_GPUS, TraceOptions
+    from keepstep.sim.trace_options import KINDS, TraceOptions
 
     fields = {name: of for of, name in OWN_NAMES.items()}
     columns = {}
@@ -78,7 +76,7 @@ def parse(
         time_unit=unit(time_unit, "--time-unit"),
         repair_unit=unit(repair_unit, "--repair-unit"),
         decimal_comma=_choice(mark, "--decimal-mark", ("point", "comma")) == "comma" if mark else None,
-        gpus=None if gpus is None else count(gpus, "--trace-gpus", least=1, most=MAX_TRACE_GPUS),
+        gpus=gpus,
         duration_h=duration_h,
         node_gpus=node_gpus,
     )

@@ -129,9 +129,11 @@ def unit_of(name: str) -> str | None:
 
 
 def header_score(cells: Sequence[str], chosen: Mapping[str, str]) -> int:
-    """Rate a line as the header: the number of fields that it names, or 0 if the time is not among them."""
+    """Rate a line as the header: by the fields that it names, above all the time."""
     places = _match(tuple(cells), chosen).places
-    return len(places) if "time" in places else 0
+    if "time" in places:
+        return len(FIELDS) + len(places)
+    return len(places) if len(places) > 1 else 0  # a row of data may contain one word such as "node"
 
 
 def match_columns(table: Table, chosen: Mapping[str, str]) -> Columns:

@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 KINDS = ("process", "device", "hang", "link", "node", "bug")
-MAX_TRACE_GPUS = 10**12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,8 +10,11 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count
 from keepstep.sim.trace_columns import Columns
-from keepstep.sim.trace_options import MAX_TRACE_GPUS, Record, TraceOptions
+from keepstep.sim.trace_options import Record, TraceOptions
 
+MAX_RANK = 10**12 - 1
+
+_HOST_NAME = re.compile(r"[^\W\d_]\D*\d")
 _GPU_INDEX = re.compile(r"(?:(?:gpu|cuda)[ :_-]?)?(\d{1,6})(?:[.,]0)?", re.IGNORECASE)
 _NODE_NUMBER = re.compile(r"(\d{1,6})(?:[.,]0)?")
 
@@ -28,7 +31,7 @@ def read_ranks(
     `rows` includes those that describe machines without a failure. Assumptions are appended to `notes`.
     """
     given = [record.rank for record in records if record.rank not in ("", "-")]
-    named = bool(given) and all(rank[0].isalpha() and rank.lower() != "none" for rank in given)
+    named = bool(given) and all(_HOST_NAME.match(rank) for rank in given)
     ranks: list[int | None]
     if given and not named:
         ranks = [_rank(record) for record in records]
@@ -62,7 +65,7 @@ def _rank(record: Record) -> int | None:
     if re.fullmatch(r"[1-9]\d{0,2}(?:\.(?!000$)\d{3})+", text):
         text = text.replace(".", "")
     try:
-        return count(text, "rank", most=MAX_TRACE_GPUS - 1)
+        return count(text, "rank", most=MAX_RANK)
     except QuantityError:
         raise UsageError(
             f"{record.where}: rank must be a non-negative integer below 10^12, not {quoted(record.rank)}"

@@ -18,20 +18,20 @@ MAX_SPARES = 100_000
 
 
 def cost(
-    gpus: Annotated[str, typer.Option(metavar="N", help="Number of GPUs in the job.")],
-    gpu_hour: Annotated[str, typer.Option(metavar="MONEY", help="Price of one GPU-hour.")] = "3",
-    node_gpus: Annotated[str, typer.Option(metavar="N", help="GPUs per node.")] = "8",
-    failures_per_1000_node_days: Annotated[str | None, typer.Option("--failures-per-1000-node-days", metavar="X", help="Failure rate, in job interruptions per 1,000 node-days. [default: 6.5]", show_default=False)] = None,
-    failures_per_gpu_hour: Annotated[str | None, typer.Option("--failures-per-gpu-hour", metavar="X", help="Failure rate per GPU-hour.", show_default=False)] = None,
+    gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="Number of GPUs in the job.")],
+    gpu_hour: Annotated[float, typer.Option(min=0.0, max=1e9, metavar="MONEY", help="Price of one GPU-hour.")] = 3.0,
+    node_gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per node.")] = 8,
+    failures_per_1000_node_days: Annotated[float | None, typer.Option("--failures-per-1000-node-days", min=0.0, max=1e6, metavar="X", help="Failure rate, in job interruptions per 1,000 node-days. [default: 6.5]", show_default=False)] = None,
+    failures_per_gpu_hour: Annotated[float | None, typer.Option("--failures-per-gpu-hour", min=0.0, max=1e6, metavar="X", help="Failure rate per GPU-hour.", show_default=False)] = None,
     mttf: Annotated[str | None, typer.Option(metavar="TIME", help="Failure rate, given as the job's mean time to failure.", show_default=False)] = None,
     ledger: Annotated[str | None, typer.Option(metavar="FILE", help="Measure the failure rate from a job's ledger or run directory.", show_default=False)] = None,
     trace: Annotated[str | None, typer.Option(metavar="FILE", help="Measure the failure rate from a failure trace, or from the bundled trace 'llama3'.", show_default=False)] = None,
-    job_failures_per_day: Annotated[str, typer.Option(metavar="X", help="Additional failures per day that do not depend on job size.")] = "0",
+    job_failures_per_day: Annotated[float, typer.Option(min=0.0, max=1e6, metavar="X", help="Additional failures per day that do not depend on job size.")] = 0.0,
     checkpoint_interval: Annotated[str, typer.Option(metavar="TIME", help="Training time between checkpoints.")] = "3h",
     checkpoint_write: Annotated[str, typer.Option(metavar="TIME", help="Time for which training pauses to write a checkpoint.")] = "1min",
     detection: Annotated[str, typer.Option(metavar="TIME", help="Time to detect a failure.")] = "0s",
     restart: Annotated[str, typer.Option(metavar="TIME", help="Time from detection to the first step after a restart.")] = "15min",
-    spares: Annotated[str | None, typer.Option(metavar="N", help="Number of spares for live migration. [default: the number with the lowest cost]", show_default=False)] = None,
+    spares: Annotated[int | None, typer.Option(min=0, max=MAX_SPARES, metavar="N", help="Number of spares for live migration. [default: the number with the lowest cost]", show_default=False)] = None,
     replace_unit: Annotated[str, typer.Option(metavar="node|rank", help="Whether a spare is a whole node or a single rank.")] = "node",
     lead_time: Annotated[str, typer.Option(metavar="TIME", help="Time until a failed machine returns as a spare.")] = "24h",
     resolved: Annotated[str, typer.Option(metavar="SHARE", help="Share of failures that live migration resolves.")] = "90%",
@@ -39,16 +39,16 @@ def cost(
     step_overhead: Annotated[str, typer.Option(metavar="SHARE", help="Step time overhead of live migration.")] = "0.5%",
     memory_interval: Annotated[str, typer.Option(metavar="TIME", help="Training time between in-memory checkpoints.")] = "5min",
     memory_write: Annotated[str, typer.Option(metavar="TIME", help="Time for which training pauses to write an in-memory checkpoint.")] = "1s",
-    replica_gpus: Annotated[str, typer.Option(metavar="N", help="GPUs per replica group, for replica dropping.")] = "128",
+    replica_gpus: Annotated[int, typer.Option(min=1, max=MAX_GPUS, metavar="N", help="GPUs per replica group, for replica dropping.")] = 128,
     replica_stall: Annotated[str, typer.Option(metavar="TIME", help="Time for which the other groups pause when one is dropped.")] = "10s",
     replica_overhead: Annotated[str, typer.Option(metavar="SHARE", help="Step time overhead of replica dropping.")] = "1%",
     job_length: Annotated[str | None, typer.Option(metavar="TIME", help="Job duration without failures. Adds the expected duration with failures to the output.", show_default=False)] = None,
     mfu: Annotated[str, typer.Option(metavar="SHARE", help="Model FLOPs utilization while training.")] = "40%",
     together: Annotated[str, typer.Option(metavar="SHARE", help="Simulation: share of failures that consume four spares at once.")] = "0%",
     offenders: Annotated[str, typer.Option(metavar="SHARE", help="Simulation: share of repaired machines that soon fail again.")] = "0%",
-    lead_spread: Annotated[str, typer.Option(metavar="SIGMA", help="Simulation: log-normal spread of --lead-time.")] = "0",
-    failures: Annotated[str, typer.Option(metavar="N", help="Simulation: number of failures.")] = "10000",
-    seed: Annotated[str, typer.Option(metavar="N", help="Simulation: random seed.")] = "1",
+    lead_spread: Annotated[float, typer.Option(min=0.0, max=3.0, metavar="SIGMA", help="Simulation: log-normal spread of --lead-time.")] = 0.0,
+    failures: Annotated[int, typer.Option(min=100, max=1_000_000, metavar="N", help="Simulation: number of failures.")] = 10_000,
+    seed: Annotated[int, typer.Option(metavar="N", help="Simulation: random seed.")] = 1,
     json_file: Annotated[str | None, typer.Option("--json", metavar="FILE|-", help="Write the results as JSON to a file, or to stdout with -.", show_default=False)] = None,
     html: Annotated[str | None, typer.Option(metavar="FILE", help="Write a self-contained HTML report.", show_default=False)] = None,
     png: Annotated[str | None, typer.Option(metavar="FILE", help="Write the chart as a PNG image.", show_default=False)] = None,
@@ -71,7 +71,7 @@ def cost(
     from dataclasses import replace
 
     from keepstep.errors import UsageError
-    from keepstep.inputs.quantities import count, money, percentage
+    from keepstep.inputs.quantities import percentage
     from keepstep.tools.cost.analysis import analyse, best_spares
     from keepstep.tools.cost.failure_rates import failure_rate
     from keepstep.tools.cost.inputs import FailureRate, Inputs
@@ -86,12 +86,6 @@ def cost(
     def share(text: str, option: str, most: float = 1.0) -> float:
         return percentage(text, option, most=most, bare="fraction")
 
-    size = count(gpus, "--gpus", least=1, most=MAX_GPUS)
-    per_node = count(node_gpus, "--node-gpus", least=1, most=MAX_GPUS)
-    spare_count = None if spares is None else count(spares, "--spares", most=MAX_SPARES)
-    simulated = count(failures, "--failures", least=100, most=1_000_000)
-    random_seed = count(seed, "--seed", least=-trace_options.MAX_SEED, most=trace_options.MAX_SEED)
-    per_job_day = _number(job_failures_per_day, "--job-failures-per-day", most=1e6)
     options = trace_options.parse(
         column=column,
         where=where,
@@ -102,7 +96,7 @@ def cost(
         decimal_mark=decimal_mark,
         gpus=trace_gpus,
         duration=trace_duration,
-        node_gpus=per_node,
+        node_gpus=node_gpus,
     )
     given = {
         "--failures-per-1000-node-days": failures_per_1000_node_days,
@@ -111,29 +105,29 @@ def cost(
         "--ledger": ledger,
         "--trace": trace,
     }
-    rate = failure_rate(given, size, options)
-    unit = per_node if replace_unit == "node" else 1
+    rate = failure_rate(given, gpus, options)
+    unit = node_gpus if replace_unit == "node" else 1
     try:
         inputs = Inputs(
-            gpus=size,
-            gpu_hour=money(gpu_hour, "--gpu-hour"),
-            mttf_h=FailureRate(per_node_day=rate.per_node_day, per_job_day=per_job_day).mttf_h(
-                size / per_node
+            gpus=gpus,
+            gpu_hour=gpu_hour,
+            mttf_h=FailureRate(per_node_day=rate.per_node_day, per_job_day=job_failures_per_day).mttf_h(
+                gpus / node_gpus
             ),
-            node_gpus=per_node,
+            node_gpus=node_gpus,
             interval_h=time_h("--checkpoint-interval", checkpoint_interval),
             write_h=time_h("--checkpoint-write", checkpoint_write),
             detect_h=time_h("--detection", detection),
             restart_h=time_h("--restart", restart),
             lead_time_h=time_h("--lead-time", lead_time),
-            spares=spare_count or 0,
+            spares=spares or 0,
             spare_gpus=unit,
             resolved=share(resolved, "--resolved"),
             recovery_h=time_h("--recovery", recovery),
             overhead=share(step_overhead, "--step-overhead", MAX_OVERHEAD),
             memory_interval_h=time_h("--memory-interval", memory_interval),
             memory_write_h=time_h("--memory-write", memory_write),
-            group_gpus=count(replica_gpus, "--replica-gpus", least=1, most=MAX_GPUS),
+            group_gpus=replica_gpus,
             drop_h=time_h("--replica-stall", replica_stall),
             drop_overhead=share(replica_overhead, "--replica-overhead", MAX_OVERHEAD),
             job_h=time_h("--job-length", job_length) if job_length is not None else None,
@@ -142,24 +136,14 @@ def cost(
         deviations = Deviations(
             together=share(together, "--together"),
             offenders=share(offenders, "--offenders"),
-            lead_spread=_number(lead_spread, "--lead-spread", most=3.0),
+            lead_spread=lead_spread,
         )
     except ValueError as error:
         raise UsageError(str(error)) from None
     if spares is None:
         inputs = replace(inputs, spares=best_spares(inputs, unit).count)
-    analysis = analyse(inputs, failures=simulated, seed=random_seed, deviations=deviations)
+    analysis = analyse(inputs, failures=failures, seed=seed, deviations=deviations)
     _write(replace(analysis, assumptions=rate.assumptions, trace=rate.trace), json_file, html, png)
-
-
-def _number(text: str, option: str, *, most: float) -> float:
-    from keepstep.errors import UsageError
-    from keepstep.inputs.quantities import number
-
-    value = number(text, option)
-    if not 0 <= value <= most:
-        raise UsageError(f"{option} must be from 0 to {most:,.0f}, not {text}")
-    return value
 
 
 def _write(analysis: Analysis, json_file: str | None, html: str | None, png: str | None) -> None:

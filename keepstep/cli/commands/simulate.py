@@ -8,20 +8,17 @@ import typer
 
 from keepstep.cli import trace_options
 
-MAX_GPUS = 65_536
-MAX_NODE_GPUS = 1_024
-
 
 def simulate(
     trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV, JSON Lines or JSON), or 'llama3' for the bundled sample.")],
-    gpus: Annotated[str, typer.Option(metavar="N", help="Number of GPUs in the job, with one rank each.")],
-    spares: Annotated[str | None, typer.Option(metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
-    node_gpus: Annotated[str, typer.Option(metavar="N", help="GPUs per node.")] = "8",
-    replicas: Annotated[str, typer.Option(metavar="N", help="Number of ranks that hold the same state.")] = "2",
+    gpus: Annotated[int, typer.Option(min=1, max=65_536, metavar="N", help="Number of GPUs in the job, with one rank each.")],
+    spares: Annotated[int | None, typer.Option(min=0, max=65_536, metavar="N", help="Number of spare GPUs. [default: those of two nodes]", show_default=False)] = None,
+    node_gpus: Annotated[int, typer.Option(min=1, max=1024, metavar="N", help="GPUs per node.")] = 8,
+    replicas: Annotated[int, typer.Option(min=1, metavar="N", help="Number of ranks that hold the same state.")] = 2,
     repair: Annotated[str, typer.Option(metavar="TIME", help="Mean repair time of a failed machine, where the trace gives none.")] = "12h",
     recovery: Annotated[str, typer.Option(metavar="TIME", help="Time from reassigning the ranks to the first new step.")] = "5s",
     start: Annotated[str, typer.Option(metavar="TIME", help="Startup time of a new worker.")] = "2min",
-    seed: Annotated[str, typer.Option(metavar="N", help="Random seed.")] = "1",
+    seed: Annotated[int, typer.Option(metavar="N", help="Random seed.")] = 1,
     verbose: Annotated[bool, typer.Option("--verbose", help="Print the controller's log.", show_default=False)] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print every failure and the rates as JSON.", show_default=False)] = False,
     column: trace_options.Column = None,
@@ -45,24 +42,22 @@ def simulate(
     from keepstep.cli.simulate_view import json_body, show
     from keepstep.client.views.progress_bar import progress_bar
     from keepstep.errors import UsageError
-    from keepstep.inputs.quantities import count
     from keepstep.sim.fleet import FleetConfig
     from keepstep.sim.replay import replay
     from keepstep.sim.trace import read
 
-    per_node = count(node_gpus, "--node-gpus", least=1, most=MAX_NODE_GPUS)
     month = FleetConfig(
-        ranks=count(gpus, "--gpus", least=1, most=MAX_GPUS),
-        spares=2 * per_node if spares is None else count(spares, "--spares", most=MAX_GPUS),
-        slots=per_node,
-        replicas=count(replicas, "--replicas", least=1, most=MAX_GPUS),
+        ranks=gpus,
+        spares=2 * node_gpus if spares is None else spares,
+        slots=node_gpus,
+        replicas=replicas,
         repair_s=max(1.0, trace_options.bounded_duration_s(repair, "--repair")),
         recovery_s=max(0.001, trace_options.bounded_duration_s(recovery, "--recovery")),
         start_s=max(0.001, trace_options.bounded_duration_s(start, "--start")),
-        seed=count(seed, "--seed", least=-trace_options.MAX_SEED, most=trace_options.MAX_SEED),
+        seed=seed,
     )
-    if month.replicas > month.ranks:
-        raise UsageError(f"--replicas {month.replicas} exceeds the number of ranks ({month.ranks})")
+    if replicas > gpus:
+        raise UsageError(f"--replicas {replicas} exceeds the number of ranks ({gpus})")
     options = trace_options.parse(
         column=column,
         where=where,
@@ -73,13 +68,11 @@ def simulate(
         decimal_mark=decimal_mark,
         gpus=trace_gpus,
         duration=trace_duration,
-        node_gpus=per_node,
+        node_gpus=node_gpus,
     )
     loaded = read(Path(trace), options)
-    if loaded.gpus is not None and loaded.gpus > month.ranks:
-        loaded = loaded.assuming(
-            f"Replayed every failure on {month.ranks:,} GPUs, with ranks modulo that number."
-        )
+    if loaded.gpus is not None and loaded.gpus > gpus:
+        loaded = loaded.assuming(f"Replayed every failure on {gpus:,} GPUs, with ranks modulo that number.")
     if not as_json:
         echo(*loaded.describe())
     log_line = (lambda text: echo(text, err=True)) if verbose else lambda text: None

@@ -6,10 +6,10 @@ import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from keepstep.errors import UsageError
-from keepstep.inputs.quantities import duration_s, number
+from keepstep.inputs.quantities import duration_s
 from keepstep.sim.trace import Trace, read
 from keepstep.sim.trace_options import TraceOptions
 from keepstep.tools.cost.inputs import DAY_H
@@ -29,7 +29,7 @@ class SourcedRate:
     trace: Trace | None = None
 
 
-def failure_rate(given: Mapping[str, str | None], gpus: int, options: TraceOptions) -> SourcedRate:
+def failure_rate(given: Mapping[str, Any], gpus: int, options: TraceOptions) -> SourcedRate:
     """Return the rate from the one option in `given` that has a value. `options` has the GPUs per node."""
     values = {name: value for name, value in given.items() if value is not None}
     if len(values) > 1:
@@ -49,10 +49,9 @@ def failure_rate(given: Mapping[str, str | None], gpus: int, options: TraceOptio
         if length_h <= 0:
             raise UsageError("--mttf must be above 0")
         return SourcedRate(DAY_H / length_h / (gpus / options.node_gpus))
-    rate = number(value, name)
-    if rate < 0:
-        raise UsageError(f"{name} must be 0 or more, not {value}")
-    return SourcedRate(rate * options.node_gpus * DAY_H if name == "--failures-per-gpu-hour" else rate / 1000)
+    return SourcedRate(
+        value * options.node_gpus * DAY_H if name == "--failures-per-gpu-hour" else value / 1000
+    )
 
 
 def _of_ledger(place: Path, node_gpus: int) -> SourcedRate:

@@ -101,7 +101,10 @@ def test_windows_files_equal_the_clean_trace(encoding: str) -> None:
     ("text", "part"),
     [
         ("time_h,kind\n1,device\n2,device\n3,device,x\n", "trace:4: 3 values, but the header has 2 columns"),
-        ('Title\n\ntime_h,cause\n1,"two\nlines"\n\nsoon,x\n', "trace:7: time_h must be a non-negative number"),
+        (
+            'Title\n\ntime_h,cause\n1,"two\nlines"\n\nsoon,x\n',
+            "trace:7: time_h must be a non-negative number",
+        ),
         ('time_h,cause\n1,fan\n2,"open\n3,fan\n', 'trace:3: a quote (") is not closed'),
         ("kind,cause\ndevice,a,b\n", "trace:1: no time column"),
         ("1,device\n2,link\n", "add a header"),
@@ -110,7 +113,10 @@ def test_windows_files_equal_the_clean_trace(encoding: str) -> None:
         ("time_h,rank\n1,3.5\n", "trace:2: rank must be a non-negative integer"),
         ('{"time_h": 1}\n{"time_h": 2, "rank": true}\n', "trace:2: rank must be"),
         ('[{"time_h": 1}, {"time_h": -2}]', "trace: record 2: time_h must be a non-negative number"),
-        ("date\n01/02/2025\n03/02/2025\n", "trace:2: the date '01/02/2025' is ambiguous: pass --date-order dmy"),
+        (
+            "date\n01/02/2025\n03/02/2025\n",
+            "trace:2: the date '01/02/2025' is ambiguous: pass --date-order dmy",
+        ),
         ("date\n13/02/2025\n02/13/2025\n", "trace:3: '02/13/2025' has day and month in another order"),
         ("date\n2025-02-28\n2025-02-30\n", "trace:3: date must be a date"),
         ("time\n10:30\n", "trace:2: time must be a number, or a date"),
@@ -122,7 +128,9 @@ def test_windows_files_equal_the_clean_trace(encoding: str) -> None:
         pytest.param("time_h\n1" + "0" * 400, "trace:2: time_h must be", id="long CSV number"),
         ("time_h\n1e300\n", "more than the limit"),
         pytest.param("[" * 5000, "nesting", id="nesting"),
-        pytest.param("time_h\n" + "1" * (2 << 20), "trace:2: the line is longer than the limit", id="long line"),
+        pytest.param(
+            "time_h\n" + "1" * (2 << 20), "trace:2: the line is longer than the limit", id="long line"
+        ),
         pytest.param("time_h" + ",x" * 1000, "limit of 1,000 columns", id="columns"),
     ],
 )
@@ -201,7 +209,7 @@ def test_own_columns_and_kinds_are_named_by_options(capsys: Capture) -> None:
 def test_hosts_and_gpu_indexes_become_ranks() -> None:
     trace = trace_of("time_h,hostname,gpu\n1,b,3\n2,a,GPU1\n3,B,\n4,,\n", node_gpus=4)
     assert [failure.rank for failure in trace.failures] == [7, 1, 5, None] and trace.gpus == 8
-    assert trace_of("time_h,rank\n1,host-a\n2,host-b\n").gpus == 16
+    assert trace_of("time_h,rank\n1,gpu-a1\n2,gpu-b1\n").gpus == 16
 
 
 def test_titan_layout_needs_no_options() -> None:
