@@ -102,18 +102,18 @@ class _Hooks:
         self._observer = self._factory(backend and str(backend))
         atexit.register(lambda: self.script_ended(succeeded=not hasattr(sys, "last_value")))
 
-    def wrap_step(self, update: Callable[..., Any]) -> Callable[..., Any]:
+    def wrap_step(self, original: Callable[..., Any]) -> Callable[..., Any]:
         """Wrap an optimizer class's own `step`, inside of PyTorch's wrapper that runs the step hooks."""
 
-        @functools.wraps(update)
+        @functools.wraps(original)
         def step(optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
             if self._observer is None:
-                return update(optimizer, *args, **kwargs)
-            return self._step(update, optimizer, args, kwargs)
+                return original(optimizer, *args, **kwargs)
+            return self._step(original, optimizer, args, kwargs)
 
         return step
 
-    def _step(self, update: Callable[..., Any], optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+    def _step(self, original: Callable[..., Any], optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         observer = self._observer
         assert observer is not None
         if (
@@ -122,13 +122,13 @@ class _Hooks:
             or os.getpid() != self._pid
             or not observer.is_commit_point(optimizer)
         ):
-            return update(optimizer, *args, **kwargs)
+            return original(optimizer, *args, **kwargs)
         if threading.current_thread() is not threading.main_thread():
             observer.unsupported(OTHER_THREAD)
-            return update(optimizer, *args, **kwargs)
+            return original(optimizer, *args, **kwargs)
         if torch._C._current_graph_task_id() >= 0:
             observer.unsupported(IN_BACKWARD)
-            return update(optimizer, *args, **kwargs)
+            return original(optimizer, *args, **kwargs)
         caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
 
         @torch.compiler.disable
@@ -150,7 +150,7 @@ class _Hooks:
                 kwargs = {**kwargs, "closure": lambda *a, **k: commit(closure(*a, **k))}
             else:
                 commit(None)
-            return update(optimizer, *args, **kwargs)
+            return original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
             return skipped.restored.loss
         finally:
@@ -211,8 +211,8 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     dist.init_process_group = c10d.init_process_group = hooks.wrap_init(c10d.init_process_group)
     with_step_hooks = Optimizer.profile_hook_step
 
-    def profile_hook_step(update: Callable[..., Any]) -> Callable[..., Any]:
-        return with_step_hooks(hooks.wrap_step(update))
+    def profile_hook_step(original: Callable[..., Any]) -> Callable[..., Any]:
+        return with_step_hooks(hooks.wrap_step(original))
 
     Optimizer.profile_hook_step = staticmethod(profile_hook_step)  # type: ignore[method-assign, assignment]
     _fix_composable_keys()

@@ -127,3 +127,9 @@ def test_a_death_before_the_first_step_restarts_all_ranks_outside_the_sandbox(
 def test_init_in_an_imported_module_gives_model_aware_mode(tmp_path: Path) -> None:
     outcome = run(tmp_path, Job("imports_init.py", options=["--require-protection"]))
     assert status_of(RunDirectory(outcome.run_dir))["protection_mode"] == "model-aware"
+
+
+@pytest.mark.parametrize("mistake", ["bad-update", "bad-collective"])
+def test_an_error_in_a_wrapped_call_is_attributed_to_the_script(tmp_path: Path, mistake: str) -> None:
+    outcome = run(tmp_path, Job("small.py", [mistake], options=["--max-restarts", "0"]), 1)
+    assert outcome.ledger("end")[0]["reason"].startswith("the script failed in rank")

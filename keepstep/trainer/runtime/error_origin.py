@@ -12,12 +12,27 @@ import torch
 
 import keepstep
 
-# These forward a call for the script, so their exceptions would also be raised without Keepstep.
-_FORWARDING_MODULES = frozenset({"forwarding", "process_group", "work", "ddp", "nccl", "passthrough"})
+# These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
+# wrapper of a library function, which by convention holds that function in a variable of this name.
+_WRAPPED = "original"
+_FORWARDING_MODULES = frozenset(
+    {
+        "forwarding",
+        "process_group",
+        "work",
+        "ddp",
+        "nccl",
+        "passthrough",
+        "issuer",
+        "dispatcher",
+        "completion",
+    }
+)
 _FORWARDING_FUNCTIONS = frozenset(
     {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
 )
-_DATA_LOADING_PACKAGE = "keepstep.trainer.data."
+_SANDBOX_PACKAGE = "keepstep.transparent.sandbox."  # its OSErrors stand for those of the file system
+_DATA_LOADING_PACKAGES = ("keepstep.trainer.data.", "keepstep.transparent.loaders.")
 # The script's data errors pass through these only below a cursor, whose frame identifies them.
 _DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
 
@@ -55,16 +70,24 @@ def is_internal(error: BaseException) -> bool:
             break
     if not ours or any(map(_loads_data, ours)):
         return False
+    if isinstance(error, OSError) and _module(ours[0]).startswith(_SANDBOX_PACKAGE):
+        return False
+    return not _forwards(ours[0])
+
+
+def _forwards(frame: FrameType) -> bool:
+    code = frame.f_code
     return (
-        _module(ours[0]).rpartition(".")[2] not in _FORWARDING_MODULES
-        and ours[0].f_code.co_name not in _FORWARDING_FUNCTIONS
+        _module(frame).rpartition(".")[2] in _FORWARDING_MODULES
+        or code.co_name in _FORWARDING_FUNCTIONS
+        or _WRAPPED in code.co_varnames + code.co_freevars
     )
 
 
 def _loads_data(frame: FrameType) -> bool:
     """An error in a DataLoader worker is raised again without the dataset's frames."""
     module = _module(frame)
-    return module.startswith(_DATA_LOADING_PACKAGE) and module.rpartition(".")[2] not in _DATA_HELPERS
+    return module.startswith(_DATA_LOADING_PACKAGES) and module.rpartition(".")[2] not in _DATA_HELPERS
 
 
 def _module(frame: FrameType) -> str:

@@ -3,6 +3,7 @@
 hash: keep an object that no snapshot can hold.
 inference: never step the optimizer.
 crash: rank 1 is killed before its first step, unless the job has been restarted.
+bad-update, bad-collective: PyTorch raises an error inside a call that Keepstep wraps.
 """
 
 import hashlib
@@ -37,6 +38,10 @@ def main(options):
         optimizer.zero_grad()
         if digest is not None:
             digest.update(bytes(step))
+        if "bad-update" in options and step == 3:
+            optimizer.param_groups[0]["betas"] = None
+        if "bad-collective" in options and step == 3:
+            dist.broadcast(torch.ones(1), src=7)
     print("finished with devices", os.environ.get("CUDA_VISIBLE_DEVICES"))
     Path(f"results/{rank}.json").write_text(json.dumps({name: os.environ[name] for name in VARIABLES}))
     dist.destroy_process_group()
