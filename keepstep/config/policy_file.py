@@ -16,6 +16,7 @@ from typing import Any
 
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
 from keepstep.errors import UsageError
+from keepstep.escaping import has_controls
 from keepstep.inputs import files, quantities
 from keepstep.inputs.documents import parse_toml
 from keepstep.inputs.limits import MAX_SETTINGS_BYTES
@@ -196,7 +197,7 @@ def _value(key: str, value: Any) -> Any:
             if key == "above"
             else quantities.duration_s(text, key, bare_unit_s=1.0)
         )
-    if not isinstance(value, str) or not value.isprintable() or len(value) > MAX_TEXT_CHARS:
+    if not isinstance(value, str) or has_controls(value) or len(value) > MAX_TEXT_CHARS:
         raise ValueError(
             f"{key} must be a line of text, in quotes and of at most {MAX_TEXT_CHARS} characters"
         )

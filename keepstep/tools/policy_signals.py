@@ -44,6 +44,8 @@ class Recording:
                 raise UsageError(f"{path} has more than the limit of {MAX_LINES:,} lines")
             if line.strip():
                 self._lines.append((number, line))
+        if not self._lines:
+            warn(f"{path} contains no signals")
 
     def __len__(self) -> int:
         return len(self._lines)
@@ -66,7 +68,9 @@ class Recording:
             if "slot" in fields:
                 slots[fields["node"]].add(fields["slot"])
                 if len(slots[fields["node"]]) > MAX_SLOTS_PER_NODE:
-                    raise UsageError(f"{where}: the node has more than the limit of {MAX_SLOTS_PER_NODE:,} slots")
+                    raise UsageError(
+                        f"{where}: the node has more than the limit of {MAX_SLOTS_PER_NODE:,} slots"
+                    )
             yield at_s, SignalSeen(**{"severity": "warn", **fields}), rank
 
     def _fields(self, body: Any, where: str) -> dict[str, Any]:

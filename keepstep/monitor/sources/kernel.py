@@ -9,8 +9,7 @@ from pathlib import Path
 from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.engine import insert_bounded
-from keepstep.core.policy.xids import OFF_THE_BUS, SXID_FABRIC
-from keepstep.core.policy.xids import severity_of_xid as severity_of_xid
+from keepstep.core.policy.xids import OFF_THE_BUS, SXID_FABRIC, severity_of_xid
 from keepstep.monitor.gpus import GPUS, bus_of, cards
 from keepstep.monitor.readers import FileLines, KernelRing
 from keepstep.monitor.source import NotHereError, Place

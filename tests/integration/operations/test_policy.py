@@ -217,7 +217,7 @@ def test_dry_run_records_decisions_without_acting(tmp_path: Path) -> None:
         job.resume()
         ended = job.finish()
     assert ended.status == 0
-    assert f"{policy}:3: rule 'typo' is unreachable" in ended.stderr
+    assert f"{policy}:3: rule 'typo' is unreachable" in ended.output
     decided = [note for note in ended.ledger("note") if note["about"] == "policy"]
     assert [(note["did"], note["ranks"], note["dry_run"]) for note in decided] == [
         ("rebuild", [1], True),

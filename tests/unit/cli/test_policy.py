@@ -235,7 +235,7 @@ def test_policy_errors_name_the_fix(text: str, line: int, why: str) -> None:
 
 
 def test_written_policy_keeps_any_text_and_number() -> None:
-    policy = Policy(rules=(replace(DEFAULT_RULES[0], why='\U0001f525 "hot" \\', above=float("inf")),))
+    policy = Policy(rules=(replace(DEFAULT_RULES[0], why='\U0001f525\u00a0"hot" \\', above=float("inf")),))
     assert check_policy(write_policy(policy)) == (policy, [])
 
 
@@ -295,3 +295,8 @@ def test_replay_warns_like_check(
     assert warning.startswith("policy.toml:2: rule 'mine' is unreachable")
     assert run(["policy", "test", events_file(tmp_path, LOST), "--policy", "policy.toml"]) == 0
     assert warning in capsys.readouterr().err
+
+
+def test_empty_recording_is_named(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["policy", "test", events_file(tmp_path)]) == 0
+    assert "contains no signals" in capsys.readouterr().err
