@@ -30,7 +30,7 @@ from tests.support.cluster import Cluster
 JOB = Path(__file__).resolve().parent / "workloads" / "recovery_job.py"
 STEPS, PAUSE_STEP, KILL_STEP = 400, 20, 40
 LIMIT_S = 120.0
-ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_FILL_GRACE": "5"}
+ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1"}
 BACKFILL = "import time\nwhile True: time.sleep(1)"
 
 

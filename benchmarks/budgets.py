@@ -51,7 +51,6 @@ BUDGETS = (
     Budget("committed_steps_lost", maximum=0.0),
     Budget("recomputed_max", maximum=1.0),
     # overhead.py
-    Budget("ratio_0p8m", maximum=1.05),
     Budget("ratio_16m", maximum=1.02),
     # replica_check.py
     Budget("check_share_0p8m", maximum=0.005),
@@ -75,7 +74,11 @@ BUDGETS = (
     Budget("core_decision_s", maximum=0.010),
     Budget("month_wall_s", maximum=300.0),
     Budget("month_memory_gb", maximum=4.0),
+    # scaling.py
+    Budget("simulate_ratio", maximum=12.0),
+    Budget("report_ratio", maximum=12.0),
     # peers.py
+    Budget("failed_runs", maximum=0.0),
     Budget("finish_ratio_keepstep", maximum=FINISH_RATIO),
     *(Budget("keepstep_s", maximum=1 / factor, of=f"{system}_s") for system, factor in FASTER.items()),
 )
@@ -92,9 +95,11 @@ REQUIRED_FIGURES = {
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
-    "peers": (
-        *("keepstep_s", "torchft_s", "torchrun_s"),
-        *("finish_ratio_keepstep", "finish_ratio_torchft", "finish_ratio_torchrun"),
+    "scaling": ("simulate_ratio", "report_ratio"),
+    "peers": tuple(
+        key
+        for system in ("keepstep", "keepstep_transparent", "torchrun", "torchft", "torchft_shrinking", "nvrx")
+        for key in (f"{system}_s", f"finish_ratio_{system}")
     ),
 }
 

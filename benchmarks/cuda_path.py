@@ -49,7 +49,6 @@ def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
             ranks=ranks,
             spares=0,
             run_dir=Path(folder, "run"),
-            environment={"KEEPSTEP_PRELOAD": "torch,torch._dynamo,tests.cuda.scripts.train"},
         ) as job,
     ):
         if job.wait_for_exit(timeout_s=600, each_poll=job.reader.poll) or job.incidents():
@@ -69,6 +68,7 @@ def main(options: Options) -> None:
             rows.append((f"{title}: {label}", *map(reduce, counts.values())))
             for name, values in counts.items():
                 key = f"{name}_{suffix}"
+                figures[f"{layout}_{key}"] = reduce(values)
                 figures[key] = max(figures.get(key, 0), reduce(values))
     print(table(("per step", *COUNTERS), rows))
     print(f"transferring {STATE_MIB} MiB of state over NCCL and over TCP", flush=True)

@@ -8,6 +8,8 @@ The figures of a benchmark that has no file in the folder are left unchanged.
 from __future__ import annotations
 
 import json
+import re
+import string
 import sys
 from pathlib import Path
 from typing import Any
@@ -31,10 +33,14 @@ TABLES = {
         "Committed steps lost, in total": "{committed_steps_lost:.0f}",
         "Steps retried per failure, at most": "{recomputed_max:.0f}",
         "Jobs bit-identical to their baseline": "{identical_runs:.0f} of {runs:.0f}",
+        "Jobs repeated because the health policy migrated a rank": "{repeated_jobs:.0f}",
     },
     "overhead": {
-        "Step time relative to plain DDP, 0.8M parameters": "{ratio_0p8m:.3f}",
-        "Step time relative to plain DDP, 16M parameters": "{ratio_16m:.3f}",
+        "Step time relative to plain DDP, 0.8M parameters (range over groups)": "{ratio_0p8m:.3f} ({ratio_min_0p8m:.3f} to {ratio_max_0p8m:.3f})",
+        "Step time relative to plain DDP, 16M parameters (range over groups)": "{ratio_16m:.3f} ({ratio_min_16m:.3f} to {ratio_max_16m:.3f})",
+        "Step time of plain DDP: 0.8M, 16M parameters": "{plain_ms_0p8m:.1f} ms, {plain_ms_16m:.0f} ms",
+        "Difference between the two plain jobs: 0.8M, 16M parameters": "{noise_0p8m:.1%}, {noise_16m:.1%}",
+        "Not in the ratio: share of a core for agent and controller, for torchrun": "{launcher_cores:.1%}, {torchrun_cores:.1%}",
     },
     "transparent": {
         "Step time under torchrun (median)": "{step_s:.2f} s",
@@ -96,7 +102,40 @@ TABLES = {
         "Simulating a month of 16,384 ranks at published failure rates": "{month_wall_s:.0f} s",
         "Memory for that simulation": "{month_memory_gb:.2f} GB",
     },
+    "scaling": {
+        "`keepstep simulate`: CPU time, and with ten times the failures": "{simulate_s:.1f} s, {simulate_10x_s:.1f} s",
+        "`keepstep simulate`: ratio": "{simulate_ratio:.1f}",
+        "`keepstep guarantee report`: CPU time, and with ten times the ledger": "{report_s:.1f} s, {report_10x_s:.1f} s",
+        "`keepstep guarantee report`: ratio": "{report_ratio:.1f}",
+    },
+    "cuda_path": {
+        **{
+            f"{counted} per step; {model}": f"{{{layout}_{name}_per_step:.0f}} ({{{layout}_{name}_max:.0f}})"
+            for name, counted in (
+                ("host_waits", "Host waits before the commit barrier"),
+                ("host_copies", "Device-to-host copies"),
+                ("synchronizations", "CUDA synchronization calls, besides the barrier's wait,"),
+            )
+            for layout, model in (("ddp", "DDP"), ("hsdp", "HSDP"))
+        },
+        "Extra host memory to transfer 2 GiB of state, the larger of NCCL and TCP": "{transfer_host_mb:.0f} MB",
+    },
 }
+
+# The README names these systems of the comparison.
+PEERS = {
+    "keepstep": "Keepstep",
+    "keepstep_transparent": "transparent mode",
+    "torchft": "torchft with a spare",
+    "nvrx": "NVRx",
+    "torchrun": "torchrun",
+}
+
+
+def for_each_peer(template: str) -> str:
+    """Repeat a format string for each system, whose key replaces X."""
+    return ", ".join(f"{title} {template.replace('X', key)}" for key, title in PEERS.items())
+
 
 # The README's rows: benchmark, label, format string.
 HEADLINES = (
@@ -116,7 +155,11 @@ HEADLINES = (
         "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
     ),
     ("migration", "Stall of a live migration (5M parameters, 4 ranks, median)", "{stall_s:.2f} s"),
-    ("overhead", "Step time relative to plain DDP (16M parameters, 2 ranks)", "{ratio_16m:.3f}"),
+    (
+        "overhead",
+        "Step time relative to plain DDP (2 ranks, equal scheduling)",
+        "{ratio_0p8m:.3f} at 0.8M parameters, {ratio_16m:.3f} at 16M",
+    ),
     (
         "transparent",
         "Transparent mode with Hugging Face Trainer and distilgpt2: step time and recovery, relative to torchrun",
@@ -124,31 +167,59 @@ HEADLINES = (
     ),
     (
         "peers",
-        "Run time with three faults, relative to none (best configuration of each, one run)",
-        "Keepstep {finish_ratio_keepstep:.2f}, torchft {finish_ratio_torchft:.2f}, torchrun {finish_ratio_torchrun:.2f}",
+        "Comparison: run time with two kills and a hang, relative to no faults (median and range of three runs)",
+        for_each_peer("{finish_ratio_X:.2f} ({finish_ratio_min_X:.2f} to {finish_ratio_max_X:.2f})"),
+    ),
+    (
+        "peers",
+        "Comparison: recovery from a kill, with faults that do not wait for a spare",
+        for_each_peer("{X_kill_s:.1f} s"),
+    ),
+    (
+        "peers",
+        "Comparison: recovery from a stopped process, which depends on timeouts",
+        for_each_peer("{X_hang_s:.1f} s"),
     ),
 )
 HEADER = ("| Measurement | Result |", "|---|---|")
+SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
+
+
+class Missing:
+    """Stands for a figure that a run lacks, so that no stale value remains."""
+
+    def __format__(self, _: str) -> str:
+        return "n/a"
 
 
 def row(label: str, template: str, result: dict[str, Any]) -> str:
-    """Format one row. A figure that the run lacks is marked, so that no stale value remains."""
-    figures = {name: value for name, value in result["figures"].items() if value is not None}
-    try:
-        return f"| {label} | {template.format_map(figures)} |"
-    except KeyError:
-        return f"| {label} | not measured |"
+    names = [name for _, name, _, _ in string.Formatter().parse(template) if name]
+    found = {name: value for name in names if (value := result["figures"].get(name)) is not None}
+    text = template.format_map(dict.fromkeys(names, Missing()) | found) if found else "not measured"
+    return f"| {label} | {text} |"
 
 
 def table(benchmark: str, result: dict[str, Any]) -> str:
-    """Return a benchmark's table, followed by its command and machine."""
+    """Return a benchmark's table, followed by its command."""
     rows = [row(label, template, result) for label, template in TABLES[benchmark].items()]
-    machine = result["versions"]
-    source = (
-        f"`python benchmarks/{benchmark}.py` on {machine['cores']} CPU cores with gloo, "
-        f"torch {machine['torch']}, Python {machine['python']}."
-    )
-    return "\n".join([*HEADER, *rows, "", source])
+    return "\n".join([*HEADER, *rows, "", f"From `python benchmarks/{benchmark}.py`."])
+
+
+def sources(text: str, results: dict[str, dict[str, Any]]) -> str:
+    """List each commit and machine once, with its benchmarks. Those not in `results` keep their entry in `text`."""
+    by_script = {
+        script: line["source"] for line in SOURCE.finditer(text) for script in line["scripts"].split(", ")
+    }
+    for benchmark in results.keys() & TABLES.keys():
+        machine = results[benchmark]["versions"]
+        by_script[f"`{benchmark}.py`"] = (
+            f"Commit `{machine.get('commit', 'unknown')}` on {machine['cores']} CPU cores ({machine['processor']}), "
+            f"torch {machine['torch']}, Python {machine['python']}"
+        )
+    scripts: dict[str, list[str]] = {}
+    for script, source in sorted(by_script.items()):
+        scripts.setdefault(source, []).append(script)
+    return "\n".join(f"- {source}: {', '.join(names)}." for source, names in scripts.items())
 
 
 def replace_block(text: str, name: str, content: str) -> str:
@@ -160,7 +231,7 @@ def replace_block(text: str, name: str, content: str) -> str:
 def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
     for benchmark in results.keys() & TABLES.keys():
         text = replace_block(text, benchmark, table(benchmark, results[benchmark]))
-    return text
+    return replace_block(text, "sources", sources(text, results))
 
 
 def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:

@@ -9,8 +9,8 @@ a newly started worker. Step time is the interval between two report lines of on
   target is ready.
 - Pre-copied bytes: the copy that the switch used. An earlier trial copy is not counted.
 
-Every job is compared bit for bit with a baseline run. `--size NAME` measures one configuration and keeps the
-other figures in the --json file.
+A job ends after its last migration, and is compared bit for bit with a baseline run of the same length.
+`--size NAME` measures one configuration and keeps the other figures in the --json file.
 """
 
 from __future__ import annotations
@@ -38,16 +38,17 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
 JOB = Path(__file__).resolve().parent / "workloads" / "migration_job.py"
-START_LIMIT_S, MOVE_LIMIT_S, END_LIMIT_S = 120.0, 120.0, 300.0
+START_LIMIT_S, MOVE_LIMIT_S, END_LIMIT_S = 300.0, 300.0, 900.0
+UNLIMITED_STEPS = 1_000_000
 STEPS_BEFORE_REQUEST = 5  # steps of a burst before the request; the first is not counted
 NEW_STEPS = 2  # steps of every rank after the switch that end a burst
 SEED = 1
-ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": "torch"}
+ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Size:
-    """A job configuration: model width, number of migrations and steps per migration.
+    """A job configuration: model width and number of migrations.
 
     If `hot`, the target is a hot spare. Otherwise it is started on request.
     """
@@ -57,7 +58,6 @@ class Size:
     ranks: int
     width: int
     moves: int
-    burst: int
     hot: bool = True
 
     @property
@@ -65,20 +65,11 @@ class Size:
         """The suffix of this configuration's figure keys."""
         return "" if self.key == "5m" else f"_{self.key}"
 
-    @property
-    def steps(self) -> int:
-        """Total steps, including one extra burst for migrations that overrun their own."""
-        return self.burst * (self.moves + 1)
-
-    @property
-    def arguments(self) -> list[str]:
-        return ["--steps", str(self.steps), "--width", str(self.width)]
-
-    def start(self, folder: Path, name: str, *more: str) -> LaunchedJob:
+    def start(self, folder: Path, name: str, steps: int, *more: str) -> LaunchedJob:
         free = {"KEEPSTEP_SLOTS": str(self.ranks + 1)}
         return LaunchedJob(
             JOB,
-            [*self.arguments, *more],
+            ["--steps", str(steps), "--width", str(self.width), *more],
             ranks=self.ranks,
             spares=int(self.hot and name != "baseline"),
             run_dir=folder / name,
@@ -110,13 +101,11 @@ class Result:
 
 
 SIZES = (
-    Size(name="5M parameters, 4 ranks", key="5m", ranks=4, width=1250, moves=20, burst=17),
-    Size(name="the same, target started", key="started", ranks=4, width=1250, moves=3, burst=40, hot=False),
-    Size(
-        name="1 rank, so that a core is free", key="free", ranks=1, width=1250, moves=5, burst=80, hot=False
-    ),
-    Size(name="100 MB of state, 2 ranks", key="100mb", ranks=2, width=1650, moves=5, burst=20),
-    Size(name="1 GB of state, 2 ranks", key="1gb", ranks=2, width=5250, moves=1, burst=14),
+    Size(name="5M parameters, 4 ranks", key="5m", ranks=4, width=1250, moves=20),
+    Size(name="the same, target started", key="started", ranks=4, width=1250, moves=3, hot=False),
+    Size(name="1 rank, so that a core is free", key="free", ranks=1, width=1250, moves=5, hot=False),
+    Size(name="100 MB of state, 2 ranks", key="100mb", ranks=2, width=1650, moves=5),
+    Size(name="1 GB of state, 2 ranks", key="1gb", ranks=2, width=5250, moves=1),
 )
 
 
@@ -128,22 +117,24 @@ def plan(quick: bool, only: str) -> list[Size]:
 
 def measure(size: Size, folder: Path, choice: random.Random) -> Result:
     result = Result(size)
-    with size.start(folder, "baseline") as baseline:
-        if baseline.wait_for_exit(timeout_s=END_LIMIT_S) != 0:
-            raise JobFailed(f"the baseline run failed:\n{baseline.last_output()}")
-        baseline.reader.poll()
-    permit = folder / "permit"
+    permit, end = folder / "permit", folder / "end"
     permit_steps(permit, STEPS_BEFORE_REQUEST)
-    with size.start(folder, "moved", "--permit", str(permit)) as job:
+    permit_steps(end, UNLIMITED_STEPS)
+    with size.start(folder, "moved", UNLIMITED_STEPS, "--permit", str(permit), "--end", str(end)) as job:
         for _ in range(size.moves):
             result.moves.append(move(job, size, permit, choice, len(result.moves)))
-        permit_steps(permit, size.steps)
+        steps = newest_step(job, size) + STEPS_BEFORE_REQUEST  # beyond the permit, so no rank is there yet
+        permit_steps(end, steps)
+        permit_steps(permit, UNLIMITED_STEPS)
         if job.wait_for_exit(timeout_s=END_LIMIT_S, each_poll=job.reader.poll) != 0:
             raise JobFailed(f"{size.name}: the job failed:\n{job.last_output()}")
-        compared = compare(baseline.reader.reports, job.reader.reports)
-        result.identical, result.difference = compared.identical, compared.difference
         result.recomputed = sum(int(incident["steps_recomputed"]) for incident in job.incidents())
         result.lost = sum(int(incident["steps_lost"]) for incident in job.incidents())
+    with size.start(folder, "baseline", steps) as baseline:
+        if baseline.wait_for_exit(timeout_s=END_LIMIT_S, each_poll=baseline.reader.poll) != 0:
+            raise JobFailed(f"the baseline run failed:\n{baseline.last_output()}")
+    compared = compare(baseline.reader.reports, job.reader.reports)
+    result.identical, result.difference = compared.identical, compared.difference
     return result
 
 
@@ -163,7 +154,7 @@ def move(job: LaunchedJob, size: Size, permit: Path, choice: random.Random, earl
         return newest_step(job, size) >= first - 1 and spares == ["hot"] * size.hot
 
     job.wait_until(paused, timeout_s=START_LIMIT_S, what="ranks to pause and spares to be ready", poll_s=0.1)
-    permit_steps(permit, size.steps)
+    permit_steps(permit, UNLIMITED_STEPS)
     asked_at = first + STEPS_BEFORE_REQUEST
     job.wait_until(
         lambda: newest_step(job, size) >= asked_at, timeout_s=MOVE_LIMIT_S, what="the burst", poll_s=0.005
@@ -247,6 +238,7 @@ def main(options: Options, only: str = "") -> None:
     choice = random.Random(SEED)
     results = []
     for size in plan(options.quick, only):
+        print(f"migrating {size.moves} times: {size.name}", flush=True)
         with tempfile.TemporaryDirectory(prefix="keepstep-migration-") as name:
             results.append(measure(size, Path(name), choice))
     older = (

@@ -16,8 +16,8 @@ All jobs use the same thread count and malloc settings. Without these, glibc ret
 after some steps but not others. They also request huge pages, without which steps of the larger model took
 25% longer.
 
-Keepstep runs gloo's threads under SCHED_BATCH, which shortens steps on busy cores. Run this under `chrt
---batch 0` to give the plain jobs the same benefit and isolate the cost of protection.
+All threads of all jobs run under SCHED_BATCH. Keepstep would otherwise give it to its own gloo threads alone,
+which shortens steps on busy cores and would hide the cost of protection.
 
 With several nodes, a step also waits for the backup node: see acknowledgement.py.
 """
@@ -37,7 +37,7 @@ from statistics import fmean, median
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 
 JOB = Path(__file__).resolve().parent / "workloads" / "overhead_job.py"
 RANKS = 2
@@ -175,7 +175,7 @@ def launcher(name: str, folder: Path) -> list[str]:
     if name == "keepstep":
         logs = ("--log-dir", str(folder / "run"))
         return [
-            *(sys.executable, "-m", "keepstep", "run", *ranks, "--spares", "0", *logs),
+            *(sys.executable, "-m", "keepstep", "run", *ranks, *logs),
             *(str(JOB), "--keepstep"),
         ]
     return [sys.executable, "-m", "torch.distributed.run", "--standalone", *ranks, str(JOB)]
@@ -260,6 +260,7 @@ def measure_all(plan: Plan) -> list[Group]:
 
 
 def main(options: Options) -> None:
+    schedule_equally()
     plan = QUICK if options.quick else FULL
     groups = measure_all(plan)
     launcher_cores = median(group.launcher_cores for group in groups)
@@ -279,6 +280,8 @@ def main(options: Options) -> None:
         )
         figures |= {
             f"ratio_{size.figure}": rounds.ratio,
+            f"ratio_min_{size.figure}": min(each),
+            f"ratio_max_{size.figure}": max(each),
             f"plain_ms_{size.figure}": rounds.plain_ms,
             f"keepstep_ms_{size.figure}": rounds.keepstep_ms,
         }
@@ -296,7 +299,7 @@ def main(options: Options) -> None:
     )
     print(table(headings, rows))
     print(
-        "\nmedians over rounds of jobs that take turns on the same machine\n"
+        "\nmedians over rounds of jobs that take turns on the same machine, all under SCHED_BATCH\n"
         f"not in the ratio, because it affects all jobs: agent and controller use {launcher_cores:.1%} of a core, "
         f"torchrun {torchrun_cores:.1%}"
     )

@@ -1,12 +1,11 @@
 """Compare Keepstep with other fault-tolerance systems on the same job and fault schedule.
 
 A GPT with 4.8 million parameters trains on Python's standard library on 3 ranks. Under every system, at the
-same steps, rank 1 is killed, rank 0 crashes and rank 2 hangs. A full run finishes within --minutes and writes
-the comparison page, which also lists systems that failed twice.
+same steps, rank 1 is killed, rank 0 crashes and rank 2 hangs. Each system has one configuration
+(comparison/systems.py) and runs once in each of three rounds. Its ratios are to the plain DDP run of the same
+round. No run is repeated or discarded.
 
-`--only NAME` measures one system and merges it into the --json file. Of several such runs, the one with the
-least background load is kept. All figures are relative to plain DDP, so a full run repeats that after every
-second system.
+A full run takes about 45 minutes and writes the comparison page. The --json file is saved after every run.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 import traceback
 from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -28,226 +27,192 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks import budgets, peers_page
 from benchmarks.comparison import environment
-from benchmarks.comparison.figures import Result, attach_adjacent_baselines, figures, result_of
+from benchmarks.comparison.figures import Result, figures, result_of
 from benchmarks.comparison.runs import SEED, Fault, Run, System
-from benchmarks.comparison.schedule import Schedule, Turn, usual_s
-from benchmarks.support.common import table, versions
+from benchmarks.comparison.systems import FAULTS, SYSTEMS
+from benchmarks.support.common import commit, schedule_equally, table, versions
 from keepstep.tools.local_job import JobFailed, stoppable
 
-STEPS, QUICK_STEPS = 280, 14
-EVERY = (10, 50)  # steps between two checkpoints
-TOTAL_MINUTES, QUICK_LIMIT_S = 30.0, 25.0
-# On average the faults fall half an interval after a checkpoint, for both intervals, as random faults would.
-FAULTS = (
-    Fault(step=76, rank=1, signal=signal.SIGKILL),
-    Fault(step=105, rank=0, signal=signal.SIGABRT),  # as in a C++ abort, such as NCCL's watchdog
-    Fault(step=194, rank=2, signal=signal.SIGSTOP),
+BUILD = environment.ROOT / "build"
+STALL_LIMIT_S = 120.0  # a run without a new step for this long has failed
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The runs of a benchmark. `names` are the systems besides the plain run."""
+
+    steps: int
+    faults: tuple[Fault, ...]
+    rounds: int
+    names: tuple[str, ...]
+
+    def order(self) -> list[tuple[int, str]]:
+        """Return the round and system of each run.
+
+        The machine's speed drifts, so the plain run is in the middle of its round and the others rotate.
+        """
+        found = []
+        for number in range(self.rounds):
+            first = number * len(self.names) // self.rounds
+            names = [*self.names[first:], *self.names[:first]]
+            names.insert(len(names) // 2, "plain")
+            found += [(number + 1, name) for name in names]
+        return found
+
+    def description(self) -> dict[str, Any]:
+        """Return what must be equal for the runs of two benchmarks to be combined."""
+        return {
+            "steps": self.steps,
+            "rounds": self.rounds,
+            "faults": [str(fault) for fault in self.faults],
+            "seed": SEED,
+            "peers": environment.pins(),
+        }
+
+
+FULL = Plan(steps=280, faults=FAULTS, rounds=3, names=tuple(system.name for system in SYSTEMS[1:]))
+QUICK = Plan(
+    steps=12, faults=(Fault(step=8, rank=1, signal=signal.SIGKILL),), rounds=1, names=("keepstep", "torchft")
 )
-QUICK_FAULTS = (Fault(step=9, rank=1, signal=signal.SIGKILL),)
-JSON = environment.ROOT / "build" / "peers.json"
-QUICK = ("plain", "keepstep", "torchft")
 
 
-def systems() -> list[System]:
-    """Return the systems in table order. The first is the baseline."""
-    often, rarely = ({"PEERS_SAVE_EVERY": str(steps)} for steps in EVERY)
-    # If a rank dies mid-message, two survivors can wait for each other until this timeout expires. NVRx's
-    # ranks must also rendezvous within it when they restart.
-    with_spare = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "3", "PEERS_MODE": "FIXED_WITH_SPARES"}
-    shrinking = {"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "2", "PEERS_MODE": "DYNAMIC"}
-    in_process = often | {"PEERS_TIMEOUT_S": "2"}
-    checkpoint, torchft, ours = "train_checkpoint.py", "train_torchft.py", "train_keepstep.py"
-    # fmt: off
-    return [
-        System(name="plain", title="plain DDP, no faults", script="train_plain.py", faults=False),
-        System(name="keepstep", title="Keepstep, a hot spare", script=ours, how="keepstep", spares=1, environment={"PEERS_SPARE": "hot"}),
-        System(name="keepstep-warm", title="Keepstep, a warm spare", script=ours, how="keepstep", spares=1, environment={"PEERS_SPARE": "warm"}),
-        System(name="keepstep-none", title="Keepstep, no spare", script=ours, how="keepstep", environment={"PEERS_SPARE": "none"}),
-        System(name="torchrun", title=f"torchrun, a checkpoint every {EVERY[0]} steps", script=checkpoint, environment=often),
-        System(name="torchrun-rarely", title=f"torchrun, a checkpoint every {EVERY[1]} steps", script=checkpoint, environment=rarely),
-        System(name="torchft", title="torchft, a computing spare", script=torchft, how="torchft", peer=True, spares=1, environment=with_spare),
-        System(name="torchft-shrinking", title="torchft, no spare: continues with fewer ranks", script=torchft, how="torchft", peer=True, environment=shrinking),
-        System(name="nvrx", title=f"NVRx in-process restart, a checkpoint every {EVERY[0]} steps", script="train_nvrx.py", how="nvrx", peer=True, spares=len(FAULTS), environment=in_process),
-    ]
-    # fmt: on
+@dataclass(slots=True)
+class Results:
+    """The contents of the JSON file. `not_run` has the reason for each system that could not be started."""
 
+    plan: dict[str, Any]
+    runs: list[Result] = field(default_factory=list)
+    not_run: dict[str, str] = field(default_factory=dict)
 
-def measure(system: System, steps: int, faults: Sequence[Fault], limit_s: float, log: Path) -> Result:
-    """Run one system. If it fails, the result has only a `failure`, and its output is saved to `log`."""
-    with tempfile.TemporaryDirectory(prefix="keepstep-peers-", ignore_cleanup_errors=True) as name:
+    @classmethod
+    def load(cls, path: Path) -> Results:
         try:
-            with Run(system, steps, Path(name), environment.PYTHON) as run:
-                return result_of(system, run.train(faults if system.faults else [], limit_s), steps)
+            body = json.loads(path.read_text())
+            return cls(body["plan"], [Result(**values) for values in body["runs"]], body["not_run"])
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            raise SystemExit(f"{path} has no results of this benchmark: {error}") from error
+
+    def save(self, path: Path) -> None:
+        """Replace the file atomically."""
+        body = {
+            "figures": figures(self.runs),
+            "not_run": self.not_run,
+            "seeds": {"faults": SEED},
+            "versions": self.plan["versions"],
+            "plan": self.plan,
+            "runs": [asdict(run) for run in self.runs],
+        }
+        draft = path.with_name(f"{path.name}.new")
+        draft.write_text(json.dumps(body, indent=2) + "\n")
+        draft.rename(path)
+
+
+def measure(system: System, plan: Plan, log: Path) -> Result:
+    """Run one system and save its output to `log`. If it fails, the result has only a `failure`."""
+    faults = plan.faults if system.faults else ()
+    with tempfile.TemporaryDirectory(prefix="keepstep-peers-", ignore_cleanup_errors=True) as name:
+        run = Run(system, plan.steps, Path(name), environment.PYTHON)
+        try:
+            with run:
+                return result_of(system, run.train(faults, STALL_LIMIT_S), plan.steps, faults)
         except JobFailed as error:
             failure = str(error)
         except Exception as error:  # still measure the other systems
             traceback.print_exc()
             failure = f"the benchmark failed: {error!r}"
-        log.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(Path(name) / "console.txt", log)
-        print(f"output saved to {log}")
-        return Result(name=system.name, title=system.title, failure=failure)
+        finally:
+            shutil.copyfile(Path(name) / "console.txt", log)
+    return Result(name=system.name, title=system.title, failure=failure)
 
 
-def arguments() -> argparse.Namespace:
-    names = [system.name for system in systems()]
+def missing_environment(*, install: bool) -> str:
+    """Return why the peers' environment cannot be used, or "" if it can."""
+    if not install and not environment.ready():
+        return "its environment is not installed; run `python benchmarks/peers.py --install`"
+    try:
+        environment.prepare()
+    except (subprocess.SubprocessError, OSError) as error:
+        return f"its environment could not be installed: {error}"
+    return ""
+
+
+def measure_all(plan: Plan, results: Results, path: Path, *, install: bool) -> None:
+    """Make the runs that `results` lacks, and save it to `path` after each."""
+    systems = {system.name: system for system in SYSTEMS}
+    peers = [name for name in plan.names if systems[name].peer]
+    reason = missing_environment(install=install) if peers else ""
+    results.not_run = dict.fromkeys(peers, reason) if reason else {}
+    logs = path.with_name(f"{path.stem}-logs")
+    logs.mkdir(parents=True, exist_ok=True)
+    results.save(path)
+    done = {(run.round, run.name) for run in results.runs}
+    ahead = [turn for turn in plan.order() if turn not in done and turn[1] not in results.not_run]
+    for line in not_run_lines(results):
+        print(line, flush=True)
+    for at, (number, name) in enumerate(ahead, start=1):
+        print(f"[{at}/{len(ahead)}] round {number}: {systems[name].title}", flush=True)
+        log = logs / f"{name}-{number}.txt"
+        result = replace(measure(systems[name], plan, log), round=number, commit=commit())
+        print(f"  {result.summary()}" + (f"; see {log}" if result.failure else ""), flush=True)
+        results.runs.append(result)
+        results.save(path)
+
+
+def not_run_lines(results: Results) -> list[str]:
+    return [f"NOT RUN: {name}: {reason}" for name, reason in results.not_run.items()]
+
+
+def arguments(argv: Sequence[str] | None = None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument(
-        "--quick", action="store_true", help=f"run {', '.join(QUICK)} with one fault and finish within 50 s"
+        "--quick",
+        action="store_true",
+        help="one short round of plain DDP, Keepstep and torchft, with one kill",
     )
     parser.add_argument(
-        "--json", type=Path, metavar="FILE", default=JSON, help="output file (default: %(default)s)"
+        "--json", type=Path, metavar="FILE", help="results (default: build/peers.json or peers-quick.json)"
     )
     parser.add_argument(
-        "--only", choices=names, action="append", help="measure only this system and keep the rest of FILE"
+        "--only", choices=FULL.names, action="append", help="run only this system and plain DDP; repeatable"
     )
-    parser.add_argument(
-        "--minutes", type=float, default=TOTAL_MINUTES, help="time limit (default: %(default)s)"
-    )
-    parser.add_argument("--page", action="store_true", help="only regenerate the page from FILE")
-    return parser.parse_args()
+    action = parser.add_mutually_exclusive_group()
+    action.add_argument("--resume", action="store_true", help="keep the runs in FILE and make the others")
+    action.add_argument("--page", action="store_true", help="only write the page from FILE")
+    action.add_argument("--install", action="store_true", help="only install the other systems")
+    args = parser.parse_args(argv)
+    args.json = args.json or BUILD / ("peers-quick.json" if args.quick else "peers.json")
+    return args
 
 
 def main(args: argparse.Namespace) -> None:
-    steps, faults = (QUICK_STEPS, QUICK_FAULTS) if args.quick else (STEPS, FAULTS)
-    plan = {
-        "steps": steps,
-        "faults": [str(fault) for fault in faults],
-        "seed": SEED,
-        "peers": environment.pins(),
-        "versions": versions(),
-    }
-    names = args.only or (QUICK if args.quick else [system.name for system in systems()])
-    done: dict[str, Result] = {}
-    if (args.only or args.page) and args.json.exists():
-        file: dict[str, Any] = json.loads(args.json.read_text())
-        if args.page or file["plan"] == plan:
-            plan, done = file["plan"], {name: Result(**values) for name, values in file["runs"].items()}
-        else:
-            print(f"{args.json} is from another plan or machine; discarding its results")
+    if args.install:
+        environment.prepare()
+        return
+    plan = QUICK if args.quick else FULL
+    plan = replace(plan, names=tuple(dict.fromkeys(args.only or plan.names)))
+    if args.resume or args.page:
+        results = Results.load(args.json)
+        if any(results.plan.get(key) != value for key, value in plan.description().items()):
+            raise SystemExit(f"{args.json} is from other steps, faults or versions: run the benchmark again")
+    else:
+        results = Results(plan.description() | {"versions": versions()})
     if not args.page:
-        ahead = [system.name for system in systems() if system.name in names]
-        measure_all(ahead if args.only or args.quick else with_more_plain(ahead), faults, plan, done, args)
-    rows = peers_page.rows([done[system.name] for system in systems() if system.name in done])
-    print("\n" + table(peers_page.HEADINGS, rows))
-    if not args.quick and peers_page.enough(done):
-        peers_page.write(done, {system.name: system.title for system in systems()}, plan)
+        measure_all(plan, results, args.json, install=not args.quick)
+    for headings, rows in peers_page.tables(results.runs).values():
+        print("\n" + table(headings, rows))
+    failed = [f"FAILED: {run.name}, round {run.round}: {run.failure}" for run in results.runs if run.failure]
+    for line in (*failed, *not_run_lines(results)):
+        print(line)
+    whole = not args.quick and not args.only
+    if whole:
+        peers_page.write(results.runs, results.not_run, results.plan)
         print(f"\nwritten: {peers_page.PAGE} and {peers_page.CHART}")
     if not args.page:
-        budgets.enforce(figures(done), quick=args.quick, benchmark="" if args.only else "peers")
-
-
-def with_more_plain(names: Sequence[str]) -> list[str]:
-    """Repeat the plain run (the first name) after every second system, so that each is adjacent to one."""
-    plain, *others = names
-    return [plain, *(name for at in range(0, len(others), 2) for name in (*others[at : at + 2], plain))]
-
-
-def measure_all(
-    names: Sequence[str],
-    faults: Sequence[Fault],
-    plan: dict[str, Any],
-    done: dict[str, Result],
-    args: argparse.Namespace,
-) -> None:
-    """Measure the systems in order, and save the results to `done` and the JSON file."""
-    by_name = {system.name: system for system in systems()}
-    schedule = Schedule(names, args.minutes * 60)
-    begun_s, ran = time.monotonic(), list[Result]()
-    while turn := schedule.next(time.monotonic() - begun_s, plain_s(done)):
-        system = by_name[turn.name]
-        left_s = begun_s + args.minutes * 60 - time.monotonic()
-        expected_s = turn.ahead * usual_s(plain_s(done))
-        print(
-            system.title if args.quick else progress_line(turn, system.title, expected_s, left_s), flush=True
-        )
-        limit_s = QUICK_LIMIT_S if args.quick else turn.limit_s
-        if args.quick and system.peer and not environment.ready():
-            missing = "its environment is not installed: run once without --quick, or with --only torchft"
-            result = Result(name=system.name, title=system.title, failure=missing)
-        else:
-            log = args.json.with_name(f"peers-{system.name}.txt")
-            result = one(system, plan["steps"], faults, limit_s, log)
-        print(f"  {result.summary()}", flush=True)
-        if result.failure and not args.quick:
-            schedule.failed(turn)
-        ran.append(result)
-        attach_adjacent_baselines(ran)
-        plain_runs = [one for one in ran if one.name == system.name == "plain"]
-        done[system.name] = (
-            median_run(plain_runs) if plain_runs[1:] else better(done.get(system.name), result)
-        )
-        save(args.json, plan, done)
-    for name in schedule.left_out():
-        print(f"{by_name[name].title}: skipped, out of time")
-        done.setdefault(name, Result(name=name, title=by_name[name].title, failure="no time was left for it"))
-    save(args.json, plan, done)
-
-
-def plain_s(done: dict[str, Result]) -> float:
-    """Return the duration of the plain run, or 0 if it has not run yet."""
-    return done["plain"].finish_s if "plain" in done else 0.0
-
-
-def progress_line(turn: Turn, title: str, expected_s: float, left_s: float) -> str:
-    """Return a progress line. `expected_s` and `left_s` cover this system and all later ones."""
-    again = ", retry" if turn.repeat else ""
-    head = f"[{turn.number}/{turn.number + turn.ahead - 1}] {title}{again}: at most {clock(turn.limit_s)}"
-    return f"{head}. Remaining: about {clock(min(expected_s, left_s))}, at most {clock(left_s)}"
-
-
-def clock(seconds: float) -> str:
-    return "{}:{:02}".format(*divmod(round(seconds), 60))
-
-
-def median_run(runs: Sequence[Result]) -> Result:
-    """Return the run with the (lower) median duration, and record the rest in its `other_runs`."""
-    in_order = sorted(runs, key=lambda run: (bool(run.failure), run.finish_s))
-    through = sum(not run.failure for run in runs)
-    kept = in_order[max(0, through - 1) // 2]
-    kept.other_runs = [outcome_of(run) for run in in_order if run is not kept]
-    return kept
-
-
-def outcome_of(run: Result) -> str:
-    return run.failure or f"{run.finish_s:.1f} s"
-
-
-def better(before: Result | None, now: Result) -> Result:
-    """Return the run to keep out of two of one system, and record the other in its `other_runs`."""
-    if before is None:
-        return now
-    if now.failure or (not before.failure and before.others_share < now.others_share):
-        kept, other = before, now
-    else:
-        kept, other = now, before
-    kept.other_runs = [*before.other_runs, *now.other_runs, outcome_of(other)]
-    return kept
-
-
-def one(system: System, steps: int, faults: Sequence[Fault], limit_s: float, log: Path) -> Result:
-    """Install the peer environment if the system needs it, then measure the system."""
-    if system.peer:
-        try:
-            environment.prepare()
-        except (subprocess.SubprocessError, OSError) as error:
-            return Result(name=system.name, title=system.title, failure=f"cannot be installed here: {error}")
-    return measure(system, steps, faults, limit_s, log)
-
-
-def save(path: Path, plan: dict[str, Any], done: dict[str, Result]) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    body = {
-        "figures": figures(done),
-        "seeds": {"faults": SEED},
-        "versions": plan["versions"],
-        "plan": plan,
-        "runs": {name: result.as_dict() for name, result in done.items()},
-    }
-    path.write_text(json.dumps(body, indent=2) + "\n")
+        budgets.enforce(figures(results.runs), quick=args.quick, benchmark="peers" if whole else "")
 
 
 if __name__ == "__main__":
     options = arguments()
+    schedule_equally()
     with stoppable():
         main(options)

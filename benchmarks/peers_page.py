@@ -2,74 +2,101 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 from benchmarks.budgets import FASTER, FINISH_RATIO
-from benchmarks.comparison.figures import (
-    WHOLE,
-    Result,
-    best,
-    data_share,
-    figures,
-    identical,
-    percentile,
-    to_plain,
-)
+from benchmarks.comparison.figures import WHOLE, Result, figures, finished, values
 from benchmarks.comparison.runs import RANKS, TIMEOUT_S
+from benchmarks.comparison.shape import BATCH, CONTEXT
+from benchmarks.comparison.systems import SAVE_EVERY, SYSTEMS
 
 DOCS = Path(__file__).resolve().parent.parent / "docs" / "benchmarks"
 PAGE, CHART = DOCS / "comparison.md", DOCS / "comparison.png"
-HEADINGS = (
-    "system",
-    "finish s",
-    "÷ plain",
-    "goodput",
-    "recovery p50 s",
-    "p95 s",
-    "recomputed",
-    "step ÷ plain",
-    "tokens/s",
-    "÷ plain",
-    "identical",
-    "memory MB",
-    "lines",
-    "others",
+OURS = [system for system in SYSTEMS if system.how == "keepstep"]
+FAULTED = [system for system in SYSTEMS if system.faults]
+Table = tuple[Sequence[str], Sequence[Sequence[str]]]  # headings and rows
+
+# Heading, figure and format of each column.
+RUN_TIME = (
+    ("run time s", "finish_s", ".1f"),
+    ("÷ plain", "finish_ratio", ".2f"),
+    ("÷ plain, without the hang", "finish_ratio_without_hang", ".2f"),
+    ("step ÷ plain", "step_ratio", ".2f"),
+    ("tokens/s ÷ plain", "tokens_ratio", ".2f"),
+)
+LOST_TIME = (
+    ("longer than plain s", "extra_s", ".1f"),
+    ("lost to kills s", "kills_lost_s", ".1f"),
+    ("lost to the hang s", "hang_lost_s", ".1f"),
+    ("hang's share", "hang_share", ".0%"),
+)
+OTHER = (
+    ("goodput", "goodput", ".0%"),
+    ("data", "data_share", ".0%"),
+    ("recomputed", "recomputed", ".0f"),
+    ("memory MB", "memory_mb", ".0f"),
+    ("lines", "lines", ".0f"),
+    ("others", "others_share", ".0%"),
+)
+# What it means to be better in a figure, its format, and 1 if higher is better or -1 if lower is.
+ADVANTAGES = (
+    ("Finishes sooner", "finish_ratio", "{:.2f} × plain", -1),
+    ("Finishes sooner without the hang", "finish_ratio_without_hang", "{:.2f} × plain", -1),
+    ("Recovers sooner from a kill", "kill_s", "{:.2f} s", -1),
+    ("Recovers sooner from the hang", "hang_s", "{:.2f} s", -1),
+    ("Has shorter steps without failures", "step_ratio", "{:.2f} × plain", -1),
+    ("Trains on more tokens per second", "tokens_ratio", "{:.2f} × plain", 1),
+    ("Has higher goodput", "goodput", "{:.0%}", 1),
+    ("Recomputes fewer steps", "recomputed", "{:.0f}", -1),
+    ("Needs less memory", "memory_mb", "{:.0f} MB", -1),
+    ("Needs fewer changed lines", "lines", "{:.0f}", -1),
 )
 
 COLUMNS = """\
 | Column | Meaning |
 |---|---|
-| finish | Time from the start of the first step to the end of the last, without startup |
-| ÷ plain | Ratio to the plain runs just before and after, which cancels drift in the machine's speed |
-| goodput | Share of that time that the useful steps would take at the system's own pace before the first fault |
-| recovery | Time from the signal to the end of the next step that no rank had finished before |
-| recomputed | Finished steps that were repeated |
+| run time | From the start of the first step to the end of the last, without startup |
+| ÷ plain | Ratio to the plain run of the same round |
+| without the hang | The run time minus the time lost to the hang |
 | step | Median step time before the first fault |
-| identical | Whether every logged loss on every rank equals the baseline's, bit for bit. A killed rank may not log its last one. |
+| lost | Recovery time minus one step, which is useful work |
+| hang's share | Of the time lost to the kills and the hang together |
+| longer than plain | Also includes slower steps, checkpoints, the startup of replacements and drift in the machine's speed |
+| goodput | Share of the run time that the useful steps would take at the system's own step time |
+| data | Share of the plain run's batches that were trained on |
+| recomputed | Finished steps that were repeated |
 | memory | Peak of all processes together, with shared pages counted once |
 | lines | Lines added or changed, compared with `benchmarks/comparison/train_plain.py` |
 | others | CPU share used by unrelated programs. Above a few percent, the row's times are inflated. |
+| identical | Runs in which every logged loss equals the plain run's, bit for bit. A killed rank may not log its last one. |
 """
 
 SETTINGS = f"""\
-Each system uses the best settings that we found. Batches are selected by step number, so no system needs sampler state. On
-average, faults occur halfway between two checkpoints, for both intervals.
+Each round runs every system once, with the plain run in the middle and the others in rotating order. No run is repeated or
+discarded. Every thread of every system runs under `SCHED_BATCH`, which Keepstep would otherwise give to its gloo threads alone.
+Batches are selected by step number, so no system needs sampler state. On average, faults occur halfway between two checkpoints.
 
-- **torchrun** polls for dead workers every 0.1 s. Its collectives time out after {TIMEOUT_S:.0f} s (default 30 minutes), which ends a
-  hang. It then waits a fixed 30 s for a stopped process, so that one fault accounts for most of its time.
+Keepstep runs with its default flags. The other systems have much shorter timeouts than their defaults.
+
+- **Keepstep** runs as `keepstep run --nproc-per-node {RANKS} --spares 1`. In model-aware mode the spare is hot. Transparent mode runs
+  the plain script unchanged, and its spare is warm. After each fault a new spare starts on the cores that the ranks use.
+- **torchrun** saves a checkpoint every {SAVE_EVERY} steps and polls for dead workers every 0.1 s. Its collectives time out after {TIMEOUT_S:.0f} s
+  (default 30 minutes), which ends a hang. It then waits a fixed 30 s for the stopped process, which cannot act on SIGTERM.
 - **torchft** times out after 1 s, because two survivors can wait for each other when the third dies mid-message. Its heartbeat
   timeout is 1 s (default 5 s). A dead replica is restarted at once, and a stopped one is not replaced. Its spare trains too and
-  takes a share of the cores, which it would not on its own device.
-- **NVRx** times out after 2 s for the same reason and polls every 0.1 s. It has one reserve rank per fault and an external store,
-  which survives rank 0. It kills a stopped rank after 7 s without progress (default 90 s).
-- **Keepstep** uses its defaults, except for `--preload torch`.
+  takes a share of the cores, which it would not on its own device. Without a spare it continues with fewer ranks.
+- **NVRx** saves a checkpoint every {SAVE_EVERY} steps. Its collectives time out after 2 s and it polls every 0.1 s. It has one reserve rank
+  per fault and an external store, which survives rank 0. It kills a stopped rank after 7 s without progress (default 90 s).
 """
 
 DESIGN_ADVANTAGES = """\
-- **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them.
+- **Other hangs.** Keepstep recognizes a stopped process by its state. A worker that is deadlocked instead is replaced only after
+  the [hang timeout](../reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems' timeouts apply to both.
+- **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them. Its runs
+  here save none.
 - **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.
 - **torchft** continues with fewer replicas when no replacement is available, while Keepstep waits. It also offers DiLoCo and
   LocalSGD for slow links between sites.
@@ -77,228 +104,216 @@ DESIGN_ADVANTAGES = """\
 """
 
 
-def rows(results: Sequence[Result]) -> list[tuple[Any, ...]]:
-    """Return the table's rows. Ratios are empty without the plain run."""
-    plain = next((one for one in results if one.name == "plain" and not one.failure), None)
-    return [row(one, plain) for one in results]
+def spread(each: Sequence[float], form: str) -> str:
+    """Format the median, and the range unless its ends look the same."""
+    if not each:
+        return ""
+    middle, low, high = (format(value, form) for value in (median(each), min(each), max(each)))
+    return middle if low == high else f"{middle} ({low} to {high})"
 
 
-def row(one: Result, plain: Result | None) -> tuple[Any, ...]:
-    if one.failure:
-        return (one.title, "no result", *[""] * (len(HEADINGS) - 2))
+def tables(runs: Sequence[Result]) -> dict[str, Table]:
+    """Return the tables by name, with a row for each system that was run."""
+    ran = [system for system in SYSTEMS if any(run.name == system.name for run in runs)]
+    faulted = [system for system in ran if system.faults]
+    faults = max((run.hangs for run in runs), key=len, default=[])
 
-    def ratio(name: str) -> str:
-        return f"{to_plain(one, plain, name):.2f}" if plain else ""
+    def headings(columns: Sequence[tuple[str, str, str]]) -> list[str]:
+        return [heading for heading, _, _ in columns]
 
-    return (
-        one.title,
-        f"{one.finish_s:.1f}",
-        ratio("finish_s"),
-        f"{one.goodput(steps_of(one)):.0%}",
-        f"{median(one.recoveries_s):.2f}" if one.recoveries_s else "",
-        f"{p95(one):.2f}" if one.recoveries_s else "",
-        one.recomputed,
-        ratio("step_s"),
-        f"{one.tokens_per_s:.0f}",
-        ratio("tokens_per_s"),
-        ("yes" if identical(one, plain) else "no") if plain else "",
-        f"{one.peak_bytes / 1e6:.0f}",
-        one.lines,
-        f"{one.others_share:.0%}",
-    )
+    def cells(name: str, columns: Sequence[tuple[str, str, str]]) -> list[str]:
+        return [spread(values(runs, name, figure), form) for _, figure, form in columns]
+
+    def completed(name: str) -> str:
+        return f"{len(finished(runs, name))} of {sum(run.name == name for run in runs)}"
+
+    def recoveries(name: str) -> list[str]:
+        each = [run.recoveries_s for run in finished(runs, name)]
+        return [spread([times[at] for times in each], ".2f") for at in range(len(faults))]
+
+    def identical(name: str) -> str:
+        each = values(runs, name, "identical")
+        return f"{sum(each):.0f} of {len(each)}" if each else ""
+
+    kinds = ["hang s" if hang else f"kill {at} s" for at, hang in enumerate(faults, start=1)]
+    return {
+        "run time": (
+            ["system", "runs finished", *headings(RUN_TIME)],
+            [[one.title, completed(one.name), *cells(one.name, RUN_TIME)] for one in ran],
+        ),
+        "recovery": (
+            ["system", *kinds, "hang timeout"],
+            [[one.title, *recoveries(one.name), one.hang_timeout] for one in faulted],
+        ),
+        "lost time": (
+            ["system", *headings(LOST_TIME)],
+            [[one.title, *cells(one.name, LOST_TIME)] for one in faulted],
+        ),
+        "other": (
+            ["system", *headings(OTHER), "identical"],
+            [[one.title, *cells(one.name, OTHER), identical(one.name)] for one in ran],
+        ),
+    }
 
 
-def notes_on(one: Result, plain: Result) -> list[str]:
-    """Return remarks on a run that the table does not show."""
-    notes = [f"{one.failure}."] if one.failure else []
-    if one.losses and (share := data_share(one, plain)) < WHOLE:
-        notes.append(f"trained on {share:.0%} of the data, because it continued with fewer ranks.")
-    if one.other_runs:
-        notes.append(f"other runs took {'; '.join(one.other_runs)}.")
-    return notes
+def markdown(table: Table) -> str:
+    headings, rows = table
+    lines = [f"| {' | '.join(cells)} |" for cells in (headings, *rows)]
+    lines.insert(1, "|---" * len(headings) + "|")
+    return "\n".join(lines)
 
 
-def better_than_ours(results: Sequence[Result], plain: Result) -> list[str]:
-    """List the figures in which another system beats every Keepstep configuration after rounding."""
-    ours = [one for one in results if one.name.startswith("keepstep") and not one.failure]
-    peers = [
-        one for one in results if one.name.split("-")[0] not in ("keepstep", "plain") and not one.failure
+def notes(runs: Sequence[Result], not_run: Mapping[str, str], rounds: int) -> list[str]:
+    """List the runs that failed or are missing, and the systems that skipped data."""
+    found = [
+        f"- **Failed:** {run.title}, round {run.round}: {run.failure}. Its row omits this run."
+        for run in runs
+        if run.failure
     ]
-    # fmt: off
-    kinds: tuple[tuple[str, str, Callable[[Iterable[float]], float], Callable[[Result], float]], ...] = (
-        ("finishes sooner", "{:.2f} × the plain run", min, lambda one: to_plain(one, plain, "finish_s")),
-        ("has higher goodput", "{:.0%}", max, lambda one: one.goodput(steps_of(one))),
-        ("recovers sooner", "{:.2f} s", min, lambda one: median(one.recoveries_s)),
-        ("recovers sooner at p95", "{:.2f} s", min, p95),
-        ("has shorter steps without failures", "{:.2f} × the plain run", min, lambda one: to_plain(one, plain, "step_s")),
-        ("trains on more tokens per second", "{:.2f} × the plain run", max, lambda one: to_plain(one, plain, "tokens_per_s")),
-        ("needs less memory", "{:.0f} MB", min, lambda one: one.peak_bytes / 1e6),
-        ("needs fewer changed lines", "{:.0f}", min, lambda one: one.lines),
-    )
-    # fmt: on
-    found = []
-    for what, form, better, value in kinds:
-        our_best = better(map(value, ours))
-        for peer in peers:
-            theirs, text, our_text = value(peer), form.format(value(peer)), form.format(our_best)
-            if better((theirs, our_best)) == our_best or text == our_text:
-                continue
-            share = data_share(peer, plain)
-            part = f", with {share:.0%} of the data" if share < WHOLE else ""
-            found.append(f"- {peer.title} {what}: {text}{part}; Keepstep at best {our_text}.")
+    for system in SYSTEMS:
+        if missing := rounds - sum(run.name == system.name for run in runs):
+            reason = not_run.get(system.name, "the benchmark was interrupted")
+            found.append(f"- **Not run:** {system.title}, {missing} of {rounds} rounds: {reason}.")
+        if share := partial_data(runs, system.name):
+            found.append(f"- {system.title} trained on only {share}, because it continued with fewer ranks.")
     return found
 
 
-def targets(done: Mapping[str, Result]) -> list[str]:
-    """List each target and whether it was met. Requires `enough(done)`."""
-    found = figures(done)
-    ratio, ours_s = found["finish_ratio_keepstep"], found["keepstep_s"]
+def partial_data(runs: Sequence[Result], name: str) -> str:
+    """Describe the share of the data that a system trained on, or return "" if that was all of it."""
+    each = values(runs, name, "data_share")
+    return f"{median(each):.0%} of the data" if each and median(each) < WHOLE else ""
+
+
+def better_than_ours(runs: Sequence[Result], ours: str) -> list[str]:
+    """List the figures in which another system's median beats that of the system `ours`, after rounding."""
+    found = []
+    for what, figure, form, sign in ADVANTAGES:
+        if not (own := values(runs, ours, figure)):
+            continue
+        our_text, better = form.format(median(own)), []
+        for peer in FAULTED:
+            if peer in OURS or not (theirs := values(runs, peer.name, figure)):
+                continue
+            text, share = form.format(median(theirs)), partial_data(runs, peer.name)
+            if sign * median(theirs) > sign * median(own) and text != our_text:
+                better.append(f"{peer.title}, {text}" + (f" (on {share})" if share else ""))
+        if better:
+            found.append(f"- {what} (Keepstep: {our_text}): {'; '.join(better)}.")
+    return found
+
+
+def advantages(runs: Sequence[Result]) -> list[str]:
+    """Return the blocks that say where each of Keepstep's modes was beaten."""
+    blocks = []
+    for system in OURS:
+        otherwise = "- None." if finished(runs, system.name) else "- Keepstep finished no run."
+        blocks.append(f'Medians that are better than those of "{system.title}":')
+        blocks.append("\n".join(better_than_ours(runs, system.name) or [otherwise]))
+    return blocks
+
+
+def targets(runs: Sequence[Result]) -> list[str]:
+    """List each target and whether it was met."""
+    found = figures(runs)
+    goal = f"Keepstep finishes within {FINISH_RATIO:.2f} × the plain run"
+    ratio = found.get("finish_ratio_keepstep")
     lines = [
-        f"- {status(ratio <= FINISH_RATIO)} Keepstep finishes within {FINISH_RATIO:.2f} × the plain run: {ratio:.3f} ×."
+        f"- {status(ratio <= FINISH_RATIO)} {goal}: {ratio:.3f} ×." if ratio else f"- **No figure:** {goal}."
     ]
     for system, factor in FASTER.items():
-        if f"{system}_s" in found:
-            theirs, theirs_s = found[f"finish_ratio_{system}"], found[f"{system}_s"]
-            lines += [
-                f"- {status(theirs > FINISH_RATIO)} {system} takes longer than that: {theirs:.3f} ×.",
-                f"- {status(theirs_s >= factor * ours_s)} Keepstep recovers at least {factor} × faster than {system}: "
-                f"{theirs_s / ours_s:.1f} × ({ours_s:.2f} s and {theirs_s:.2f} s).",
-            ]
-        else:
-            lines.append(f"- **No figure:** {system} did not finish in this run.")
-        for one in best(done, system):
-            if (share := data_share(one, done["plain"])) < WHOLE:
-                own_s = median(one.recoveries_s)
-                lines.append(
-                    f"  - Excluded because it trained on {share:.0%} of the data: {one.title}: "
-                    f"{to_plain(one, done['plain'], 'finish_s'):.3f} ×, and {own_s / ours_s:.1f} × ({own_s:.2f} s)."
-                )
+        goal = f"Keepstep recovers at least {factor} × faster than {system}"
+        speedups = {
+            kind: found[f"{system}{kind}"] / found[f"keepstep{kind}"]
+            for kind in ("_s", "_kill_s", "_hang_s")
+            if {f"{system}{kind}", f"keepstep{kind}"} <= found.keys()
+        }
+        if len(speedups) < 3:
+            lines.append(f"- **No figure:** {goal}.")
+            continue
+        lines.append(
+            f"- {status(speedups['_s'] >= factor)} {goal}: {speedups['_s']:.1f} × for the median fault. For the "
+            f"mean of the kills it is {speedups['_kill_s']:.1f} ×, and for the hang {speedups['_hang_s']:.1f} ×."
+        )
     return lines
-
-
-def best_configurations(done: Mapping[str, Result]) -> str:
-    """Name the configurations of Keepstep that the targets use, which may differ."""
-    ours = best(done, "keepstep")
-    finish = min(ours, key=lambda one: to_plain(one, done["plain"], "finish_s"))
-    recovery = min(ours, key=lambda one: median(one.recoveries_s))
-    return f'The finish time is that of "{finish.title}", and the recovery time that of "{recovery.title}".'
 
 
 def status(met: bool) -> str:
     return "**Met:**" if met else "**Missed:**"
 
 
-def steps_of(one: Result) -> int:
-    """Return the number of steps that a run finished."""
-    return len({name.split("/")[0] for name in one.losses})
-
-
-def p95(one: Result) -> float:
-    return percentile(one.recoveries_s, 0.95)
-
-
-def enough(done: Mapping[str, Result]) -> bool:
-    """Return whether the plain run, Keepstep and at least one other system finished."""
-    finished = {name.partition("-")[0] for name, one in done.items() if not one.failure}
-    return {"plain", "keepstep"} < finished
-
-
 def write(
-    done: Mapping[str, Result], titles: Mapping[str, str], plan: dict[str, Any], folder: Path = DOCS
+    runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any], folder: Path = DOCS
 ) -> None:
-    """Write the page and the chart. Requires `enough(done)`; `titles` includes systems not yet run."""
-    results = [done[name] for name in titles if name in done]
-    draw(results, folder / CHART.name)
-    body = ["| " + " | ".join(HEADINGS) + " |", "|---" * len(HEADINGS) + "|"]
-    body += ["| " + " | ".join(str(cell) for cell in cells) + " |" for cells in rows(results)]
-    faults = [
-        f"- {one.title}: {', '.join(f'{s:.2f} s' for s in one.recoveries_s)}"
-        for one in results
-        if one.recoveries_s
-    ]
-    plain = done["plain"]
-    notes = [f"- {one.title}: {note}" for one in results for note in notes_on(one, plain)]
-    notes += [f"- {title}: not run yet." for name, title in titles.items() if name not in done]
-    text = page(
-        plan,
-        table=body,
-        recoveries=faults,
-        notes=notes,
-        goals=[*targets(done), "", best_configurations(done)],
-        advantages=better_than_ours(results, plain),
-    )
-    (folder / PAGE.name).write_text(text, encoding="utf-8")
+    """Write the page and the chart."""
+    (folder / PAGE.name).write_text(page(runs, not_run, plan), encoding="utf-8")
+    draw(runs, folder / CHART.name)
 
 
-def page(
-    plan: dict[str, Any],
-    *,
-    table: list[str],
-    recoveries: list[str],
-    notes: list[str],
-    goals: list[str],
-    advantages: list[str],
-) -> str:
-    """Assemble the page from the lines of its sections."""
-    machine = plan["versions"]
+def page(runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any]) -> str:
+    machine, found = plan["versions"], tables(runs)
+    commits = ", ".join(f"`{commit}`" for commit in dict.fromkeys(run.commit for run in runs))
+    step_s = spread([run.step_s for run in finished(runs, "plain")], ".2f") or "unknown"
     blocks = [
         "# Comparison",
         f"Each system trains a GPT with 4.8 million parameters on Python's standard library, with {RANKS} ranks, "
-        f"{plan['steps']} steps and {len(plan['faults'])} faults at the same steps: {', '.join(plan['faults'])}.",
-        "Each row is a single run, so small differences mean nothing. The plain job ran after every second system, and its "
-        "row is the median run. Steps are short, one line of text per rank. Every recovery includes a retried step, so "
-        "longer steps would narrow the differences. This page is generated by `python benchmarks/peers.py`.",
-        "\n".join(table),
-        "![Steps completed over time](comparison.png)",
-        "Time from each fault to the next new step:",
-        "\n".join(recoveries),
-        *(["Notes:", "\n".join(notes)] if notes else []),
+        f"{plan['steps']} steps of {BATCH * CONTEXT} tokens per rank, and {len(plan['faults'])} faults at the same steps: "
+        f"{', '.join(plan['faults'])}. A plain step takes {step_s} s.",
+        f"Each system has one configuration and runs once in each of {plan['rounds']} rounds. Cells show the median "
+        "and, in parentheses, the range. Differences within those ranges mean little. "
+        "This page is generated by `python benchmarks/peers.py`.",
+        "## Run time",
+        markdown(found["run time"]),
+        "\n".join(notes(runs, not_run, plan["rounds"])),
+        "![Steps completed over time, in each system's median run](comparison.png)",
+        "## Kills and hangs",
+        "Recovery time runs from the signal to the end of the next step that no rank had finished before. The kills are "
+        "SIGKILL and SIGABRT, and the hang is SIGSTOP. Faults do not wait for a spare: the second kill follows the first "
+        "by about 30 steps, so the next spare may still be starting.",
+        markdown(found["recovery"]),
+        "Recovery from the hang mostly measures the timeout, which is a setting. This is how much of the lost time it explains:",
+        markdown(found["lost time"]),
+        "## Other figures",
+        markdown(found["other"]),
         "## Targets",
-        "The targets were set before the run. Each figure uses the system's best configuration for that figure, among "
-        "those that train on all the data.",
-        "\n".join(goals),
+        "The targets were set before the run. They are for the medians of model-aware mode, and for torchft with a spare.",
+        "\n".join(targets(runs)),
         "## Where other systems are better",
-        "In this run:",
-        "\n".join(advantages or ["- Nothing."]),
+        *advantages(runs),
         "By design:",
         DESIGN_ADVANTAGES,
         "## Method",
-        f"All processes shared {machine['cores']} cores ({machine['processor']}) and {machine['memory']} of memory, with gloo "
-        f"on {machine['system'].partition('-')[0]}. Versions: Python {machine['python']}, torch {machine['torch']}, "
-        f"Keepstep {machine['keepstep']}, {', '.join(plan['peers'])}. Seeds: 1 for model and data, {plan['seed']} for fault "
-        "timing. The benchmark runs only on CPUs, so it says nothing about MFU, NCCL or GPU startup.",
+        f"Measured at commit {commits}. All processes shared {machine['cores']} cores ({machine['processor']}) and "
+        f"{machine['memory']} of memory, with gloo on {machine['system'].partition('-')[0]}. Versions: Python "
+        f"{machine['python']}, torch {machine['torch']}, Keepstep {machine['keepstep']}, {', '.join(plan['peers'])}. "
+        f"Seeds: 1 for model and data, {plan['seed']} for fault timing. The benchmark runs only on CPUs, so it says "
+        "nothing about MFU, NCCL or GPU startup.",
         SETTINGS,
         COLUMNS,
     ]
-    return "\n\n".join(block.rstrip() for block in blocks) + "\n"
+    return "\n\n".join(block.rstrip() for block in blocks if block) + "\n"
 
 
-def draw(results: Sequence[Result], path: Path) -> None:
-    """Plot completed steps over time, one line per system."""
-    import matplotlib
+def draw(runs: Sequence[Result], path: Path) -> None:
+    """Plot completed steps over time for each system's run of median duration (the longer one of two)."""
+    from matplotlib.figure import Figure
 
-    matplotlib.use("Agg")
-    from matplotlib import pyplot
-
-    figure, axes = pyplot.subplots(figsize=(9, 5))
-    for one in results:
-        if one.failure:
-            continue
-        at, done = zip(*one.progress, strict=True)
-        plain, ours = one.name == "plain", one.name.startswith("keepstep")
-        colour = "black" if plain else None
-        axes.plot(
-            at,
-            done,
-            label=one.title,
-            color=colour,
-            linewidth=2.2 if ours else 1.2,
-            linestyle="--" if plain else "-",
-        )
+    figure = Figure(figsize=(9, 5))
+    axes = figure.subplots()
+    for system in SYSTEMS:
+        if each := sorted(finished(runs, system.name), key=lambda run: run.finish_s):
+            at, done = zip(*each[len(each) // 2].progress, strict=True)
+            axes.plot(
+                at,
+                done,
+                label=system.title,
+                color=None if system.faults else "black",
+                linewidth=2.2 if system in OURS else 1.2,
+                linestyle="-" if system.faults else "--",
+            )
     axes.set_xlabel("seconds since the first step began")
     axes.set_ylabel("steps done")
     axes.grid(alpha=0.3)
     axes.legend(fontsize=8, loc="lower right")
     figure.tight_layout()
     figure.savefig(path, dpi=110)
-    pyplot.close(figure)

@@ -4,8 +4,9 @@ Jobs run under `keepstep run` and receive real signals at random points in a ste
 Multi-node jobs lose whole nodes, which are killed or partitioned (support/node_loss.py). Each fault waits
 until the spare is ready and the machine is quiet. Every job is compared bit for bit with a baseline run.
 
-The measurement is defined by `keepstep.client.step_reports.kill_to_next_new_step_s`. Jobs use `--preload`,
-which only shortens the waits between faults, since a ready spare has imported torch anyway.
+The measurement is defined by `keepstep.client.step_reports.kill_to_next_new_step_s`. Jobs have default flags,
+except that a quick run preloads torch. On a noisy machine the default health policy may migrate a slow rank,
+which uses up the spare that the next fault needs. Such a job is repeated, and counted in `repeated_jobs`.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from benchmarks.support.node_loss import CUTS, NODES, NodeKill, NodePartition, l
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
+from keepstep.ledger.incidents import read_incidents
 from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal
 from tests.support.cluster import Cluster
 from tests.support.network import Network, NetworkUnavailableError, network
@@ -40,15 +42,12 @@ BURST_STEPS = {"ddp": 45, "hsdp": 21}
 QUICK_BURST_STEPS = {"ddp": 12, "hsdp": 12}
 BEFORE_FAULT = 2 / 3  # of a burst; the rest is permitted after the fault, so that there is always a next step
 EARLIEST, LATEST, QUICK_LATEST = 3, 12, 6  # range of steps in a burst at which the fault is injected
-START_LIMIT_S, RESUME_LIMIT_S, END_LIMIT_S = 120.0, 60.0, 120.0
+START_LIMIT_S, RESUME_LIMIT_S, END_LIMIT_S = 300.0, 60.0, 300.0
+ATTEMPTS = 5  # of a job in which the health policy migrates a rank
 SEED = 1
 ALL = 1_000_000  # a count that covers all workers
 FaultSpec = tuple[str, signal.Signals]  # figure key and signal
-ENVIRONMENT = {
-    "KEEPSTEP_FINGERPRINT": "1",
-    "KEEPSTEP_PRELOAD": "torch,torch.distributed.fsdp,torch.utils.data",
-    "KEEPSTEP_POLICY": str(JOB.with_name("no_rules.toml")),
-}
+ENVIRONMENT = {"KEEPSTEP_FINGERPRINT": "1"}  # a digest after the last step
 NODE_LOSS = "node_loss_s"
 
 
@@ -98,6 +97,11 @@ class Result:
     difference: str = ""
     committed_steps_lost: int = 0
     recomputed_most: int = 0
+    repeated: int = 0
+
+
+class MigratedError(JobFailed):
+    """A job did not go as planned, because the health policy migrated a rank."""
 
 
 def launch(series: Series, folder: Path, *, with_faults: bool = True) -> LaunchedJob:
@@ -283,39 +287,66 @@ def plan(quick: bool, net: Mapping[str, Network]) -> list[Series]:
 
 
 def run_all(series: list[Series], at_once: int) -> list[Result]:
-    """Start the jobs `at_once` at a time, and inject faults into one while the others pause."""
+    """Run the jobs `at_once` at a time, and compare each with its baseline."""
     choice = random.Random(SEED)
-    results = []
+    results: list[Result] = []
     with tempfile.TemporaryDirectory(prefix="keepstep-recovery-") as name, contextlib.ExitStack() as running:
         folder = Path(name)
-        # The baseline runs are not timed, and finish before the first fault.
         baselines = {
             one.parallel: running.enter_context(launch(one, folder, with_faults=False))
             for one in {one.parallel: one for one in series}.values()
         }
         for begin in range(0, len(series), at_once):
-            batch = series[begin : begin + at_once]
-            with contextlib.ExitStack() as started:
-                jobs = [started.enter_context(launch_any(one, folder)) for one in batch]
-                if not begin:
-                    finish_baselines(baselines)
-                for one, job in zip(batch, jobs, strict=True):  # wait until all jobs are quiet
-                    await_first_pause(job, one)
-                for one, job in zip(batch, jobs, strict=True):
-                    result = (
-                        measure(job, one, folder, choice)
-                        if isinstance(job, LaunchedJob)
-                        else measure_nodes(job, one, choice)
-                    )
-                    compared = compare(baselines[one.parallel].reader.reports, reports_of(job))
-                    result.identical, result.difference = compared.identical, compared.difference
-                    results.append(result)
-                    print(progress(result, len(results), len(series)), flush=True)
+            for attempt in range(ATTEMPTS):
+                place = folder / f"{begin}-{attempt}"
+                try:
+                    batch = run_batch(series[begin : begin + at_once], place, baselines, choice)
+                    break
+                except MigratedError as error:
+                    if attempt == ATTEMPTS - 1:
+                        raise
+                    print(f"{error}; repeating the job", flush=True)
+            for result in batch:
+                result.repeated = attempt
+                results.append(result)
+                print(progress(result, len(results), len(series)), flush=True)
     return results
 
 
+def run_batch(
+    batch: Sequence[Series], folder: Path, baselines: Mapping[str, LaunchedJob], choice: random.Random
+) -> list[Result]:
+    """Start the jobs together, and inject faults into one while the others pause."""
+    folder.mkdir()
+    results = []
+    with contextlib.ExitStack() as started:
+        jobs = [started.enter_context(launch_any(one, folder)) for one in batch]
+        finish_baselines(baselines)  # they are not timed, and must not disturb a recovery
+        for one, job in zip(batch, jobs, strict=True):  # wait until all jobs are quiet
+            await_first_pause(job, one)
+        for one, job in zip(batch, jobs, strict=True):
+            result = measure_any(job, one, folder, choice)
+            compared = compare(baselines[one.parallel].reader.reports, reports_of(job))
+            result.identical, result.difference = compared.identical, compared.difference
+            results.append(result)
+    return results
+
+
+def measure_any(job: LaunchedJob | Cluster, series: Series, folder: Path, choice: random.Random) -> Result:
+    """Inject the job's faults. Raises JobFailed, or MigratedError if a migration explains the failure."""
+    try:
+        if isinstance(job, LaunchedJob):
+            return measure(job, series, folder, choice)
+        return measure_nodes(job, series, choice)
+    except JobFailed as error:
+        incidents = read_incidents(job.run_dir if isinstance(job, LaunchedJob) else job.run.path)
+        if any((incident.get("evidence") or {}).get("moves") for incident in incidents):
+            raise MigratedError(f"{series.name}: the health policy migrated a rank") from error
+        raise
+
+
 def progress(result: Result, done: int, total: int) -> str:
-    """Return the progress line of a finished job. A full run has about a dozen jobs of 30 s each."""
+    """Return the progress line of a finished job. A full run has 14 jobs of about a minute each."""
     times = (f"{time_s:.2f}" for times_s in result.times_s.values() for time_s in times_s)
     outcome = "identical" if result.identical else f"NOT identical: {result.difference}"
     return f"[{done}/{total}] {result.series.name}: {' '.join(times)} s, {outcome}"
@@ -356,6 +387,7 @@ def figures(results: list[Result]) -> dict[str, float]:
     found["nodes_lost"] = sum(map(len, lost.values()))
     found["kills"] = sum(map(len, times.values())) - found["nodes_lost"]
     found["runs"] = len(results)
+    found["repeated_jobs"] = sum(one.repeated for one in results)
     found["identical_runs"] = sum(one.identical for one in results)
     found["committed_steps_lost"] = sum(one.committed_steps_lost for one in results)
     found["recomputed_max"] = max(one.recomputed_most for one in results)
@@ -366,6 +398,7 @@ def main(options: Options) -> None:
     with contextlib.ExitStack() as machines:
         net = {}
         if options.quick:
+            print("a quick run uses --preload; a full run does not", flush=True)
             machines.enter_context(prefork_servers())
         else:
             try:

@@ -20,7 +20,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-from benchmarks.support.common import Options, start, table, write_results
+from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.stepped_job import SteppedJob, stepped_job
 
 SAVE_STEPS = 20
@@ -28,25 +28,32 @@ MAX_STEPS_UNTIL_VERIFIED = 200
 SPARE_TIMEOUT_S = 300.0
 TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
 KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
-WITHOUT_DRILLS = (*KEEPSTEP, "--drill-interval", "0")
 
 
 @dataclass(frozen=True, slots=True)
 class Size:
-    """The workload. `settled` is the first step that is timed, and `late` that of the second kill."""
+    """The workload. `settled` is the first step that is timed, and `late` that of the second kill.
+
+    Only a quick run does without `drills`.
+    """
 
     rows: int
     settled: int
     timed: int
     late: int
     tiny: bool
+    drills: bool
+
+    @property
+    def launcher(self) -> tuple[str, ...]:
+        return KEEPSTEP if self.drills else (*KEEPSTEP, "--drill-interval", "0")
 
     def arguments(self, *, scale: int = 1, tiny: bool = False) -> list[str]:
         return ["--rows", str(self.rows * scale), *(["--tiny"] if tiny or self.tiny else [])]
 
 
-FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False)
-QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True)
+FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False, drills=True)
+QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True, drills=False)
 
 
 def status(job: SteppedJob) -> Any:
@@ -64,27 +71,30 @@ def wait_for_spare(job: SteppedJob) -> None:
         time.sleep(1.0)
 
 
+def settle(job: SteppedJob, size: Size) -> None:
+    """Train until the first census and drill, which compete with the ranks for the cores, have passed."""
+    job.advance_to(size.settled)
+    while size.drills and not status(job)["verification"]["verified"]:
+        if job.step > MAX_STEPS_UNTIL_VERIFIED:
+            raise SystemExit(f"the job was not verified within {job.step} steps")
+        job.advance()
+    wait_for_spare(job)
+
+
 def snapshot_ms(job: SteppedJob) -> float:
     """Return the last step's snapshot time on the slower rank."""
     return 1000 * max(float(report["snapshot_s"]) for report in job.reports.values())
 
 
-def compare(folder: Path, size: Size, *, drills: bool) -> dict[str, float]:
+def compare(folder: Path, size: Size) -> dict[str, float]:
     """Time steps and one recovery under both launchers."""
     with (
         stepped_job(folder / "torchrun", TORCHRUN, size.arguments()) as plain,
-        stepped_job(
-            folder / "keepstep", KEEPSTEP if drills else WITHOUT_DRILLS, size.arguments()
-        ) as protected,
+        stepped_job(folder / "keepstep", size.launcher, size.arguments()) as protected,
     ):
         plain.advance()
-        protected.advance_to(size.settled)
-        while drills and not status(protected)["verification"]["verified"]:
-            if protected.step > MAX_STEPS_UNTIL_VERIFIED:
-                raise SystemExit(f"the job was not verified within {protected.step} steps")
-            protected.advance()
+        settle(protected, size)
         verified_step = protected.step
-        wait_for_spare(protected)
         plain.advance_to(verified_step)
         print(f"timing steps from step {verified_step}", flush=True)
         plain_s: list[float] = []
@@ -118,9 +128,8 @@ def compare(folder: Path, size: Size, *, drills: bool) -> dict[str, float]:
 def larger_dataset(folder: Path, size: Size) -> float:
     """Return the snapshot time with ten times the dataset."""
     print(f"timing snapshots with {10 * size.rows} rows", flush=True)
-    with stepped_job(folder / "larger", WITHOUT_DRILLS, size.arguments(scale=10)) as job:
-        job.advance_to(size.settled)
-        wait_for_spare(job)
+    with stepped_job(folder / "larger", size.launcher, size.arguments(scale=10)) as job:
+        settle(job, size)
         times_ms = []
         for _ in range(size.timed):
             job.advance()
@@ -132,7 +141,7 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
     """Time two recoveries of one job. A small model reaches a late step quickly, and hides no growth."""
     print(f"killing rank 1 of a small model after steps 110 and {size.late}", flush=True)
     figures = {}
-    with stepped_job(folder / "long", WITHOUT_DRILLS, size.arguments(tiny=True)) as job:
+    with stepped_job(folder / "long", size.launcher, size.arguments(tiny=True)) as job:
         for name, step in (("early_recovery_s", 110), ("late_recovery_s", size.late)):
             job.advance_to(step)
             wait_for_spare(job)
@@ -141,14 +150,14 @@ def early_and_late(folder: Path, size: Size) -> dict[str, float]:
 
 
 def main(options: Options) -> None:
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    schedule_equally()
     os.environ["OMP_NUM_THREADS"] = "1"
     # Otherwise torchrun's restarted ranks may read their predecessors' gloo addresses from its store.
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
     size = QUICK if options.quick else FULL
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        figures = compare(folder, size, drills=not options.quick)
+        figures = compare(folder, size)
         figures["snapshot_10x_ms"] = larger_dataset(folder, size)
         if size.late:
             figures |= early_and_late(folder, size)

@@ -39,10 +39,11 @@ def prepare() -> None:
     venv.create(FOLDER, clear=True)
     ours = Path(sysconfig.get_path("purelib"))
     theirs = FOLDER / ours.relative_to(sys.prefix)
-    (theirs / "ours.pth").write_text(f"{ours}\n")  # last in sys.path, so the peers' packages win
+    # Last in sys.path, so the peers' packages win. Unlike a plain path, this also follows our .pth files.
+    (theirs / "ours.pth").write_text(f"import site; site.addsitedir({str(ours)!r})\n")
     subprocess.run(
         [sys.executable, "-m", "pip", "--python", str(PYTHON), "install", "--quiet", *pins()],
         check=True,
-        timeout=300,
+        timeout=900,
     )
     STAMP.write_text("\n".join(pins()))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+import signal
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import mean, median
-from typing import Any
 
-from benchmarks.comparison.runs import Outcome, Step, System
+from benchmarks.comparison.runs import Fault, Outcome, Step, System
 
 HERE = Path(__file__).resolve().parent
 PLAIN = HERE / "train_plain.py"
@@ -18,22 +18,24 @@ WHOLE = 0.99  # share of the data that counts as all of it; a killed rank may lo
 
 @dataclass(slots=True, kw_only=True)
 class Result:
-    """The figures of one system. They are unset if `failure` is set.
+    """One run of one system. Its figures are unset if `failure` is set.
 
     Attributes:
         recoveries_s: Time from each signal to the end of the next new step.
+        hangs: Whether each of those faults was a hang rather than a kill.
         losses: Hexadecimal loss by "step/shard".
         progress: (seconds, steps done) at each new step.
-        other_runs: Outcomes of this system's discarded runs.
-        beside: Mean finish_s, step_s and tokens_per_s of the plain runs just before and after.
     """
 
     name: str
     title: str
+    round: int = 1
+    commit: str = ""
     failure: str = ""
     finish_s: float = 0.0
     step_s: float = 0.0  # median, before the first fault
     recoveries_s: list[float] = field(default_factory=list)
+    hangs: list[bool] = field(default_factory=list)
     recomputed: int = 0
     tokens_per_s: float = 0.0
     peak_bytes: int = 0
@@ -42,28 +44,28 @@ class Result:
     last_loss: float = 0.0
     losses: dict[str, str] = field(default_factory=dict)
     progress: list[tuple[float, int]] = field(default_factory=list)
-    other_runs: list[str] = field(default_factory=list)
-    beside: dict[str, float] = field(default_factory=dict)
 
-    def as_dict(self) -> dict[str, Any]:
-        return asdict(self)
+    def recoveries_from(self, *, hang: bool) -> list[float]:
+        """Return the recovery times of the hangs, or of the kills."""
+        return [seconds for seconds, hung in zip(self.recoveries_s, self.hangs, strict=True) if hung == hang]
 
-    def goodput(self, steps: int) -> float:
-        """Return the fraction of the run spent on useful steps, at this system's own step time."""
-        return min(1.0, steps * self.step_s / self.finish_s)
+    def lost_s(self, *, hang: bool) -> float:
+        """Return the time lost to the hangs, or to the kills. Each recovery includes one useful step."""
+        return sum(max(0.0, seconds - self.step_s) for seconds in self.recoveries_from(hang=hang))
 
     def summary(self) -> str:
         if self.failure:
-            return self.failure
-        times = ", ".join(f"{seconds:.2f}" for seconds in self.recoveries_s)
+            return f"FAILED: {self.failure}"
+        times = ", ".join(f"{seconds:.2f} s" for seconds in self.recoveries_s)
         return (
-            f"{self.finish_s:.1f} s; recoveries: {times or 'no faults'} s; background load "
-            f"{self.others_share:.0%}"
+            f"{self.finish_s:.1f} s; step {self.step_s:.3f} s; recoveries: {times or 'no faults'}; "
+            f"background load {self.others_share:.0%}"
         )
 
 
-def result_of(system: System, outcome: Outcome, steps: int) -> Result:
-    lines = outcome.steps
+def result_of(system: System, outcome: Outcome, steps: int, faults: Sequence[Fault] = ()) -> Result:
+    """Return the figures of a finished run, in which all `faults` were injected."""
+    lines = without_repeated_lines(outcome.steps)
     begun_s = min(line.begun_s for line in lines)
     counted = {(line.step, line.shard): line for line in lines}  # the last one counts
     finish_s = lines[-1].ended_s - begun_s
@@ -74,6 +76,7 @@ def result_of(system: System, outcome: Outcome, steps: int) -> Result:
         finish_s=finish_s,
         step_s=median_step_s(lines, first_fault_s),
         recoveries_s=[recovery_s(lines, at_s) for at_s in outcome.fault_times_s],
+        hangs=[fault.signal == signal.SIGSTOP for fault in faults],
         recomputed=len({line.step for line in lines if line is not counted[line.step, line.shard]}),
         tokens_per_s=sum(line.tokens for line in counted.values()) / finish_s,
         peak_bytes=outcome.peak_bytes,
@@ -85,21 +88,30 @@ def result_of(system: System, outcome: Outcome, steps: int) -> Result:
     )
 
 
+def without_repeated_lines(lines: list[Step]) -> list[Step]:
+    """Keep the first line of each execution of a step.
+
+    In transparent mode a replacement resumes after the last update, and logs that step again without running it.
+    """
+    first: dict[tuple[int, int, float], Step] = {}
+    for line in lines:
+        first.setdefault((line.step, line.shard, line.begun_s), line)
+    return list(first.values())
+
+
 def median_step_s(lines: list[Step], until_s: float) -> float:
     """Return the median step time in seconds before `until_s`, skipping the first five steps."""
     ends = [line.ended_s for line in lines if line.shard == 0 and line.ended_s < until_s][5:]
     return median(after - before for before, after in zip(ends, ends[1:], strict=False))  # noqa: RUF007
 
 
-def recovery_s(lines: list[Step], fault_times_s: float) -> float:
-    """Return the time until the end of the first step that began after the signal and had not been done
-    before.
-    """
-    done = max((line.step for line in lines if line.begun_s <= fault_times_s), default=-1)
-    return (
-        next(line.ended_s for line in lines if line.begun_s > fault_times_s and line.step > done)
-        - fault_times_s
-    )
+def recovery_s(lines: list[Step], fault_s: float) -> float:
+    """Return the time until the end of the first step that began after the signal and that no rank had finished."""
+
+    def new(line: Step) -> bool:
+        return not any(other.step >= line.step and other.ended_s < line.begun_s for other in lines)
+
+    return next(line.ended_s for line in lines if line.begun_s > fault_s and new(line)) - fault_s
 
 
 def progress(lines: list[Step], begun_s: float) -> list[tuple[float, int]]:
@@ -138,58 +150,77 @@ def data_share(result: Result, plain: Result) -> float:
     return len(result.losses) / len(plain.losses)
 
 
-def percentile(values: list[float], share: float) -> float:
-    """Return a percentile, using linear interpolation."""
-    ordered = sorted(values)
-    at = share * (len(ordered) - 1)
-    below = int(at)
-    above = min(below + 1, len(ordered) - 1)
-    return ordered[below] + (at - below) * (ordered[above] - ordered[below])
+def recovery_of(hang: bool) -> Callable[[Result], float | None]:
+    """Return the function that gives a run's mean recovery time from hangs, or from kills."""
+    return lambda run: mean(found) if (found := run.recoveries_from(hang=hang)) else None
 
 
-def attach_adjacent_baselines(ran: Sequence[Result]) -> None:
-    """Set each run's `beside` from the adjacent plain runs, because a shared machine's speed drifts.
-
-    `ran` must be in chronological order.
-    """
-    plain = [at for at, one in enumerate(ran) if one.name == "plain" and not one.failure]
-    for at, one in enumerate(ran):
-        near = [*[other for other in plain if other < at][-1:], *[other for other in plain if other > at][:1]]
-        if one.name != "plain" and near:
-            names = ("finish_s", "step_s", "tokens_per_s")
-            one.beside = {name: mean(getattr(ran[other], name) for other in near) for name in names}
+def hang_share(run: Result) -> float | None:
+    """Return the hangs' share of the time that was lost to faults."""
+    hang_s, kills_s = run.lost_s(hang=True), run.lost_s(hang=False)
+    return hang_s / (hang_s + kills_s) if any(run.hangs) and hang_s + kills_s else None
 
 
-def to_plain(one: Result, plain: Result, name: str) -> float:
-    """Return the figure `name` divided by that of the adjacent plain runs."""
-    value: float = getattr(one, name) / one.beside.get(name, getattr(plain, name))
-    return value
+# Figures of a run by itself. None means that the run has no such figure.
+OWN: dict[str, Callable[[Result], float | None]] = {
+    "finish_s": lambda run: run.finish_s,
+    "recovery_s": lambda run: median(run.recoveries_s) if run.recoveries_s else None,
+    "kill_s": recovery_of(hang=False),
+    "hang_s": recovery_of(hang=True),
+    "kills_lost_s": lambda run: run.lost_s(hang=False),
+    "hang_lost_s": lambda run: run.lost_s(hang=True),
+    "hang_share": hang_share,
+    "goodput": lambda run: min(1.0, run.progress[-1][1] * run.step_s / run.finish_s),
+    "recomputed": lambda run: run.recomputed,
+    "memory_mb": lambda run: run.peak_bytes / 1e6,
+    "lines": lambda run: run.lines,
+    "others_share": lambda run: run.others_share,
+}
+# Figures of a run relative to the plain run of its round.
+RELATIVE: dict[str, Callable[[Result, Result], float]] = {
+    "finish_ratio": lambda run, plain: run.finish_s / plain.finish_s,
+    "finish_ratio_without_hang": lambda run, plain: (run.finish_s - run.lost_s(hang=True)) / plain.finish_s,
+    "extra_s": lambda run, plain: run.finish_s - plain.finish_s,
+    "step_ratio": lambda run, plain: run.step_s / plain.step_s,
+    "tokens_ratio": lambda run, plain: run.tokens_per_s / plain.tokens_per_s,
+    "data_share": data_share,
+    "identical": identical,
+}
+# JSON keys, with the system's name for {}, and the figures whose medians they hold.
+KEYS = {
+    "{}_s": "recovery_s",
+    "{}_kill_s": "kill_s",
+    "{}_hang_s": "hang_s",
+    "{}_hang_share": "hang_share",
+    "{}_recomputed": "recomputed",
+    "finish_ratio_{}": "finish_ratio",
+    "finish_ratio_without_hang_{}": "finish_ratio_without_hang",
+    "step_ratio_{}": "step_ratio",
+    "data_share_{}": "data_share",
+}
 
 
-def best(results: Mapping[str, Result], system: str) -> list[Result]:
-    """Return the configurations of `system` that finished."""
-    return [one for name, one in results.items() if name.split("-")[0] == system and not one.failure]
+def finished(runs: Sequence[Result], name: str) -> list[Result]:
+    """Return the runs of one system that did not fail."""
+    return [run for run in runs if run.name == name and not run.failure]
 
 
-def figures(results: Mapping[str, Result]) -> dict[str, float]:
-    """Return the best figures of each system X.
+def values(runs: Sequence[Result], name: str, figure: str) -> list[float]:
+    """Return a figure of OWN or RELATIVE for each finished run of a system that has it."""
+    if figure in OWN:
+        return [value for run in finished(runs, name) if (value := OWN[figure](run)) is not None]
+    plain = {run.round: run for run in finished(runs, "plain")}
+    return [RELATIVE[figure](run, plain[run.round]) for run in finished(runs, name) if run.round in plain]
 
-    `X_s` is the median time from a fault to a new step, and `finish_ratio_X` the duration relative to the
-    plain run. Both exclude configurations that continue with fewer ranks, which skip data and replace no
-    rank.
-    """
-    found: dict[str, float] = {}
-    plain = results.get("plain")
-    for system in ("keepstep", "torchrun", "torchft", "nvrx"):
-        finished = best(results, system)
-        if not finished:
-            continue
-        found[f"{system}_recomputed"] = min(one.recomputed for one in finished)
-        if plain is None or plain.failure:
-            found[f"{system}_s"] = min(median(one.recoveries_s) for one in finished)
-            continue
-        if whole := [one for one in finished if data_share(one, plain) >= WHOLE]:
-            found[f"{system}_s"] = min(median(one.recoveries_s) for one in whole)
-            found[f"finish_ratio_{system}"] = min(to_plain(one, plain, "finish_s") for one in whole)
-        found[f"step_ratio_{system}"] = min(to_plain(one, plain, "step_s") for one in finished)
+
+def figures(runs: Sequence[Result]) -> dict[str, float]:
+    """Return each system's medians under KEYS, the range of its run time, and the number of failed runs."""
+    found: dict[str, float] = {"failed_runs": sum(bool(run.failure) for run in runs)}
+    for name in dict.fromkeys(run.name for run in runs if run.name != "plain"):
+        system = name.replace("-", "_")
+        for key, figure in KEYS.items():
+            if each := values(runs, name, figure):
+                found[key.format(system)] = median(each)
+        if each := values(runs, name, "finish_ratio"):
+            found |= {f"finish_ratio_min_{system}": min(each), f"finish_ratio_max_{system}": max(each)}
     return found

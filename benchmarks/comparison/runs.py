@@ -26,12 +26,16 @@ RANKS = 3
 TIMEOUT_S = 5.0  # collective timeout under torchrun, which is how it detects a hang
 RESTARTS = 10  # torchrun's --max-restarts
 SEED = 1
+RUN_LIMIT_S = 900.0
 POLL_S, MEMORY_EVERY_S, LAST_SHARDS_S = 0.02, 2.0, 1.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class System:
-    """One way to run the job. If `peer`, it needs the peer environment."""
+    """One way to run the job. If `peer`, it needs the peer environment.
+
+    `hang_timeout` says how the system notices a stopped process.
+    """
 
     name: str
     title: str
@@ -41,6 +45,7 @@ class System:
     environment: Mapping[str, str] = field(default_factory=dict)
     spares: int = 0
     faults: bool = True
+    hang_timeout: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,7 +155,7 @@ class Run:
         # fmt: off
         command = [
             self._python, "-m", "keepstep", "run", "--nproc-per-node", str(RANKS), "--spares", str(self.system.spares),
-            "--preload", "torch", "--log-dir", str(self.folder / "run"), self._script,
+            "--log-dir", str(self.folder / "run"), self._script,
         ]
         # fmt: on
         self._spawn(command)
@@ -186,15 +191,15 @@ class Run:
 
     # ---- monitoring ----
 
-    def train(self, faults: Sequence[Fault], limit_s: float) -> Outcome:
+    def train(self, faults: Sequence[Fault], stall_limit_s: float) -> Outcome:
         """Inject the faults and wait until every shard has finished the last step.
 
         A system that continues with fewer ranks may finish with fewer shards. Raises JobFailed after
-        `limit_s`.
+        `stall_limit_s` without a new step, or after RUN_LIMIT_S in all.
         """
         choice = random.Random(SEED)
         ahead, dead = list(faults), set[int]()
-        deadline, memory_s = time.monotonic() + limit_s, 0.0
+        newest_step, newest_s, memory_s = -1, time.monotonic(), 0.0
         last: set[int] = set()
         ended_s = float("inf")
         before, begun_s = busy_s(), time.monotonic()
@@ -202,8 +207,11 @@ class Run:
             now_s = time.monotonic()
             over = all(process.poll() is not None for process in self._processes)
             lines = self._poll()
-            if now_s > deadline or (over and not lines and not last):
-                how = "exited early" if over else f"not done after {limit_s:.0f} s"
+            if (step := max((line.step for line in lines), default=-1)) > newest_step:
+                newest_step, newest_s = step, now_s
+            late = now_s - newest_s > stall_limit_s or now_s - begun_s > RUN_LIMIT_S
+            if late or (over and not lines and not last):
+                how = "exited early" if over else f"not done after {now_s - begun_s:.0f} s"
                 done = faults[: len(self.outcome.fault_times_s)]
                 raise JobFailed(f"{how}: {describe_progress(self.outcome, done, self.steps, now_s)}")
             for line in lines:
@@ -218,9 +226,9 @@ class Run:
                 ):
                     time.sleep(choice.random() * (line.ended_s - line.begun_s))
                     dead.add(line.pid)
-                    fault_times_s = time.monotonic()
+                    fault_s = time.monotonic()
                     if _send_signal(line.pid, ahead[0].signal):
-                        self.outcome.fault_times_s.append(fault_times_s)
+                        self.outcome.fault_times_s.append(fault_s)
                         del ahead[0]
             self._replace_replicas()
             if now_s > memory_s:

@@ -15,9 +15,10 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
+from benchmarks.comparison.shape import BATCH, CONTEXT
+
 SEED = 1
-CHARACTERS, CONTEXT, WIDTH, HEADS, LAYERS = 128, 32, 256, 4, 6
-BATCH = 1  # windows per rank and step; small, so that step time does not dominate recovery time
+CHARACTERS, WIDTH, HEADS, LAYERS = 128, 256, 4, 6
 TEXT_BYTES = 2_000_000
 
 STEPS = int(os.environ.get("PEERS_STEPS", "0"))
@@ -72,10 +73,12 @@ class Text:
 
 
 class StepLog:
-    """Logs one line per update that this process applied, with monotonic times."""
+    """Logs one line per update that this process applied, with monotonic times.
+
+    The file is opened for each line, because transparent mode would rewind an open file while it is being read.
+    """
 
     def __init__(self) -> None:
-        self._file = (FOLDER / f"steps-{os.getpid()}.jsonl").open("a", buffering=1)
         self._begun_s = 0.0
 
     def begin(self) -> None:
@@ -93,4 +96,5 @@ class StepLog:
                 float(loss.detach()).hex(),
                 BATCH * CONTEXT,
             ]
-            self._file.write(json.dumps(line) + "\n")
+            with (FOLDER / f"steps-{os.getpid()}.jsonl").open("a") as file:
+                file.write(json.dumps(line) + "\n")

@@ -1,6 +1,4 @@
-"""The plain script with Keepstep."""
-
-import os
+"""The plain script with Keepstep in model-aware mode. `symmetric` makes its spare hot."""
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - the conventional alias
@@ -12,7 +10,7 @@ from benchmarks.comparison.shared import GPT, SEED, STEPS, StepLog, Text
 
 def main() -> None:
     text, log = Text(), StepLog()
-    run = keepstep.init(symmetric=os.environ["PEERS_SPARE"] == "hot")
+    run = keepstep.init(symmetric=True)
     torch.manual_seed(SEED)
     model = DistributedDataParallel(GPT())
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)

@@ -6,6 +6,7 @@ import argparse
 import json
 import os
 import platform
+import subprocess
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import metadata
@@ -14,6 +15,9 @@ from typing import Any
 
 from benchmarks import budgets
 from keepstep.tools.local_job import stoppable
+
+ROOT = Path(__file__).resolve().parents[2]
+MEASURED_CODE = ("keepstep", "benchmarks")
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +45,15 @@ def parse_options(description: str | None, argv: Sequence[str] | None = None) ->
     return Options(parsed.quick, parsed.json, Path(parser.prog).stem)
 
 
+def schedule_equally() -> None:
+    """Run this process and everything that it starts under SCHED_BATCH.
+
+    Keepstep gives that policy to gloo's threads, which shortens steps on busy cores. Any job can do the same,
+    so a comparison gives it to every thread of every system.
+    """
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
 def table(headings: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     """Format a table with the first column left-aligned and floats to four significant digits."""
     lines = [[_cell(value) for value in row] for row in (headings, *rows)]
@@ -63,10 +76,24 @@ def processor() -> str:
     return platform.machine()
 
 
+def commit() -> str:
+    """Return the checked-out commit, followed by "-dirty" if the measured code differs from it."""
+
+    def git(*arguments: str) -> str:
+        return subprocess.check_output(["git", "-C", str(ROOT), *arguments], text=True, timeout=60).strip()
+
+    try:
+        changed = git("status", "--porcelain", "--", *MEASURED_CODE)
+        return git("rev-parse", "--short", "HEAD") + ("-dirty" if changed else "")
+    except (OSError, subprocess.SubprocessError):  # not a clone, or no git
+        return "unknown"
+
+
 def versions(*packages: str) -> dict[str, str]:
-    """Return a description of the machine and the versions of Python, Keepstep, torch and `packages`."""
+    """Return the machine, the commit and the versions of Python, Keepstep, torch and `packages`."""
     found = {"python": platform.python_version(), "system": platform.platform(), "cores": str(os.cpu_count())}
     found |= {
+        "commit": commit(),
         "processor": processor(),
         "memory": f"{os.sysconf('SC_PHYS_PAGES') * os.sysconf('SC_PAGE_SIZE') / 1e9:.0f} GB",
     }

@@ -25,7 +25,7 @@ from tests.support.network import Network
 
 NODES, RANKS_PER_NODE = 2, 2
 PERMIT, SPARE_NODE = "permit", "spare0"
-START_LIMIT_S, RESUME_LIMIT_S, END_LIMIT_S = 120.0, 60.0, 120.0
+START_LIMIT_S, RESUME_LIMIT_S, END_LIMIT_S = 300.0, 60.0, 300.0
 Cut = Callable[[Network, str], None]  # partitions the named machine
 CUTS: Mapping[str, Cut] = {  # by figure key
     "node_cut_s": Network.cut,

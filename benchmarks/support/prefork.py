@@ -20,11 +20,12 @@ from tests.prefork.servers import running_server
 
 ROOT = Path(__file__).resolve().parents[2]
 LIMIT_S = 60.0
+PRELOAD = "torch,torch.distributed.fsdp,torch.utils.data"
 
 
 @contextlib.contextmanager
 def prefork_servers() -> Iterator[None]:
-    """Fork `keepstep` commands and `--preload` workers within the block. Raises TimeoutError."""
+    """Fork `keepstep` commands and their workers within the block. Raises TimeoutError."""
     with tempfile.TemporaryDirectory(prefix="keepstep-", dir="/tmp") as folder:  # socket paths must be short
         workers, commands = Path(folder) / "workers", Path(folder) / "commands"
         paths = [os.environ.get("PYTHONPATH", ""), str(ROOT / "tests" / "prefork")]
@@ -32,7 +33,7 @@ def prefork_servers() -> Iterator[None]:
         with (
             running_server("tests.prefork.workers", str(workers), "torch"),
             running_server("tests.prefork.commands", str(commands)),
-            mock.patch.dict(os.environ, found),
+            mock.patch.dict(os.environ, found, KEEPSTEP_PRELOAD=PRELOAD),
             mock.patch.object(PreforkPopen, "path", str(commands)),
             mock.patch.object(subprocess, "Popen", PreforkPopen),
         ):

@@ -26,6 +26,7 @@ def main() -> None:
     parser.add_argument("--width", type=int, required=True)
     parser.add_argument("--layers", type=int, default=4)
     parser.add_argument("--permit", type=Path)
+    parser.add_argument("--end", type=Path, help="a file with the step at which to leave the loop early")
     args = parser.parse_args()
 
     run = keepstep.init(symmetric=True)
@@ -40,6 +41,8 @@ def main() -> None:
     for step in run.steps(until=args.steps):
         if run.live:
             pause(args.permit, step.number, PAUSE_LIMIT_S)
+            if args.end and step.number >= int(args.end.read_text()):
+                break
         with step:
             inputs = torch.randn(BATCH, INPUTS)
             loss = (model(inputs) - torch.sin(2 * inputs[:, :OUTPUTS])).square().mean()
@@ -47,6 +50,7 @@ def main() -> None:
             run.report(loss=loss.item())
             optimizer.step()
             optimizer.zero_grad()
+    run.finish(lambda: None)
 
 
 if __name__ == "__main__":

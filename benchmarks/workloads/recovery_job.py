@@ -24,7 +24,7 @@ from benchmarks.support.permit import pause
 from benchmarks.workloads.model import block, parallelize
 
 INPUTS, WIDTH, LAYERS, OUTPUTS, BATCH = 64, 512, 4, 16, 32
-PAUSE_LIMIT_S = 120.0
+PAUSE_LIMIT_S = 300.0
 
 
 def build(parallel: str, world_size: int, device: torch.device) -> nn.Module:

@@ -41,11 +41,13 @@ def test_quick_run_over_budget_only_warns(capsys: pytest.CaptureFixture[str]) ->
 def test_full_run_fails_if_a_required_figure_is_missing(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    figures = {"ratio_0p8m": 1.01}
+    figures = {"ratio_0p8m": 1.2}  # it has no budget
     with pytest.raises(SystemExit, match=r"^not measured: ratio_16m$"):
         budgets.enforce(figures, quick=False, benchmark="overhead")
-    with pytest.raises(SystemExit, match=r"^over budget: ratio_0p8m 1.2, .*; not measured: ratio_16m$"):
-        budgets.enforce({"ratio_0p8m": 1.2}, quick=False, benchmark="overhead")
+    with pytest.raises(
+        SystemExit, match=r"^over budget: ratio_16m 1.03, at most 1.02; not measured: ratio_0p8m$"
+    ):
+        budgets.enforce({"ratio_16m": 1.03}, quick=False, benchmark="overhead")
     budgets.enforce({**figures, "ratio_16m": 1.01}, quick=False, benchmark="overhead")
     assert capsys.readouterr().out == ""
 

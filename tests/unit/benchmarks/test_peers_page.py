@@ -5,11 +5,13 @@ from pathlib import Path
 import pytest
 
 from benchmarks import peers_page
-from benchmarks.comparison.figures import Result, percentile
+from benchmarks.comparison.figures import Result
+from benchmarks.comparison.systems import SYSTEMS
 
 STEPS = 100
 PLAN = {
     "steps": STEPS,
+    "rounds": 3,
     "faults": ["SIGKILL to rank 1", "SIGABRT to rank 0"],
     "seed": 7,
     "peers": ["torchft-nightly==2026.10.26"],
@@ -26,116 +28,69 @@ PLAN = {
 
 
 def run(name: str, finish_s: float = 10.0, recoveries_s: tuple[float, ...] = (), **changed: object) -> Result:
-    """Return a run of 100 steps. The adjacent plain runs took 10 s, unless `changed` overrides that."""
+    """Return a run of 100 steps."""
     fields: dict[str, object] = {
-        "title": name.upper(),
+        "title": next(system.title for system in SYSTEMS if system.name == name),
+        "commit": "abc1234",
         "finish_s": finish_s,
-        "step_s": 0.09,
+        "step_s": 0.1,
         "recoveries_s": list(recoveries_s),
+        "hangs": [False, False, True][: len(recoveries_s)],
         "tokens_per_s": 1000.0,
         "peak_bytes": 1_000_000_000,
         "lines": 7,
         "losses": {f"{step}/{shard}": "0x1" for step in range(STEPS) for shard in range(3)},
         "progress": [(0.0, 0), (finish_s, STEPS)],
-        "beside": {} if name == "plain" else {"finish_s": 10.0, "step_s": 0.09, "tokens_per_s": 1000.0},
     }
     return Result(name=name, **fields | changed)  # type: ignore[arg-type]
 
 
-def test_page_has_every_column_and_the_method(tmp_path: Path) -> None:
-    ours = run("keepstep", 11.0, (0.5, 0.6, 1.6), recomputed=3, peak_bytes=1_200_000_000, others_share=0.04)
-    ran = (
-        run("plain"),
-        ours,
-        run("torchrun", 20.0, (5.0,), lines=3),
-        run("torchft", failure="not done after 90 s"),
-    )
-    titles = {one.name: one.title for one in ran} | {"nvrx": "NVRx"}
-    peers_page.write({one.name: one for one in ran}, titles, PLAN, tmp_path)
+def test_page_has_ranges_kills_and_hangs_failures_and_the_method(tmp_path: Path) -> None:
+    runs = [run("plain", round=number) for number in (1, 2, 3)]
+    runs += [run("keepstep", 10.0 + n, (0.1 * n, 0.6, 1.6), round=n) for n in (1, 2, 3)]
+    runs += [run("torchrun", 60.0, (5.1, 5.1, 40.1)), run("torchrun", failure="exited early", round=2)]
+    runs += [run("torchft", failure="not done after 90 s")]
+    peers_page.write(runs, {"nvrx": "not installed"}, PLAN, tmp_path)
     assert (tmp_path / "comparison.png").stat().st_size > 1000
     written = (tmp_path / "comparison.md").read_text()
-    lines = written.splitlines()
-    heading = next(line for line in lines if line.startswith("| system"))
-    cells = next(line for line in lines if line.startswith("| KEEPSTEP"))
-    table = dict(zip(heading.split(" | ")[1:], cells.split(" | ")[1:], strict=True))
-    assert table == {
-        "finish s": "11.0",
-        "÷ plain": "1.00",  # for tokens; the earlier column of this name is checked below
-        "goodput": "82%",
-        "recovery p50 s": "0.60",
-        "p95 s": "1.50",
-        "recomputed": "3",
-        "step ÷ plain": "1.00",
-        "tokens/s": "1000",
-        "identical": "yes",
-        "memory MB": "1200",
-        "lines": "7",
-        "others |": "4% |",
-    }
-    assert "| KEEPSTEP | 11.0 | 1.10 |" in written
-    assert "| TORCHFT | no result |" in written and "- TORCHFT: not done after 90 s." in written
-    assert "- NVRx: not run yet." in written
-    assert "- KEEPSTEP: 0.50 s, 0.60 s, 1.60 s" in written
-    # Machine, versions, seeds, faults, command, and what was not measured.
     for expected in (
-        "2 cores (Z80) and 25 GB of memory",
+        "| Keepstep, model-aware | 3 of 3 | 12.0 (11.0 to 13.0) | 1.20 (1.10 to 1.30) | 1.05 (0.95 to 1.15) |",
+        "| system | kill 1 s | kill 2 s | hang s | hang timeout |",
+        "| Keepstep, model-aware | 0.20 (0.10 to 0.30) | 0.60 | 1.60 | 0.5 s for a stopped process (default) |",
+        "| torchrun with checkpoints | 1 of 2 | 60.0 | 6.00 | 2.00 |",
+        "| torchrun with checkpoints | 50.0 | 10.0 | 40.0 | 80% |",
+        "| torchft with a spare | 0 of 1 |  |",
+        "- **Failed:** torchrun with checkpoints, round 2: exited early.",
+        "- **Not run:** torchrun with checkpoints, 1 of 3 rounds: the benchmark was interrupted.",
+        "- **Not run:** NVRx in-process restart, 3 of 3 rounds: not installed.",
+        "- **Missed:** Keepstep recovers at least 20 × faster than torchrun: 8.5 × for the median fault.",
+        "- **No figure:** Keepstep recovers at least 4 × faster than torchft.",
+        "Measured at commit `abc1234`. All processes shared 2 cores (Z80) and 25 GB of memory",
         "Python 3.11.7, torch 2.13.0, Keepstep 0.1.0, torchft-nightly==2026.10.26",
         "7 for fault timing",
-        "2 faults at the same steps: SIGKILL to rank 1, SIGABRT to rank 0.",
         "`python benchmarks/peers.py`",
-        "runs only on CPUs",
-        'The finish time is that of "KEEPSTEP", and the recovery time that of "KEEPSTEP".',
-        "- **Missed:** Keepstep recovers at least 20 × faster than torchrun: 8.3 × (0.60 s and 5.00 s).",
-        "- TORCHRUN needs less memory: 1000 MB; Keepstep at best 1200 MB.\n- TORCHRUN needs fewer changed lines: 3; Keepstep at best 7.\n\nBy design:",
     ):
         assert expected in written
 
 
-def test_systems_are_ranked_by_their_ratio_to_the_plain_run() -> None:
-    """torchft took longer than Keepstep, but while the machine was slower for the plain job too."""
-    ours = run("keepstep", 10.9, (0.5,), step_s=0.08)
-    slow_hour = {"finish_s": 20.0, "step_s": 0.18, "tokens_per_s": 500.0}
+def test_each_mode_is_compared_with_the_other_systems_by_itself() -> None:
     fewer = {f"{step}/{shard}": "0x1" for step in range(STEPS) for shard in range(2)}
-    theirs = run("torchft-shrinking", 21.2, (0.6,), step_s=0.21, beside=slow_hour, losses=fewer)
-    same = run("torchrun", 10.91, (0.501,), step_s=0.08)
-    assert peers_page.better_than_ours([run("plain"), ours, theirs, same], run("plain")) == [
-        "- TORCHFT-SHRINKING finishes sooner: 1.06 × the plain run, with 67% of the data; Keepstep at best 1.09 × the plain run.",
-        "- TORCHFT-SHRINKING has higher goodput: 99%, with 67% of the data; Keepstep at best 73%.",
-        "- TORCHFT-SHRINKING trains on more tokens per second: 2.00 × the plain run, with 67% of the data; Keepstep at best 1.00 × the plain run.",
-    ]
-
-
-@pytest.mark.parametrize(
-    ("finish_s", "recovery_s", "torchft_s", "statuses"),
-    [(11.0, 0.5, 2.0, ["Met", "Met", "Met"]), (11.1, 0.5, 1.9, ["Missed", "Met", "Missed"])],
-)
-def test_each_target_is_reported_as_met_or_missed(
-    finish_s: float, recovery_s: float, torchft_s: float, statuses: list[str]
-) -> None:
-    fewer = {f"{step}/0": "0x1" for step in range(STEPS)}
-    ran = (
+    runs = [
         run("plain"),
-        run("keepstep", finish_s, (recovery_s,)),
-        run("torchft", 15.0, (torchft_s,)),
-        run("torchft-shrinking", 10.5, (1.0,), losses=fewer),
-    )
-    assert peers_page.targets({one.name: one for one in ran}) == [
-        f"- **{statuses[0]}:** Keepstep finishes within 1.10 × the plain run: {finish_s / 10:.3f} ×.",
-        f"- **{statuses[1]}:** torchft takes longer than that: 1.500 ×.",
-        f"- **{statuses[2]}:** Keepstep recovers at least 4 × faster than torchft: {torchft_s / recovery_s:.1f} × (0.50 s and {torchft_s:.2f} s).",
-        "  - Excluded because it trained on 33% of the data: TORCHFT-SHRINKING: 1.050 ×, and 2.0 × (1.00 s).",
-        "- **No figure:** torchrun did not finish in this run.",
+        run("keepstep", 10.9, (0.5, 0.5, 0.1)),
+        run("keepstep-transparent", 10.9, (3.0, 3.0, 0.1), lines=0),
+        run("torchft-shrinking", 10.91, (1.0, 1.0, 0.1), losses=fewer),
+        run("torchrun", 10.89, (9.0, 9.0, 0.1), lines=3),
+    ]
+    assert peers_page.better_than_ours(runs, "keepstep") == [
+        "- Needs fewer changed lines (Keepstep: 7): torchrun with checkpoints, 3."
+    ]
+    assert peers_page.better_than_ours(runs, "keepstep-transparent") == [
+        "- Recovers sooner from a kill (Keepstep: 3.00 s): torchft without a spare, 1.00 s (on 67% of the data)."
     ]
 
 
-def test_targets_name_the_configuration_behind_each_figure() -> None:
-    runs = (run("plain"), run("keepstep", 11.0, (0.2,)), run("keepstep-none", 10.5, (0.7,)))
-    assert peers_page.best_configurations({one.name: one for one in runs}) == (
-        'The finish time is that of "KEEPSTEP-NONE", and the recovery time that of "KEEPSTEP".'
-    )
-
-
-def test_percentile_interpolates() -> None:
-    assert percentile([4.0, 1.0, 2.0, 3.0, 5.0], 0.95) == pytest.approx(4.8)
-    assert percentile([3.0, 1.0], 0.5) == 2
-    assert percentile([2.5], 0.95) == 2.5
+@pytest.mark.parametrize(("finish_s", "torchft_s", "status"), [(11.0, 2.0, "Met"), (11.1, 1.9, "Missed")])
+def test_each_target_is_reported_as_met_or_missed(finish_s: float, torchft_s: float, status: str) -> None:
+    runs = [run("plain"), run("keepstep", finish_s, (0.5,) * 3), run("torchft", 15.0, (torchft_s,) * 3)]
+    assert [line.split("**")[1] for line in peers_page.targets(runs)] == [f"{status}:"] * 2 + ["No figure:"]

@@ -1,13 +1,12 @@
 """fill_readme.py updates the figures of the benchmarks that were run and keeps the others."""
 
-import collections
 import string
 
 from benchmarks import fill_readme
 
 README = fill_readme.README.read_text(encoding="utf-8")
 RESULTS = fill_readme.RESULTS.read_text(encoding="utf-8")
-VERSIONS = {"cores": "64", "torch": "2", "python": "3"}
+VERSIONS = {"commit": "abc1234", "processor": "Z80", "cores": "64", "torch": "2", "python": "3"}
 
 
 def measured(benchmark: str) -> dict:
@@ -21,38 +20,46 @@ def changed_lines(before: str, after: str) -> list[str]:
     return [new for old, new in zip(before.splitlines(), after.splitlines(), strict=True) if old != new]
 
 
-def test_rerun_changes_only_its_own_rows_and_machine() -> None:
-    results = {"ring": measured("ring")}
-    assert changed_lines(RESULTS, fill_readme.update_results(RESULTS, results)) == [
-        "| Time added per collective by the flight recorder | 777.0 µs |",
-        "`python benchmarks/ring.py` on 64 CPU cores with gloo, torch 2, Python 3.",
+ALL = {name: measured(name) for name in fill_readme.TABLES}
+MACHINE = "on 64 CPU cores (Z80), torch 2, Python 3"
+
+
+def test_one_commit_and_machine_are_stated_once() -> None:
+    page = fill_readme.update_results(RESULTS, ALL)
+    assert page.count("CPU cores") == page.count(f"- Commit `abc1234` {MACHINE}: `acknowledgement.py`, ") == 1
+
+
+def test_rerun_changes_only_its_own_rows_and_commit() -> None:
+    before = fill_readme.update_results(RESULTS, ALL)
+    results = {"ring": {"figures": {"call_us": 5.0}, "versions": VERSIONS | {"commit": "def5678"}}}
+    after = fill_readme.update_results(before, results)
+    others, *new = [line for line in after.splitlines() if line not in before.splitlines()]
+    assert "abc1234" in others and "`recovery.py`" in others and "`ring.py`" not in others
+    assert new == [
+        f"- Commit `def5678` {MACHINE}: `ring.py`.",
+        "| Time added per collective by the flight recorder | 5.0 µs |",
     ]
-    assert fill_readme.update_readme(README, results) == README
 
 
 def test_rerun_changes_only_its_own_headlines() -> None:
-    [line] = changed_lines(README, fill_readme.update_readme(README, {"overhead": measured("overhead")}))
-    assert line.startswith("| Step time relative to plain DDP") and line.endswith("| 777.000 |")
+    before = fill_readme.update_readme(
+        README, {name: {"figures": {}} for name, _, _ in fill_readme.HEADLINES}
+    )
+    [line] = changed_lines(before, fill_readme.update_readme(before, {"overhead": ALL["overhead"]}))
+    assert line.startswith("| Step time relative to plain DDP") and line.endswith("777.000 at 16M |")
 
 
 def test_every_row_is_on_its_page() -> None:
-    results = {name: measured(name) for name in fill_readme.TABLES}
-    rows = sum(len(rows) + 1 for rows in fill_readme.TABLES.values())  # and the line for the machine
-    assert len(changed_lines(RESULTS, fill_readme.update_results(RESULTS, results))) == rows
-    assert "not measured" not in fill_readme.update_readme(README, results)
-    labels = collections.Counter(line.split(" | ")[0] for line in README.splitlines())
-    assert all(labels[f"| {label}"] == 1 for _, label, _ in fill_readme.HEADLINES)
+    labels = [label for rows in fill_readme.TABLES.values() for label in rows]
+    assert [label for label in labels if f"| {label} |" not in RESULTS] == []
+    assert "not measured" not in fill_readme.update_readme(README, ALL)
+
+
+def test_system_without_a_result_does_not_hide_the_others() -> None:
+    page = fill_readme.update_readme(README, {"peers": {"figures": {"keepstep_kill_s": 0.5}}})
+    assert "| Keepstep 0.5 s, transparent mode n/a s, " in page
 
 
 def test_missing_figure_does_not_keep_its_old_value() -> None:
     results = {"ring": {"figures": {"call_us": None}, "versions": VERSIONS}}
     assert "flight recorder | not measured |" in fill_readme.update_results(RESULTS, results)
-
-
-def test_readme_note_on_spares_matches_the_comparison() -> None:
-    comparison = fill_readme.RESULTS.with_name("comparison.md").read_text(encoding="utf-8")
-    rows = [line.split(" | ") for line in comparison.splitlines() if line.startswith("| Keepstep")]
-    hot, warm, none = (float(cells[2]) for cells in rows)
-    assert none <= min(hot, warm) and f"Keepstep {none:.2f}," in README
-    note = f"fastest without a spare; a hot spare gave {hot:.2f} and a warm one {warm:.2f}"
-    assert note in " ".join(README.split())

@@ -1,0 +1,75 @@
+"""The compared systems, each with its single configuration, and the faults that they are given."""
+
+from __future__ import annotations
+
+import signal
+
+from benchmarks.comparison.runs import TIMEOUT_S, Fault, System
+
+SAVE_EVERY = 10  # steps between two checkpoints
+# On average the faults fall half an interval after a checkpoint, as random faults would.
+FAULTS = (
+    Fault(step=76, rank=1, signal=signal.SIGKILL),
+    Fault(step=105, rank=0, signal=signal.SIGABRT),  # as in a C++ abort, such as NCCL's watchdog
+    Fault(step=194, rank=2, signal=signal.SIGSTOP),
+)
+KEEPSTEP_HANG = "0.5 s for a stopped process (default)"
+TORCHFT_HANG = "1 s for collectives and heartbeats"
+
+# In table order. If a rank dies mid-message, two survivors can wait for each other until PEERS_TIMEOUT_S expires.
+# NVRx's ranks must also rendezvous within it when they restart.
+SYSTEMS = (
+    System(name="plain", title="plain DDP, no faults", script="train_plain.py", faults=False),
+    System(
+        name="keepstep",
+        title="Keepstep, model-aware",
+        script="train_keepstep.py",
+        how="keepstep",
+        spares=1,
+        hang_timeout=KEEPSTEP_HANG,
+    ),
+    System(
+        name="keepstep-transparent",
+        title="Keepstep, transparent",
+        script="train_plain.py",
+        how="keepstep",
+        spares=1,
+        hang_timeout=KEEPSTEP_HANG,
+    ),
+    System(
+        name="torchrun",
+        title="torchrun with checkpoints",
+        script="train_checkpoint.py",
+        environment={"PEERS_SAVE_EVERY": str(SAVE_EVERY)},
+        hang_timeout=f"{TIMEOUT_S:.0f} s for collectives, then 30 s until SIGKILL",
+    ),
+    System(
+        name="torchft",
+        title="torchft with a spare",
+        script="train_torchft.py",
+        how="torchft",
+        peer=True,
+        spares=1,
+        environment={"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "3", "PEERS_MODE": "FIXED_WITH_SPARES"},
+        hang_timeout=TORCHFT_HANG,
+    ),
+    System(
+        name="torchft-shrinking",
+        title="torchft without a spare",
+        script="train_torchft.py",
+        how="torchft",
+        peer=True,
+        environment={"PEERS_TIMEOUT_S": "1", "PEERS_REPLICAS": "2", "PEERS_MODE": "DYNAMIC"},
+        hang_timeout=TORCHFT_HANG,
+    ),
+    System(
+        name="nvrx",
+        title="NVRx in-process restart",
+        script="train_nvrx.py",
+        how="nvrx",
+        peer=True,
+        spares=len(FAULTS),
+        environment={"PEERS_SAVE_EVERY": str(SAVE_EVERY), "PEERS_TIMEOUT_S": "2"},
+        hang_timeout="7 s without progress",
+    ),
+)
