@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 
 from keepstep.inputs.messages import closest, quoted, shortened
+from keepstep.inputs.quantities import QuantityError, size_bytes
 
 PREFIX = "KEEPSTEP_"
 # All names below lack the prefix.
@@ -43,8 +44,10 @@ def variable_warnings(environ: Mapping[str, str]) -> list[str]:
     if disable.lower() not in ("", "0", "1", "no", "false", "off"):
         warnings.append(f"{PREFIX}DISABLE={quoted(disable)} is ignored: only 1 turns Keepstep off")
     for name in (f"{PREFIX}LOG_BYTES", f"{PREFIX}SHARD_LOG_BYTES"):
-        if (text := environ.get(name)) and not text.isdecimal():
-            warnings.append(f"{name}={quoted(text)} is ignored: give a number of bytes, in digits only")
+        try:
+            size_bytes(environ.get(name) or "0", name)
+        except QuantityError as error:
+            warnings.append(f"{error}; it is ignored")
     return warnings
 
 

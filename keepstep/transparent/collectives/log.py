@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from keepstep.inputs.quantities import QuantityError, size_bytes
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import Call
 from keepstep.transparent.collectives.scratch import Pool, Scratch, Shape
@@ -250,8 +251,10 @@ class Log:
 
 
 def _setting(variable: str, default: int) -> int:
-    text = os.environ.get(variable, "")
-    return int(text) if text.isdecimal() else default
+    try:
+        return size_bytes(os.environ.get(variable, ""), variable)
+    except QuantityError:  # unset, or invalid and reported by the launcher
+        return default
 
 
 def _memory_bytes(device: torch.device) -> int:

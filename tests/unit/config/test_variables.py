@@ -57,3 +57,9 @@ def test_commands_warn_and_continue(monkeypatch: pytest.MonkeyPatch, capsys) -> 
     monkeypatch.setenv("KEEPSTEP_SPARSE", "1")
     assert run(["policy", "show"]) == 0
     assert "warning: the environment variable KEEPSTEP_SPARSE is ignored" in capsys.readouterr().err
+
+
+def test_log_limits_take_sizes_and_anything_else_is_named():
+    assert variable_warnings({"KEEPSTEP_LOG_BYTES": "1GiB", "KEEPSTEP_SHARD_LOG_BYTES": "0"}) == []
+    [warning] = variable_warnings({"KEEPSTEP_LOG_BYTES": "plenty"})
+    assert warning.startswith("KEEPSTEP_LOG_BYTES must be a size")

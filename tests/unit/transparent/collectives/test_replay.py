@@ -185,7 +185,7 @@ def test_trimmed_log_restarts_only_the_lost_ranks_shard_group(make_cluster, monk
 
 
 def test_full_log_among_replicas_is_a_problem_until_the_next_commit_point(make_cluster, monkeypatch):
-    monkeypatch.setenv(LIMIT_VARIABLE, "1000")
+    monkeypatch.setenv(LIMIT_VARIABLE, "1KiB")
     cluster = make_cluster("aa")
     assert cluster.each(lambda rank: [summed(rank.world, 1) for _ in range(10)]) == [[2] * 10] * 2
     (problem,) = cluster.ranks[0].collectives.problems()
