@@ -371,7 +371,7 @@ def test_fault_beyond_the_end_is_found_before_the_third_run(
             "prove --kill rank=1,step=7,at=setup train.py",
             "at=setup is before the first step and requires step=0",
         ),
-        ("prove --ranks none --kill rank=1,step=7 train.py", "Invalid value for '--ranks'"),
+        ("prove --ranks none --kill rank=1,step=7 train.py", "--ranks must be a whole number"),
         ("prove --ranks 0 --kill rank=0,step=7 train.py", "Invalid value for '--ranks'"),
         ("prove --spares -1 --kill rank=1,step=7 train.py", "Invalid value for '--spares'"),
         ("prove --limit 0 --kill rank=1,step=7 train.py", "Invalid value for '--limit'"),
