@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from keepstep.cli.output import echo, echo_json
+from keepstep.escaping import for_log
 
 if TYPE_CHECKING:
     from keepstep.tools.doctor.host import Check
@@ -87,9 +88,10 @@ def _show(check: Check) -> None:
     from keepstep.client.views.console import Console, Text
 
     console = Console(soft_wrap=True)
-    console.print(
-        Text.assemble((f"{check.outcome:<8}", _STYLES[check.outcome]), f"{check.name}: {check.found}")
-    )
+    first, *details = for_log(f"{check.name}: {check.found}")
+    console.print(Text.assemble((f"{check.outcome:<8}", _STYLES[check.outcome]), first))
+    for line in details:
+        console.print(f"{'':8}{line}")
     if check.outcome != "ok" and check.fix:
         console.print(Text(f"{'':8}-> {check.fix}", style="dim"))
 

@@ -20,6 +20,7 @@ from keepstep.escaping import has_controls
 from keepstep.ledger.store import Ledger
 from keepstep.tools.doctor import checks
 from keepstep.tools.doctor.host import Check
+from keepstep.tools.local_job import JobFailed
 from tests.unit.core.harness import training
 
 MARKUP = r"[/bold] ECC [gpu3] 0000:cd:00 \[x] 故障"
@@ -126,7 +127,24 @@ def test_name_of_a_tensor(capsys: pytest.CaptureFixture[str]) -> None:
 def test_finding_of_doctor(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     found = [Check("torch", "failed", TYPED, TYPED)]
     monkeypatch.setattr(checks, "run_checks", lambda *args, **options: (check for check in found))
-    assert output_of(capsys, "doctor", code=1).count(SHOWN) == 2
+    assert output_of(capsys, "doctor", code=1).splitlines() == [
+        "failed  torch: " + SHOWN.removesuffix(r"\nforged"),
+        "        | forged",
+        f"        -> {SHOWN}",
+    ]
+
+
+def test_error_that_quotes_a_jobs_output(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*args: object) -> None:
+        raise JobFailed("the job failed:\n\x1b[2Jkeepstep: done")
+
+    monkeypatch.setattr(client, "find_run", fail)
+    assert output_of(capsys, "report", code=1).splitlines() == [
+        "keepstep: the job failed:",
+        r"keepstep: | \x1b[2Jkeepstep: done",
+    ]
 
 
 def test_recorded_output_of_a_script(run_dir: str, capsys: pytest.CaptureFixture[str]) -> None:
