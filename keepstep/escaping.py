@@ -1,7 +1,8 @@
-"""Escape text so that a terminal, a log or a Markdown renderer shows it instead of acting on it."""
+"""Escape text so that a terminal, a log or a report shows it instead of acting on it."""
 
 from __future__ import annotations
 
+import html
 import re
 
 # Direction marks and joiners are not listed: Arabic, Hebrew, Indic scripts and emoji need them.
@@ -72,6 +73,11 @@ def for_script_output(line: str) -> str:
     parts[::2] = [for_terminal(text, keep="\t") for text in parts[::2]]
     colours = [_RESET, *filter(None, parts[1::2])]
     return "".join(filter(None, parts)) + ("" if colours[-1] == _RESET else _RESET)
+
+
+def for_html(text: str) -> str:
+    """Return HTML that renders as `for_terminal(text)`, for an element or a quoted attribute."""
+    return html.escape(for_terminal(text))
 
 
 def for_markdown(text: str) -> str:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 from markdown_it import MarkdownIt
 
-from keepstep.escaping import for_log, for_markdown, for_script_output, for_terminal, has_controls
+from keepstep.escaping import for_html, for_log, for_markdown, for_script_output, for_terminal, has_controls
 
 ORDINARY = [
     "ECC [gpu3] at 0000:cd:00.0",
@@ -98,6 +98,10 @@ def test_script_output_keeps_only_its_colours(line: str, shown: str) -> None:
 )
 def test_ordinary_text_is_unchanged_in_markdown(text: str) -> None:
     assert for_markdown(text) == text
+
+
+def test_html_is_escaped_along_with_controls() -> None:
+    assert for_html('<a href="x">\udce9\x1b') == r"&lt;a href=&quot;x&quot;&gt;\udce9\x1b"
 
 
 def test_bare_links_are_escaped_in_markdown() -> None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Iterable, Sequence
-from html import escape
 
+from keepstep.escaping import for_html
 from keepstep.tools.cost.analysis import Analysis
 from keepstep.tools.cost.tables import Table, describe_inputs, tables, text_sections
 
@@ -26,25 +26,25 @@ def page(analysis: Analysis, picture: bytes) -> str:
         '<html lang="en"><head><meta charset="utf-8"><meta name="viewport" content="width=device-width">',
         f"<title>What failures cost</title><style>{_STYLE}</style></head><body>",
         "<h1>What failures cost</h1>",
-        *(f"<p>{escape(sentence)}</p>" for sentence in describe_inputs(analysis)),
+        *(f"<p>{for_html(sentence)}</p>" for sentence in describe_inputs(analysis)),
         f'<img alt="Cost of each strategy" src="data:image/png;base64,{b64encode(picture).decode("ascii")}">',
     ]
     for table in tables(analysis):
-        parts += [f"<h2>{escape(table.title)}</h2>", _table(table)]
+        parts += [f"<h2>{for_html(table.title)}</h2>", _table(table)]
     for title, sentences in text_sections(analysis):
-        parts += [f"<h2>{escape(title)}</h2>", _list(sentences)]
+        parts += [f"<h2>{for_html(title)}</h2>", _list(sentences)]
     parts.append("</body></html>")
     return "\n".join(parts) + "\n"
 
 
 def _table(table: Table) -> str:
-    head = "".join(f"<th>{escape(name)}</th>" for name in table.columns)
+    head = "".join(f"<th>{for_html(name)}</th>" for name in table.columns)
     return f"<table><tr>{head}</tr>{''.join(map(_row, table.rows))}</table>"
 
 
 def _row(cells: Sequence[str]) -> str:
-    return f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in cells)}</tr>"
+    return f"<tr>{''.join(f'<td>{for_html(cell)}</td>' for cell in cells)}</tr>"
 
 
 def _list(sentences: Iterable[str]) -> str:
-    return f"<ul>{''.join(f'<li>{escape(sentence)}</li>' for sentence in sentences)}</ul>"
+    return f"<ul>{''.join(f'<li>{for_html(sentence)}</li>' for sentence in sentences)}</ul>"
