@@ -75,6 +75,7 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/input.md
+      - reference/traces.md
       - reference/output.md
       - reference/timeouts.md
       - reference/exit-codes.md

@@ -6,7 +6,7 @@ KIB = 1 << 10
 MIB = 1 << 20
 
 MAX_SETTINGS_BYTES = MIB
-MAX_PEM_BYTES = 16 * MIB  # certificates, private keys and tokens
+MAX_PEM_BYTES = 16 * MIB  # certificates, keys and tokens
 MAX_FAILOVER_STATE_BYTES = 16 * MIB
 MAX_TRACE_BYTES = 64 * MIB
 MAX_EVENTS_BYTES = 256 * MIB

@@ -43,7 +43,7 @@ def test_settings_example(tmp_path: Path) -> None:
 def test_limits() -> None:
     for row, size in {
         "Settings file, policy file": limits.MAX_SETTINGS_BYTES,
-        "Token, private key, certificate": limits.MAX_PEM_BYTES,
+        "Token, key, certificate": limits.MAX_PEM_BYTES,
         "Failover state": limits.MAX_FAILOVER_STATE_BYTES,
         "Failure trace": limits.MAX_TRACE_BYTES,
         "Events for `keepstep policy test`": limits.MAX_EVENTS_BYTES,
