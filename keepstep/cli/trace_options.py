@@ -12,7 +12,7 @@ from keepstep.errors import UsageError
 if TYPE_CHECKING:
     from keepstep.sim.trace_options import TraceOptions
 
-MAX_DURATION_YEARS = 10_000
+MAX_DURATION_DAYS = 10_000_000
 
 # fmt: off
 Column = Annotated[list[str] | None, typer.Option("--column", metavar="FIELD=NAME", help="Trace: column that holds time, date, kind, cause, rank, node, gpu, repair or end. An empty NAME leaves the field out. Repeatable.", show_default=False)]
@@ -82,13 +82,13 @@ def parse(
     )
 
 
-def bounded_duration_s(text: str, option: str) -> float:
+def bounded_duration_s(text: str, option: str, most_days: int = MAX_DURATION_DAYS) -> float:
     """Parse a duration that is short enough for the models' arithmetic. Raises UsageError."""
     from keepstep.inputs.quantities import duration_s
 
     length_s = duration_s(text, option)
-    if length_s > MAX_DURATION_YEARS * 365 * 86_400:
-        raise UsageError(f"{option} must be {MAX_DURATION_YEARS:,} years or less, not {text}")
+    if length_s > most_days * 86_400:
+        raise UsageError(f"{option} must be {most_days:,} days or less, not {text}")
     return length_s
 
 

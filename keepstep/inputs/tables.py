@@ -18,14 +18,17 @@ from keepstep.inputs.limits import MAX_LINE_BYTES, MAX_TRACE_BYTES
 from keepstep.inputs.messages import quoted
 
 MAX_DOCUMENT_CHARS = 16 << 20  # one JSON value is parsed at once, and can take 25 times its size
-MAX_ROWS = 1_000_000
+MAX_LINES = 1_000_000
+MAX_CELLS = 50_000_000  # including the empty ones that short rows leave out
 MAX_COLUMNS = 1_000
 HEADER_LINES = 50  # how many lines with text are searched for the header
 
 _DELIMITERS = ",;\t|"
 _LINE = re.compile(r"[^\n]+\n?|\n")
 _SEPARATOR_HINT = re.compile(r"\"?sep=(\\t|[^\r\n\"])\"?[,;\t ]*\s*", re.IGNORECASE)
-_JSON_START = re.compile(r"\s*(?:\{|\[\s*[\[\]{])")
+_FENCE = re.compile(r"^```\w*[ \t]*$", re.MULTILINE)
+_JSON_COMMENT = re.compile(r"^[ \t]*+(?:#|//).*", re.MULTILINE)
+_JSON_START = re.compile(r"(?:\s*+(?:#|//).*+){0,50}\s*+(?:\{|\[\s*+[\[\]{])")
 _MISSING = frozenset({"", "nan", "nat", "na", "n/a", "#n/a", "<na>", "null", "\\n"})
 
 
@@ -66,10 +69,15 @@ def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> Tabl
         UsageError: If the file is unreadable, empty, malformed or too large.
     """
     text = read_text(path, limit_bytes=MAX_TRACE_BYTES)
+    if text.count("\n") > MAX_LINES:
+        raise UsageError(f"{path} has more than the limit of {MAX_LINES:,} lines: split the file")
+    # Lines are emptied instead of removed, so that the others keep their numbers.
+    if text.lstrip().startswith("```"):  # pasted from Markdown
+        text = _FENCE.sub("", text, count=2)
     if not text or text.isspace():
         raise UsageError(f"{path} is empty")
     if _JSON_START.match(text):
-        return _json_table(str(path), text)
+        return _json_table(str(path), _JSON_COMMENT.sub("", text))
     return _delimited_table(str(path), text, header_score)
 
 
@@ -90,14 +98,13 @@ def _lines(name: str, text: str, limit_chars: int) -> Iterator[tuple[int, str]]:
     for number, line in enumerate(_LINE.finditer(text), 1):
         if line.end() - line.start() > limit_chars:
             raise UsageError(f"{name}:{number}: the line is longer than the limit of {limit_chars >> 20} MiB")
-        if number > 2 * MAX_ROWS + HEADER_LINES:
-            raise UsageError(f"{name} has more than the limit of {2 * MAX_ROWS:,} lines: split the file")
         yield number, line[0].removeprefix("\ufeff")  # each of several concatenated files may have one
 
 
 def _check_size(where: str, rows: int, columns: int) -> None:
-    if rows > MAX_ROWS:
-        raise UsageError(f"{where}: more than the limit of {MAX_ROWS:,} rows: split the file")
+    if rows > MAX_LINES or rows * columns > MAX_CELLS:
+        limit = f"{MAX_LINES:,} rows" if rows > MAX_LINES else f"{MAX_CELLS:,} cells"
+        raise UsageError(f"{where}: more than the limit of {limit}: split the file")
     if columns > MAX_COLUMNS:
         raise UsageError(f"{where}: more than the limit of {MAX_COLUMNS:,} columns")
 
@@ -199,7 +206,7 @@ def _rows(
                 f"put quotes around a value that contains {delimiter!r}"
             )
         count += 1
-        _check_size(name, count, 0)
+        _check_size(name, count, len(columns))
         yield Row(f"{name}:{number}", cells + [""] * (len(columns) - len(cells)))
     if comments:
         notes.append(f"Skipped comment lines: {comments:,}.")

@@ -17,7 +17,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.tables import Table, is_missing, listed, read_table
 from keepstep.sim.rates import CAUSES
-from keepstep.sim.trace_columns import Columns, describe_columns, header_score, match_columns
+from keepstep.sim.trace_columns import Columns, describe_columns, header_score, match_columns, with_units
 from keepstep.sim.trace_options import KINDS, Record, TraceOptions
 from keepstep.sim.trace_ranks import read_ranks
 from keepstep.sim.trace_times import TimeReader
@@ -94,6 +94,9 @@ def read(path: Path, options: TraceOptions) -> Trace:
     columns = match_columns(table, options.columns)
     notes: list[str] = []
     rows = _select(table, columns, options, notes)
+    if rows and (named := with_units(columns, {"time": rows[0].time, "repair": rows[0].repair})):
+        notes.append(f"Read {rows[0].where} as the columns' units.")
+        columns, rows = named, rows[1:]
     records = _failures_among(rows, columns, notes)
     if not records:
         raise UsageError(f"{path} has no failures" + (" that match --where" if options.where else ""))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
@@ -126,6 +126,17 @@ def unit_of(name: str) -> str | None:
     """Return the unit that ends a column name, as in "time_h" or "Downtime (minutes)"."""
     words = _words(name)
     return _UNIT_WORDS.get(words[-1]) if words else None
+
+
+def with_units(columns: Columns, units: Mapping[str, str]) -> Columns | None:
+    """Add a row of units, given by field, to the column names. Returns None if it is a row of data."""
+    if key(units["time"]) not in _UNIT_WORDS:
+        return None
+    names = list(columns.names)
+    for of, unit in units.items():
+        if of in columns.places and key(unit) in _UNIT_WORDS and unit_of(columns.name(of)) is None:
+            names[columns.places[of]] += f" ({key(unit)})"
+    return replace(columns, names=tuple(names))
 
 
 def header_score(cells: Sequence[str], chosen: Mapping[str, str]) -> int:

@@ -34,7 +34,8 @@ def read_ranks(
     named = bool(given) and all(_HOST_NAME.match(rank) for rank in given)
     ranks: list[int | None]
     if given and not named:
-        ranks = [_rank(record) for record in records]
+        padded = all(rank.endswith(".000") for rank in given)
+        ranks = [_rank(record, padded) for record in records]
         if any(record.node for record in records):
             notes.append(f"Used the ranks, and ignored the nodes in {quoted(columns.name('node'))}.")
     elif named or any(record.node for record in records):
@@ -57,12 +58,13 @@ def read_ranks(
     return ranks, options.gpus or highest + 1
 
 
-def _rank(record: Record) -> int | None:
+def _rank(record: Record, padded: bool) -> int | None:
+    """Parse a rank. `padded` means that the whole column is written with three decimals."""
     if record.rank.lower() in ("", "-", "none"):
         return None
     # A rank is whole, so a mark before three digits separates thousands, whichever mark it is.
-    text = re.sub(r"[.,]0{1,2}$", "", record.rank)
-    if re.fullmatch(r"[1-9]\d{0,2}(?:\.(?!000$)\d{3})+", text):
+    text = record.rank.removesuffix(".000") if padded else re.sub(r"[.,]0{1,2}$", "", record.rank)
+    if re.fullmatch(r"[1-9]\d{0,2}(?:\.\d{3})+", text):
         text = text.replace(".", "")
     try:
         return count(text, "rank", most=MAX_RANK)

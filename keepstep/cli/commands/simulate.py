@@ -8,6 +8,8 @@ import typer
 
 from keepstep.cli import trace_options
 
+MAX_START_DAYS = 30  # the controller's timers run, and take time to simulate, while workers start
+
 
 def simulate(
     trace: Annotated[str, typer.Argument(metavar="TRACE", help="Failure trace (CSV, JSON Lines or JSON), or 'llama3' for the bundled sample.")],
@@ -53,7 +55,7 @@ def simulate(
         replicas=replicas,
         repair_s=max(1.0, trace_options.bounded_duration_s(repair, "--repair")),
         recovery_s=max(0.001, trace_options.bounded_duration_s(recovery, "--recovery")),
-        start_s=max(0.001, trace_options.bounded_duration_s(start, "--start")),
+        start_s=max(0.001, trace_options.bounded_duration_s(start, "--start", MAX_START_DAYS)),
         seed=seed,
     )
     if replicas > gpus:

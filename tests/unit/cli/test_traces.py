@@ -43,6 +43,10 @@ SAVED = {
     "pandas": ",time_h,kind,cause,rank,repair_h\n0,1.5,device,fan,3.0,0.25\n1,20.0,link,NaN,NaN,<NA>\n2,,,,,\n",
     "other units": "Time (min),kind,Root Cause,Global Rank,downtime_s\n90,device,fan,3,900\n1200,link,,,\n",
     "durations": CLEAN.replace("1.5", "0 days 01:30:00").replace("0.25", "15min"),
+    "units row": "time,kind,cause,rank,repair\n[min],,,,s\n90,device,fan,3,900\n1200,link,,,\n",
+    "three decimals": CLEAN.replace("1.5,", "1.500,").replace(",3,", ",3.000,"),
+    "markdown fence": f"```csv\n{CLEAN}```\n",
+    "json with comments": f"// exported\n{FIRST}\n# later\n{SECOND}\n",
     "json lines": f"{FIRST}\n\n{SECOND}\n",
     "json records": f"[{FIRST},{SECOND}]",
     "indented json": json.dumps({"failures": json.loads(f"[{FIRST},{SECOND}]")}, indent=2),
@@ -143,9 +147,11 @@ def test_oversized_trace_is_refused(capsys: Capture, monkeypatch: pytest.MonkeyP
     with open("trace", "wb") as file:
         file.truncate(2 << 30)
     assert "limit of 64 MiB" in refusal_by_both(capsys)
-    monkeypatch.setattr(tables, "MAX_ROWS", 3)
-    Path("trace").write_text("time_h\n1\n2\n3\n4\n")
-    assert "limit of 3 rows" in refusal_by_both(capsys)
+    Path("trace").write_text("time_h\n" + "1\n" * tables.MAX_LINES)
+    assert "limit of 1,000,000 lines" in refusal_by_both(capsys)
+    monkeypatch.setattr(tables, "MAX_CELLS", 5)
+    Path("trace").write_text("time_h,a,b\n1\n2\n")
+    assert "limit of 5 cells" in refusal_by_both(capsys)
 
 
 @pytest.mark.parametrize(
@@ -269,6 +275,11 @@ def test_typed_values_are_accepted_as_people_write_them(capsys: Capture) -> None
 @pytest.mark.parametrize("command", [COST, ("simulate", "llama3", "--gpus", "8")])
 def test_absurd_counts_are_refused(command: tuple[str, ...], option: str, capsys: Capture) -> None:
     assert option in refusal_of(capsys, *command, option, "1000000000000")
+
+
+def test_absurd_durations_are_refused(capsys: Capture) -> None:
+    assert "30 days or less" in refusal_of(capsys, "simulate", "llama3", "--gpus", "8", "--start", "1000y")
+    assert "days or less" in refusal_of(capsys, *COST, "--restart", "1e300s")
 
 
 def test_simulate_reports_progress(capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
