@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from keepstep.errors import KeepstepError, UsageError
+from keepstep.inputs.files import read_text
+from keepstep.inputs.limits import MAX_PEM_BYTES
 from keepstep.ledger.store import Entry, Ledger, LedgerWriteFailed
 
 if TYPE_CHECKING:
@@ -118,10 +120,9 @@ def _public_key(path: Path) -> Ed25519PublicKey:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
     from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
+    pem = read_text(path, limit_bytes=MAX_PEM_BYTES)
     try:
-        key = load_pem_public_key(path.read_bytes())
-    except OSError as error:
-        raise UsageError(f"cannot read {path}: {error.strerror}") from None
+        key = load_pem_public_key(pem.encode())
     except ValueError:
         key = None
     if not isinstance(key, Ed25519PublicKey):

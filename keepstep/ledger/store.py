@@ -24,6 +24,7 @@ from keepstep.ledger.rundir import AccessDeniedError
 
 FORMAT_VERSION = 1
 APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
+MAX_ENTRY_BYTES = 64 << 20  # for readers; far above the largest entry that a controller writes
 
 _SCHEMA = f"""
 CREATE TABLE entries (
@@ -235,7 +236,19 @@ class LedgerReader:
             raise UsageError(f"there is no ledger at {path}")
         self.path = path
         self._db = _connect(path, read_only=True)
+        self._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ENTRY_BYTES)
         _check_format(self._db, path)
+
+    def snapshot(self) -> tuple[list[Entry], tuple[int, str]]:
+        """Return all entries and the head, as of one moment. Raises KeepstepError if they cannot be read."""
+        try:
+            return _snapshot(self._db)
+        except sqlite3.DataError:
+            raise UsageError(
+                f"{self.path} has an entry above the limit of {MAX_ENTRY_BYTES >> 20} MiB"
+            ) from None
+        except sqlite3.Error as error:
+            raise KeepstepError(f"{self.path} is damaged: {error}") from None
 
     def entries(self, after: int = 0) -> list[Entry]:
         """Return the entries with a sequence above `after`, oldest first."""
@@ -326,14 +339,15 @@ def _select(db: sqlite3.Connection, after: int) -> list[Entry]:
     return [Entry(*row) for row in rows]
 
 
-def _verify(db: sqlite3.Connection) -> Verification:
-    """Verify the chain and report the first invalid entry."""
+def _snapshot(db: sqlite3.Connection) -> tuple[list[Entry], tuple[int, str]]:
     db.execute("BEGIN")  # one snapshot of both tables, even while the writer appends
     try:
-        entries = _select(db, 0)
-        head_sequence, head_hash = _read_head(db)
+        return _select(db, 0), _read_head(db)
     finally:
-        db.execute("COMMIT")
-    return Verification(
-        len(entries), head_hash, first_flaw([row_of(entry) for entry in entries], (head_sequence, head_hash))
-    )
+        db.rollback()
+
+
+def _verify(db: sqlite3.Connection) -> Verification:
+    """Verify the chain and report the first invalid entry."""
+    entries, head = _snapshot(db)
+    return Verification(len(entries), head[1], first_flaw([row_of(entry) for entry in entries], head))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import json
+import math
 import time
 from pathlib import Path
 from typing import Annotated
 
 import typer
+
+from keepstep.cli.output import echo, echo_document, echo_json
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
 
@@ -26,7 +28,8 @@ def _text(name: str, help: str, metavar: str) -> typer.models.OptionInfo:
 def guarantee() -> None:
     """Report the share of failures recovered without lost progress.
 
-    The figures are computed from job ledgers, by the rules in docs/reference/guarantee.md.
+    The figures are computed from job ledgers, by the rules in docs/reference/guarantee.md. The
+    target and the credit are terms that a provider and its customer configure; Keepstep promises neither.
     """
 
 
@@ -50,13 +53,19 @@ def report(
         _text("--contract-start", "First day of the contract. [default: the day of the first job]", "DATE"),
     ] = None,
     target: Annotated[
-        str, _text("--target", "Share of supported failures that must be resolved. [default: 90%]", "PERCENT")
+        str,
+        _text(
+            "--target",
+            "Share of supported failures that the provider agreed to resolve. [default: 90%, an example]",
+            "PERCENT",
+        ),
     ] = "90%",
     credit: Annotated[
         str,
         _text(
             "--credit",
-            "Credit on the next renewal or expansion if a contract year misses the target. [default: 25%]",
+            "Credit that the provider agreed to give for a contract year that misses the target. "
+            "[default: 25%, an example]",
             "PERCENT",
         ),
     ] = "25%",
@@ -70,33 +79,39 @@ def report(
 ) -> None:
     """List failures and the share that lost no progress.
 
-    Each failure is shown with the evidence for its classification.
+    Each failure is shown with the evidence for its classification. Set --target, --credit and
+    --contract-start to the terms that the provider and its customer agreed on.
     """
+    from keepstep.client.views.progress_bar import progress_bar
     from keepstep.core.accounting.guarantee import Terms
     from keepstep.core.accounting.guarantee import report as count
     from keepstep.errors import UsageError
-    from keepstep.tools.guarantee.ledgers import find, parse_date, parse_percentage, read_all
+    from keepstep.inputs.quantities import percentage
+    from keepstep.tools.guarantee.ledgers import find, parse_date, read_all, size_bytes
     from keepstep.tools.guarantee.view import as_page, as_text
 
     if as_json + as_html + as_markdown > 1:
         raise UsageError("--json, --html and --md are mutually exclusive")
     now_s = time.time()
     from_s = 0.0 if since is None else parse_date(since, "--from")
-    to_s = now_s if until is None else parse_date(until, "--to")
-    if from_s >= to_s:
+    # Without --to, a failure that a fast clock has dated in the future must count too.
+    to_s = math.inf if until is None else parse_date(until, "--to")
+    if from_s >= (now_s if until is None else to_s):
         raise UsageError(f"--from {since} is not before --to {until or 'now'}")
     first = None if start is None else parse_date(start, "--contract-start")
     terms = Terms(
-        target=parse_percentage(target, "--target"),
-        credit=parse_percentage(credit, "--credit"),
+        target=percentage(target, "--target", bare="percent"),
+        credit=percentage(credit, "--credit", bare="percent"),
         start_s=first,
     )
-    summaries, histories = read_all(find(ledgers or [Path("keepstep-runs")]), min(now_s, to_s))
+    paths = find(ledgers or [Path("keepstep-runs")])
+    with progress_bar("Bytes of ledgers read", sum(map(size_bytes, paths))) as advance:
+        summaries, histories = read_all(paths, now_s, advance)
     found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": summaries}
     if as_json:
-        typer.echo(json.dumps(found, indent=2))
+        echo_json(found)
     else:
-        typer.echo(as_page(found) if as_html else as_text(found))
+        echo_document(as_page(found) if as_html else as_text(found))
 
 
 @app.command()
@@ -119,7 +134,7 @@ def verify(
     """
     from keepstep.tools.guarantee.ledgers import verify_and_summarize
 
-    typer.echo(verify_and_summarize(ledger, head or (), public_key))
+    echo(*verify_and_summarize(ledger, head or (), public_key))
 
 
 @app.command()
@@ -141,8 +156,8 @@ def correct(
 ) -> None:
     """Append a correction to the ledger of a finished job.
 
-    A correction can add a failure to those that are counted, but can never remove one.
+    A correction can lower the rate. It never raises it, removes a failure or moves one in time.
     """
-    from keepstep.tools.guarantee.ledgers import add_correction
+    from keepstep.tools.guarantee.corrections import add_correction
 
-    typer.echo(add_correction(ledger, number, because=because, by=by, cause=cause, not_resolved=not_resolved))
+    echo(add_correction(ledger, number, because=because, by=by, cause=cause, not_resolved=not_resolved))

@@ -1,9 +1,10 @@
 """Classify a failure's cause, outcome and cost from the ledger alone, so that anyone can reproduce the
 result.
 
-The documentation of the guarantee lists these rules in the same order. When in doubt, a failure counts and is
-covered by the guarantee. Only failures that the script demonstrably caused are excluded. The values of
-`Cause` and `Outcome`, and the strings matched here, appear in ledgers and reports and cannot change.
+The documentation of the guarantee lists these rules in the same order. Doubt never raises the rate: what lost
+progress counts unless the script demonstrably caused it, and what lost none counts only if something failed.
+The values of `Cause` and `Outcome`, and the strings matched here, appear in ledgers and reports and cannot
+change.
 """
 
 from __future__ import annotations
@@ -11,10 +12,12 @@ from __future__ import annotations
 import enum
 import re
 import signal
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.core.accounting.health_warnings import SCHEDULERS, Meaning, meaning_of
+from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
 from keepstep.core.state.incident import SCRIPT_ERROR
 from keepstep.core.state.migrations import POLICY
@@ -25,7 +28,6 @@ SAME_FAILURES = 3  # this many identical failures at one step, on several slots,
 TEARDOWN_S = 30.0  # Slurm's KillWait
 MAX_RECOMPUTED = 1  # the interrupted step, which no rank had committed
 SETUP_STEPS = 2
-_APPLICATION_XIDS = (13, 31, 43, 45)
 _XID = re.compile(r"Xid \([^)]*\): (\d+)")
 _HARDWARE_ERROR = re.compile(r"machine check|hardware error|uncorrect", re.IGNORECASE)
 
@@ -85,6 +87,8 @@ class FailureRecord:
         incident: Its last incident entry, or empty if the job ended without one.
         end: The job's end entry, if this failure ended the job.
         health: The signal that the policy acted on.
+        in_maintenance: All its victims were lost to planned work, such as on a node that was being drained.
+        repeats: The earlier incident that already stands for the warning behind this migration.
         kernel: Kernel log lines from the affected nodes.
         places: Worker -> (node, slot).
         step_s: The average step time before the failure.
@@ -99,6 +103,8 @@ class FailureRecord:
     closed: bool = False
     end: Mapping[str, Any] = field(default_factory=dict)
     health: Mapping[str, Any] = field(default_factory=dict)
+    in_maintenance: bool = False
+    repeats: int | None = None
     blame: Mapping[str, Any] = field(default_factory=dict)
     kernel: Sequence[str] = ()
     folders: Sequence[str] = ()
@@ -112,6 +118,10 @@ class FailureRecord:
     def victims(self) -> Sequence[Mapping[str, Any]]:
         return self.incident.get("victims") or ()
 
+    @property
+    def moves(self) -> Sequence[Mapping[str, Any]]:
+        return (self.incident.get("evidence") or {}).get("moves") or ()
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Classification:
@@ -120,7 +130,8 @@ class Classification:
     Attributes:
         because: The evidence for the cause.
         counted: It counts as a failure.
-        supported: The guarantee covers it.
+        exempt: Why it does not count, or empty.
+        supported: The target applies to it.
         unverified: Why a recovery in transparent mode is not known to be exact. It still counts as resolved.
         wasted_gpu_s: Assumes one GPU per rank.
         at_most: The losses are upper bounds, because the ledger does not know the script's own checkpoints.
@@ -132,6 +143,7 @@ class Classification:
     because: str
     outcome: Outcome
     counted: bool
+    exempt: str
     supported: bool
     resolved: bool
     unverified: str
@@ -143,7 +155,10 @@ class Classification:
 
 
 def classify(record: FailureRecord) -> Classification:
-    """Return a failure's cause, outcome and cost, and whether it counts."""
+    """Return a failure's cause, outcome and cost, and whether it counts.
+
+    A correction can only add an unresolved failure to a rate or turn a resolved one into one.
+    """
     recorded = _cause(record)
     cause, confidence, because = _corrected(record) or recorded
     outcome = _outcome(record)
@@ -155,18 +170,20 @@ def classify(record: FailureRecord) -> Classification:
     unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
     exact = bool(record.incident.get("bit_exact", True) or unverified)
     denied = any(one.get("resolved") is False for one in record.corrections)
+    kept = outcome in LOSSLESS_OUTCOMES and not lost and again <= MAX_RECOMPUTED and not denied
+    resolved = kept and exact
+    exempt = _exemption(record, outcome, kept=kept, denied=denied)
+    by_script = recorded[:2] == (Cause.SOFTWARE, HIGH)
+    disputed = any(one["cause"] != Cause.SOFTWARE for one in _cause_corrections(record))
     return Classification(
         cause=cause,
         confidence=confidence,
         because=because,
         outcome=outcome,
-        counted=_is_failure(record, {recorded[0], cause}, outcome, denied=denied),
-        supported=not (cause is Cause.SOFTWARE and confidence == HIGH) and outcome is not Outcome.OBSERVED,
-        resolved=outcome in LOSSLESS_OUTCOMES
-        and not lost
-        and again <= MAX_RECOMPUTED
-        and exact
-        and not denied,
+        counted=not exempt,
+        exempt=exempt,
+        supported=outcome is not Outcome.OBSERVED and (not by_script or (disputed and not resolved)),
+        resolved=resolved,
         unverified=unverified,
         steps_lost=lost,
         steps_recomputed=again,
@@ -176,23 +193,50 @@ def classify(record: FailureRecord) -> Classification:
     )
 
 
-def _is_failure(record: FailureRecord, causes: Set[Cause], outcome: Outcome, *, denied: bool) -> bool:
-    """Return whether it counts as a failure. Requested stops and successful requested migrations do not.
+def _exemption(record: FailureRecord, outcome: Outcome, *, kept: bool, denied: bool) -> str:
+    """Return why it does not count as a failure, or "". A corrected cause has no influence on this.
 
-    `causes` holds both the recorded and the corrected cause, so a correction cannot remove a failure.
-    `denied` means that a correction marks it as unresolved.
+    `kept` means that it cost no progress, and `denied` that a correction marks it as unresolved.
     """
     if outcome is Outcome.OPEN:
-        return False
-    stopped = record.end.get("by") == "stop"
-    if not record.incident:
-        return not stopped
-    if stopped and outcome is Outcome.LOST:
-        return not _torn_down(record)
-    planned = record.incident.get("cause") == "migration" and not record.victims
-    slow = record.health.get("source") == "straggler"
-    wanted = causes == {Cause.OPERATOR} or slow
-    return not (planned and outcome is Outcome.MIGRATED and wanted and not denied)
+        return "still open"
+    stopped = record.end.get("by") == "stop" and not denied
+    if stopped and (not record.incident or (outcome is Outcome.LOST and _torn_down(record))):
+        return "the job was told to stop"
+    return _why_nothing_failed(record) if kept else ""
+
+
+_NO_FAULT = {
+    Meaning.PLANNED: "planned maintenance",
+    Meaning.SLOW: "a slow rank",
+    Meaning.UNCLEAR: "the signal names no fault",
+}
+
+
+def _why_nothing_failed(record: FailureRecord) -> str:
+    """Return why an incident that cost no progress is not a resolved failure, or "" if it is one."""
+    if record.repeats is not None:
+        return f"the same warning as incident {record.repeats}"
+    if _warned_of_fault(record) or _kernel_fault(record):
+        return ""
+    if not record.in_maintenance and (record.incident.get("cause") != "migration" or record.victims):
+        return ""
+    if record.health:
+        return _NO_FAULT[meaning_of(record.health)]
+    return "its node was being drained" if record.victims else "a requested migration or drain"
+
+
+def _warned_of_fault(record: FailureRecord) -> bool:
+    return bool(record.health) and meaning_of(record.health) is Meaning.FAULT
+
+
+def _kernel_fault(record: FailureRecord) -> str:
+    """Return the first kernel log line that shows a hardware fault, or ""."""
+    for line in record.kernel:
+        xid = _XID.search(line)
+        if (xid and int(xid[1]) not in APPLICATION) or _HARDWARE_ERROR.search(line):
+            return line
+    return ""
 
 
 def _torn_down(record: FailureRecord) -> bool:
@@ -215,17 +259,16 @@ def _outcome(record: FailureRecord) -> Outcome:
 # ---- the cause ------------------------------------------------------------------------------------
 
 Finding = tuple[Cause, str, str]
-_CAUSE_BY_SOURCE = {
-    "infiniband": Cause.NETWORK,
-    "slurm": Cause.SCHEDULER,
-    "kubernetes": Cause.SCHEDULER,
-    "host": Cause.HOST,
-}
+_CAUSE_BY_SOURCE = {"infiniband": Cause.NETWORK, "host": Cause.HOST}
+
+
+def _cause_corrections(record: FailureRecord) -> list[Mapping[str, Any]]:
+    return [one for one in record.corrections if one.get("cause") in list(Cause)]
 
 
 def _corrected(record: FailureRecord) -> Finding | None:
-    """Return the latest corrected cause. Its confidence is MEDIUM, so it cannot exclude a failure."""
-    matching = [one for one in record.corrections if one.get("cause") in list(Cause)]
+    """Return the latest corrected cause."""
+    matching = _cause_corrections(record)
     if not matching:
         return None
     return (
@@ -239,25 +282,19 @@ def _cause(record: FailureRecord) -> Finding:
     """Apply the first matching rule, from the strongest evidence to the weakest."""
     if not record.incident:
         return _cause_of_end(record.end)
-    if record.health:
-        cause = _CAUSE_BY_SOURCE.get(str(record.health.get("source")), Cause.HARDWARE)
-        confidence = LOW if record.health.get("source") == "straggler" else HIGH
-        return (
-            cause,
-            confidence,
-            f"{record.health.get('source')}: {record.health.get('kind')} {record.health.get('detail', '')}",
-        )
+    if _warned_of_fault(record) or (record.health and (record.in_maintenance or not record.victims)):
+        return _cause_of_signal(record.health)
     if (record.incident.get("evidence") or {}).get(SCRIPT_ERROR):
         return Cause.SOFTWARE, HIGH, str(record.incident.get("reason", ""))
     if (again := _repeated_failure(record)) is not None:
         return again
-    for line in record.kernel:
-        xid = _XID.search(line)
-        if (xid and int(xid[1]) not in _APPLICATION_XIDS) or _HARDWARE_ERROR.search(line):
-            return Cause.HARDWARE, MEDIUM, f"kernel log: {line}"
+    if line := _kernel_fault(record):
+        return Cause.HARDWARE, MEDIUM, f"kernel log: {line}"
     if record.blame.get("kind") in ("mismatch", "deadlock"):
         return Cause.SOFTWARE, MEDIUM, str(record.blame.get("text"))
     reason, kind = str(record.incident.get("reason", "")), record.incident.get("cause")
+    if record.in_maintenance:
+        return Cause.OPERATOR, MEDIUM, f"its node was being drained: {reason}"
     if kind == "migration" and record.victims:  # the migration was requested, but its target's death was not
         reason, kind = str(record.victims[0].get("reason", "")), record.victims[0].get("cause")
     match kind:
@@ -274,6 +311,19 @@ def _cause(record: FailureRecord) -> Finding:
         case "death":
             return _cause_of_death(record.victims[0] if record.victims else {}, reason)
     return Cause.UNKNOWN, LOW, reason
+
+
+def _cause_of_signal(health: Mapping[str, Any]) -> Finding:
+    """Classify by the signal that the policy acted on. Only a fault or a slow rank can be the hardware's."""
+    source = str(health.get("source"))
+    because = f"{source}: {health.get('kind')} {health.get('detail', '')}"
+    cause, confidence = {
+        Meaning.FAULT: (_CAUSE_BY_SOURCE.get(source, Cause.HARDWARE), HIGH),
+        Meaning.SLOW: (Cause.HARDWARE, LOW),
+        Meaning.PLANNED: (Cause.OPERATOR, HIGH),
+        Meaning.UNCLEAR: (Cause.UNKNOWN, LOW),
+    }[meaning_of(health)]
+    return (Cause.SCHEDULER, HIGH, because) if source in SCHEDULERS else (cause, confidence, because)
 
 
 def _cause_of_end(end: Mapping[str, Any]) -> Finding:
@@ -302,11 +352,9 @@ def _repeated_failure(record: FailureRecord) -> Finding | None:
 
 
 def _cause_of_migration(record: FailureRecord, reason: str) -> Finding:
-    moves = (record.incident.get("evidence") or {}).get("moves") or [{}]
-    by = str(moves[0].get("by", ""))
-    if by == "its agent":
-        return Cause.SCHEDULER, HIGH, reason
-    return (Cause.HARDWARE, MEDIUM, reason) if by == POLICY else (Cause.OPERATOR, HIGH, reason)
+    """Classify a migration that no health signal explains."""
+    by_policy = any(move.get("by") == POLICY for move in record.moves)
+    return (Cause.UNKNOWN, LOW, reason) if by_policy else (Cause.OPERATOR, HIGH, reason)
 
 
 def _cause_of_suspicion(record: FailureRecord, reason: str) -> Finding:

@@ -6,20 +6,24 @@ them.
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time
 from itertools import count
+from math import inf
 from typing import Any
 
 from keepstep.core.accounting.classify import Classification, FailureRecord, Outcome, classify
 from keepstep.core.accounting.job_history import JobHistory
 
+_ROUNDING = 1e-12  # 999 of 1,000 meets 99.9%, although 99.9 / 100 is the larger float
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Terms:
-    """The contract terms. `target` and `credit` are shares from 0 to 1.
+    """The terms that a provider and its customer agreed on. `target` and `credit` are shares from 0 to 1.
 
     `start_s` is a time on the first day of the contract, or None to start with the first job.
     """
@@ -91,90 +95,105 @@ def report(
 ) -> dict[str, Any]:
     """Return the report as JSON data, for failures that began in [from_s, to_s) in Unix time.
 
-    A contract year is always evaluated from its first day, regardless of `from_s`. `gpu_time` and
-    `node_uptime` cover whole jobs.
+    The counts and costs of adjacent periods add up. Contract years are evaluated whole, so that no period can
+    hide a miss, and `node_uptime` covers whole jobs.
     """
     known = [
         Failure(ledger=place, job=history.job, recorded=one, classified=classify(one))
         for place, history in enumerate(histories)
         for one in history.failures
-        if one.time_s < to_s
     ]
-    known.sort(key=lambda one: one.recorded.time_s)
-    failures = [one for one in known if one.recorded.time_s >= from_s]
+    known.sort(key=_time_s)
+    failures = _between(known, from_s, to_s)
     contract_s = min((history.begun_s for history in histories), default=now_s)
     start = datetime.fromtimestamp(contract_s if terms.start_s is None else terms.start_s, UTC).date()
+    unsettled = [one.unsettled_s for one in histories if one.unsettled_s is not None]
+    years = _years(known, terms, start, (from_s, to_s), now_s, min(unsettled, default=inf))
+    judged_s = _midnight_s(date.fromisoformat(years[-1]["before"])) if years else to_s
+    provisional = sum(since_s < max(to_s, judged_s) for since_s in unsettled)
     counted = [one.classified for one in failures if one.classified.counted]
     histories = [one for one in histories if one.last_s >= from_s and one.begun_s < to_s]
-    first_s = min((history.begun_s for history in histories), default=now_s)
-    job_s = sum(history.last_s - history.begun_s for history in histories)
-    stalled_s = sum(one.stalled_s for one in counted)
+    first_s = min((history.begun_s for history in histories), default=min(to_s, now_s))
+    spans_s = [min(history.last_s, to_s) - max(history.begun_s, from_s) for history in histories]
+    gpu_s = sum(history.world_size * span_s for history, span_s in zip(histories, spans_s, strict=True))
+    wasted_gpu_s = sum(one.wasted_gpu_s for one in counted)
+    at_most = any(one.at_most for one in counted)
     member_s = sum(history.nodes.member_s for history in histories)
     down_s = sum(history.nodes.down_s for history in histories)
     return {
         "from": format_utc(max(from_s, first_s)),
         "to": format_utc(min(to_s, now_s)),
         "terms": {"target": terms.target, "credit": terms.credit, "start": start.isoformat()},
+        "provisional": provisional > 0,
         "total": Tally.of(failures).body(),
-        "years": _years(known, terms, start, from_s, min(to_s, now_s)),
+        "under_contract": Tally.of(_between(failures, _midnight_s(start), inf)).body(),
+        "years": years,
         "unverified": sum(one.resolved and bool(one.unverified) for one in counted),
         "steps_lost": sum(one.steps_lost for one in counted),
         "steps_recomputed": sum(one.steps_recomputed for one in counted),
-        "stalled_s": stalled_s,
-        "wasted_gpu_s": sum(one.wasted_gpu_s for one in counted),
-        "at_most": any(one.at_most for one in counted),
+        "stalled_s": sum(one.stalled_s for one in counted),
+        "wasted_gpu_s": wasted_gpu_s,
+        "at_most": at_most,
         "causes": dict(Counter(one.cause.value for one in counted).most_common()),
         "outcomes": dict(Counter(one.outcome.value for one in counted).most_common()),
         "jobs": {
             "all": len(histories),
-            "running": sum(not history.ended for history in histories),
-            "hours": job_s / 3600,
+            "running": sum(not history.ended and not history.lost for history in histories),
+            "lost": sum(history.lost for history in histories),
+            "provisional": provisional,
+            "hours": sum(spans_s) / 3600,
         },
-        "gpu_time": _gpu_time(histories),
+        "gpu_time": {
+            "all_s": gpu_s,
+            "wasted_s": wasted_gpu_s,
+            "kept": max(0.0, 1 - wasted_gpu_s / gpu_s) if gpu_s else None,
+            "at_least": at_most,  # the script's own checkpoints may have preserved more
+        },
         "node_uptime": None if not member_s else 1 - down_s / member_s,
         "incidents": [_line(one) for one in failures],
     }
 
 
-def _gpu_time(histories: Sequence[JobHistory]) -> dict[str, Any]:
-    """Return the total, wasted and kept GPU time of whole jobs, assuming one GPU per rank.
+def _time_s(failure: Failure) -> float:
+    return failure.recorded.time_s
 
-    `at_least` means that the script's own checkpoints may have preserved more.
-    """
-    all_s = sum(history.world_size * (history.last_s - history.begun_s) for history in histories)
-    found = [classify(one) for history in histories for one in history.failures]
-    wasted_s = sum(one.wasted_gpu_s for one in found if one.counted)
-    return {
-        "all_s": all_s,
-        "wasted_s": wasted_s,
-        "kept": max(0.0, 1 - wasted_s / all_s) if all_s else None,
-        "at_least": any(one.at_most for one in found if one.counted),
-    }
+
+def _between(failures: Sequence[Failure], from_s: float, to_s: float) -> Sequence[Failure]:
+    """Return the failures in [from_s, to_s). They must be sorted by time."""
+    return failures[bisect_left(failures, from_s, key=_time_s) : bisect_left(failures, to_s, key=_time_s)]
 
 
 def _years(
-    failures: Sequence[Failure], terms: Terms, start: date, from_s: float, until_s: float
+    failures: Sequence[Failure],
+    terms: Terms,
+    start: date,
+    period_s: tuple[float, float],
+    now_s: float,
+    unsettled_s: float,
 ) -> list[dict[str, Any]]:
-    """Evaluate each contract year that overlaps the period. Failures before the contract are in no year.
+    """Evaluate each contract year that has begun and overlaps the period. Earlier failures are in no year.
 
-    `credit` is the credit if the year ended now, and `credit_due` is 0 until the year is over.
+    `credit` is the credit if the year ended now, and `credit_due` is 0 until the year is over. Failures from
+    `unsettled_s` on may still change.
     """
+    from_s, to_s = period_s
     years: list[dict[str, Any]] = []
     for number in count():
-        first, after = _add_years(start, number), _add_years(start, number + 1)
-        begins_s, ends_s = _midnight_s(first), _midnight_s(after)
-        if begins_s >= until_s:
+        first = _add_years(start, number)
+        if (begins_s := _midnight_s(first)) >= min(to_s, now_s):
             break
-        if ends_s <= from_s:
+        after = _add_years(start, number + 1)
+        if (ends_s := _midnight_s(after)) <= from_s:
             continue
-        tally = Tally.of([one for one in failures if begins_s <= one.recorded.time_s < ends_s]).body()
-        rate, over = tally["rate_of_supported"], ends_s <= until_s
-        met = rate is None or rate >= terms.target
+        tally = Tally.of(_between(failures, begins_s, ends_s)).body()
+        rate, over = tally["rate_of_supported"], ends_s <= now_s
+        met = rate is None or rate >= terms.target - _ROUNDING
         years.append(
             {
                 "from": first.isoformat(),
                 "before": after.isoformat(),
                 "over": over,
+                "provisional": unsettled_s < ends_s,
                 **tally,
                 "met": met,
                 "credit": 0.0 if met else terms.credit,
@@ -216,6 +235,7 @@ def _line(failure: Failure) -> dict[str, Any]:
         "because": found.because,
         "outcome": found.outcome.value,
         "counted": found.counted,
+        "exempt": found.exempt,
         "supported": found.supported,
         "resolved": found.resolved,
         "unverified": found.unverified,

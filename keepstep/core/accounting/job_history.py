@@ -1,7 +1,7 @@
 """Extract a job's failures and node uptime from its ledger, for `classify` to evaluate.
 
-A running controller writes to its ledger every hour, so a ledger that stopped long ago without an end entry
-also counts as a failure.
+A ledger without an end entry counts as a failure once its controller is known to be gone, or has missed its
+hourly entries for a day. Corrections are not the controller's entries, so they never affect the job's times.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.core.accounting.attribution import Attribution
 from keepstep.core.accounting.classify import FailureRecord
 
 SILENT_S = 24 * 3600.0
@@ -40,31 +41,46 @@ class NodeTime:
 
 @dataclass(slots=True, kw_only=True)
 class JobHistory:
-    """The history of one job, in Unix time. `ended` is True if the ledger has an end entry."""
+    """The history of one job, in Unix time.
+
+    Attributes:
+        last_s: The time of the controller's last entry.
+        ended: The ledger has an end entry.
+        lost: It has none, and that counts as a failure.
+        unsettled_s: The time from which its failures may still change, because its controller is running or
+            may yet return. None if they are final.
+    """
 
     job: str = ""
     world_size: int = 0
     begun_s: float = 0.0
     last_s: float = 0.0
     ended: bool = False
+    lost: bool = False
+    unsettled_s: float | None = None
     steps: int = 0
     failures: list[FailureRecord] = field(default_factory=list)
     nodes: NodeTime = field(default_factory=NodeTime)
 
 
-def read_history(lines: Iterable[Line], as_of_s: float) -> JobHistory:
-    """Read a ledger's failures, oldest first. `as_of_s` is the time of the query."""
+def read_history(lines: Iterable[Line], as_of_s: float, *, controller_gone: bool = False) -> JobHistory:
+    """Read a ledger's failures, oldest first.
+
+    Args:
+        as_of_s: The present, not the end of a reporting period.
+        controller_gone: No controller is running for this ledger.
+    """
     reader = _Reader()
     for line in lines:
         reader.take(*line)
-    return reader.finish(as_of_s)
+    return reader.finish(as_of_s, controller_gone)
 
 
 class _Reader:
     def __init__(self) -> None:
         self.history = JobHistory()
         self._by_number: dict[int, FailureRecord] = {}
-        self._signals: list[Mapping[str, Any]] = []
+        self._attribution = Attribution()
         self._places: dict[int, tuple[str, int]] = {}
         self._world_s = 0.0  # when the script last started
         self._stalled_s = 0.0  # time in incidents since then
@@ -72,6 +88,12 @@ class _Reader:
 
     def take(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
         history = self.history
+        about = body.get("about") if kind == "note" else None
+        if about == "correction":
+            self._correct(sequence, body)
+            return
+        if about == "controller" and not history.ended and self._last and time_s - history.last_s > SILENT_S:
+            self._lose("its controller stopped writing and returned more than a day later")
         history.begun_s, history.last_s = history.begun_s or time_s, time_s
         self._last = sequence
         match kind:
@@ -83,6 +105,7 @@ class _Reader:
             case "incident" | "incident_phase" | "incident_closed":
                 self._incident(sequence, time_s, kind, body)
             case "note":
+                self._attribution.note(body)
                 self._note(sequence, time_s, body)
             case "end":
                 self._end(sequence, time_s, body)
@@ -101,7 +124,7 @@ class _Reader:
             self.history.failures.append(record)
         record.entries.append(sequence)
         record.incident, record.closed = body, kind == "incident_closed"
-        record.health = self._signal_of(body)
+        self._attribution.explain(record)
         if not record.step_s:
             steps = max((int(victim.get("step", 0)) for victim in record.victims), default=0)
             record.step_s = self._pace(record.time_s, steps)
@@ -111,19 +134,10 @@ class _Reader:
             if victim.get("cause") == "node" and kind != "incident_closed":
                 self.history.nodes.turn(str(victim["node"]), False, time_s)
 
-    def _signal_of(self, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the signal that made the policy rebuild or migrate a rank, found by its reason text.
-
-        The death of another rank during the migration is not attributed to it.
-        """
-        lost = {victim.get("rank") for victim in body.get("victims") or ()}
-        moves = (body.get("evidence") or {}).get("moves") or ()
-        reasons = [str(move.get("reason")) for move in moves if not lost or move.get("rank") in lost]
-        text = " ".join([str(body.get("reason")), *reasons])
-        for note in reversed(self._signals):
-            if str(note["reason"]) in text:
-                return dict(note["signal"])
-        return {}
+    def _correct(self, sequence: int, body: Mapping[str, Any]) -> None:
+        if (record := self._by_number.get(int(body["incident"]))) is not None:
+            record.entries.append(sequence)
+            record.corrections.append(body)
 
     def _note(self, sequence: int, time_s: float, body: Mapping[str, Any]) -> None:
         match body.get("about"):
@@ -134,8 +148,6 @@ class _Reader:
                 self.history.nodes.turn(str(body["node"]), True, time_s)
             case "left":
                 self.history.nodes.turn(str(body["node"]), None, time_s)
-            case "policy" if not body.get("dry_run"):
-                self._signals.append(body)
             case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
                 nodes = body.get("nodes") or ()
                 record.entries.append(sequence)
@@ -145,9 +157,6 @@ class _Reader:
                     line for n in nodes if n.get("node") in culprits for line in n.get("notable") or ()
                 ]
                 record.folders = [str(node["folder"]) for node in nodes if node.get("folder")]
-            case "correction" if (record := self._by_number.get(int(body["incident"]))) is not None:
-                record.entries.append(sequence)
-                record.corrections.append(body)
 
     def _end(self, sequence: int, time_s: float, body: Mapping[str, Any]) -> None:
         history = self.history
@@ -183,17 +192,31 @@ class _Reader:
         """Return the average step time since the script started, or 0.0 if unknown."""
         return self._trained_s(now_s) / steps if steps else 0.0
 
-    def finish(self, as_of_s: float) -> JobHistory:
+    def _lose(self, why: str) -> None:
+        """Count the job as lost at the controller's last entry, or in the incident that was open then."""
+        history = self.history
+        end = {"exit_code": 1, "reason": why}
+        newest = history.failures[-1] if history.failures else None
+        if newest is not None and not newest.closed:
+            newest.incident = {**newest.incident, "resolution": "unresolved"}
+            newest.closed, newest.end = True, end
+        else:
+            self._without_incident(self._last, history.last_s, end)
+        history.failures[-1].uncounted_s = self._trained_s(history.failures[-1].time_s)
+        self._world_s = 0.0
+
+    def finish(self, as_of_s: float, controller_gone: bool) -> JobHistory:
         history = self.history
         history.nodes.close(history.last_s)
-        silent = not history.ended and as_of_s - history.last_s > SILENT_S
-        if silent:
-            reason = "the ledger has no end entry: its controller stopped writing and never returned"
-            newest = history.failures[-1] if history.failures else None
-            if newest is not None and not newest.closed:
-                newest.incident = {**newest.incident, "resolution": "unresolved"}
-                newest.closed, newest.end = True, {"exit_code": 1, "reason": reason}
-            else:
-                self._without_incident(self._last, history.last_s, {"exit_code": 1, "reason": reason})
-            history.failures[-1].uncounted_s = self._trained_s(history.failures[-1].time_s)
+        if history.ended:
+            return history
+        silent = as_of_s - history.last_s > SILENT_S
+        if not silent:
+            history.unsettled_s = min(
+                [history.last_s, *(one.time_s for one in history.failures if not one.closed)]
+            )
+        history.lost = silent or controller_gone
+        if history.lost:
+            how = "stopped writing and never returned" if silent else "is no longer running"
+            self._lose(f"the ledger has no end entry: its controller {how}")
         return history

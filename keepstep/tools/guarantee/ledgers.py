@@ -2,43 +2,50 @@
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
 import os
-import sqlite3
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from keepstep.controller.verify_ledger import first_flaw, read
-from keepstep.core.accounting.classify import Cause
+from keepstep.controller.verify_ledger import GENESIS, first_flaw
 from keepstep.core.accounting.guarantee import format_utc
-from keepstep.core.accounting.job_history import JobHistory, read_history
+from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.ledger.rundir import AccessDeniedError
-from keepstep.ledger.store import Entry, Ledger, LedgerReader
+from keepstep.inputs.messages import quoted
+from keepstep.inputs.times import readings
+from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
+from keepstep.ledger.store import Entry, LedgerReader, row_of
 
 NAME = "ledger.sqlite"
-_Copy = tuple[Path, list[Entry]]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Copy:
+    """What the report keeps of one ledger file. `content` is a digest of its incidents without their times."""
+
+    path: Path
+    hashes: Sequence[str]
+    term: int
+    content: bytes
+    history: JobHistory
 
 
 def parse_date(text: str, option: str) -> float:
     """Parse a date or time, in UTC by default, into Unix time. Raises UsageError."""
-    try:
+    with contextlib.suppress(ValueError, OverflowError):  # ISO 8601, in any year
         when = datetime.fromisoformat(text)
-    except ValueError:
-        raise UsageError(f"{option} must be a date such as 2026-03-15, not {text!r}") from None
-    return (when if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
-
-
-def parse_percentage(text: str, option: str) -> float:
-    """Parse a percentage, with or without "%", into a share from 0 to 1. Raises UsageError."""
-    try:
-        value = float(text.strip().removesuffix("%"))
-    except ValueError:
-        value = -1.0
-    if not 0 <= value <= 100:
-        raise UsageError(f"{option} must be a percentage from 0 to 100, not {text!r}")
-    return value / 100
+        return (when.astimezone(UTC) if when.tzinfo else when.replace(tzinfo=UTC)).timestamp()
+    found = {moment.unix_s for moment in readings(text).values()}
+    if len(found) > 1:
+        raise UsageError(f"{option} {quoted(text)} is ambiguous: write the year first, such as 2026-03-15")
+    if not found:
+        raise UsageError(f"{option} must be a date such as 2026-03-15, not {quoted(text)}")
+    return found.pop()
 
 
 def ledger_at(path: Path) -> Path:
@@ -47,14 +54,19 @@ def ledger_at(path: Path) -> Path:
 
 
 def find(places: Iterable[Path]) -> list[Path]:
-    """Return the ledgers at or below each path. Raises UsageError if a path has none."""
+    """Return the ledgers at or below each path, and their successors after a failover.
+
+    Raises UsageError if a path has none.
+    """
     found: list[Path] = []
     for place in places:
         below = _below(place) if place.is_dir() else [place]
         if not below or not below[0].exists():
             raise UsageError(f"there is no ledger at {place}")
-        found += [path for path in below if path not in found]
-    return found
+        found += below
+        if place.name == NAME and place.is_file():
+            found.append(RunDirectory(place.parent).latest().ledger)
+    return list(dict.fromkeys(found))
 
 
 def _below(folder: Path) -> list[Path]:
@@ -72,39 +84,113 @@ def _below(folder: Path) -> list[Path]:
     return found
 
 
-def read_all(paths: Sequence[Path], as_of_s: float) -> tuple[list[dict[str, Any]], list[JobHistory]]:
+def verified_entries(path: Path, heads: Sequence[str] = ()) -> list[Entry]:
+    """Return the entries of a ledger whose chain holds and contains `heads`. Raises KeepstepError."""
+    try:
+        with LedgerReader(path) as reader:
+            entries, head = reader.snapshot()
+        flaw = first_flaw([row_of(entry) for entry in entries], head, heads)
+    except MemoryError:
+        raise KeepstepError(f"{path} does not fit in this process's memory: raise the limit") from None
+    if flaw is not None:
+        raise KeepstepError(f"{path}: {flaw}")
+    return entries
+
+
+def history_of(
+    path: Path,
+    entries: Iterable[Entry],
+    *,
+    controller_gone: bool,
+    as_of_s: float | None = None,
+) -> JobHistory:
+    """Return the history in a ledger's entries. Raises KeepstepError for one that no controller writes."""
+    sequence = 0
+
+    def lines() -> Iterator[Line]:
+        nonlocal sequence
+        for entry in entries:
+            sequence = entry.sequence
+            yield sequence, entry.time_s, entry.kind, entry.value()
+
+    try:
+        now_s = time.time() if as_of_s is None else as_of_s
+        return read_history(lines(), now_s, controller_gone=controller_gone)
+    except (AttributeError, LookupError, OverflowError, RecursionError, TypeError, ValueError):
+        raise KeepstepError(f"{path}: entry {sequence} is not in a form that Keepstep writes") from None
+
+
+def size_bytes(path: Path) -> int:
+    """Return a ledger's size, which is the unit of progress in `read_all`."""
+    return path.stat().st_size if path.exists() else 0
+
+
+def read_all(
+    paths: Sequence[Path], as_of_s: float, advance: Callable[[int], None] = lambda _: None
+) -> tuple[list[dict[str, Any]], list[JobHistory]]:
     """Return a summary and the failure history of each ledger. Raises KeepstepError for a broken chain.
 
-    Copies of a ledger, identified by the hash of the first entry, count once, as the longest copy.
+    Copies of a ledger, identified by the hash of the first entry, count once, as the most complete copy.
     """
     chains: dict[str, _Copy] = {}
     for path in paths:
-        with LedgerReader(path) as reader:
-            checked, entries = reader.verify(), reader.entries()
-        if checked.flaw is not None:
-            raise KeepstepError(f"{path}: {checked.flaw}. No report was produced")
-        if not entries:
-            continue
-        known, found = chains.get(entries[0].hash), (path, entries)
-        chains[entries[0].hash] = found if known is None else _newer_copy(known, found)
-    histories, summaries = [], []
-    for path, entries in chains.values():
-        history = read_history(
-            ((one.sequence, one.time_s, one.kind, one.value()) for one in entries), as_of_s
-        )
-        histories.append(history)
+        if (found := _read(path, as_of_s, advance)) is not None:
+            known = chains.get(found.hashes[0])
+            chains[found.hashes[0]] = found if known is None else _newer_copy(known, found)
+    first_with: dict[bytes, int] = {}
+    summaries = []
+    for place, copy in enumerate(chains.values()):
+        original = first_with.setdefault(copy.content, place) if copy.content else place
         summaries.append(
             {
-                "path": str(path),
-                "job": history.job,
-                "entries": len(entries),
-                "head": entries[-1].hash,
-                "from": format_utc(history.begun_s),
-                "to": format_utc(history.last_s),
-                "ended": history.ended,
+                "path": str(copy.path),
+                "job": copy.history.job,
+                "entries": len(copy.hashes),
+                "head": copy.hashes[-1],
+                "from": format_utc(copy.history.begun_s),
+                "to": format_utc(copy.history.last_s),
+                "ended": copy.history.ended,
+                "lost": copy.history.lost,
+                "same_incidents_as": None if original == place else original,
             }
         )
-    return summaries, histories
+    return summaries, [copy.history for copy in chains.values()]
+
+
+def _read(path: Path, as_of_s: float, advance: Callable[[int], None]) -> _Copy | None:
+    """Verify and read one ledger. Returns None if it is empty."""
+    gone = _controller_gone(path)  # first, or a job that ends in between would look lost
+    entries, size = verified_entries(path), size_bytes(path)
+    if not entries:
+        advance(size)
+        return None
+
+    def with_progress() -> Iterator[Entry]:
+        for done, entry in enumerate(entries):
+            yield entry
+            advance(size * (done + 1) // len(entries) - size * done // len(entries))
+
+    history = history_of(path, with_progress(), controller_gone=gone, as_of_s=as_of_s)
+    incidents = "".join(str(entry.body) for entry in entries if entry.kind == "incident_closed")
+    return _Copy(
+        path=path,
+        hashes=[entry.hash for entry in entries],
+        term=_term(entries),
+        content=hashlib.sha256(incidents.encode()).digest() if incidents else b"",
+        history=history,
+    )
+
+
+def _controller_gone(path: Path) -> bool:
+    """Return whether the ledger's run directory names no running controller, as `keepstep status` checks.
+
+    The state is unknown for a ledger outside a run directory, and for another user's job.
+    """
+    file = path.resolve()
+    try:
+        return file.name == NAME and RunDirectory(file.parent).address() is None
+    except AccessDeniedError:
+        return False
 
 
 def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
@@ -113,15 +199,16 @@ def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
     Copies may diverge at a failover. The old controller's last entries were never acknowledged, so they had
     no effect, and the new controller does not have them.
     """
-    shorter, longer = sorted((known, found), key=lambda copy: len(copy[1]))
-    if longer[1][len(shorter[1]) - 1].hash == shorter[1][-1].hash:
+    # Of two equal copies, the one beside a running controller knows that the job is not lost.
+    shorter, longer = sorted((found, known), key=lambda copy: (len(copy.hashes), not copy.history.lost))
+    if longer.hashes[len(shorter.hashes) - 1] == shorter.hashes[-1]:
         return longer
-    earlier, later = sorted((known, found), key=lambda copy: _term(copy[1]))
-    if _term(earlier[1]) == _term(later[1]):
+    if known.term == found.term:
         raise KeepstepError(
-            f"{known[0]} and {found[0]} start as the same ledger but diverge: one was rewritten"
+            f"{known.path} and {found.path} start as the same ledger but diverge: one was rewritten, or they "
+            "were corrected separately"
         )
-    return later
+    return max(known, found, key=lambda copy: copy.term)
 
 
 def _term(entries: Sequence[Entry]) -> int:
@@ -130,43 +217,14 @@ def _term(entries: Sequence[Entry]) -> int:
     return max((int(entry.value().get("term", 1)) for entry in notes), default=1)
 
 
-def verify_and_summarize(place: Path, heads: Sequence[str], public_key: Path | None) -> str:
-    """Verify a ledger and return a summary. Raises KeepstepError for the first flaw."""
+def verify_and_summarize(place: Path, heads: Sequence[str], public_key: Path | None) -> list[str]:
+    """Verify a ledger and return the lines of a summary. Raises KeepstepError for the first flaw."""
     path = ledger_at(place)
-    LedgerReader(path).close()  # raises a more specific error if the file is not a ledger
-    try:
-        entries, head = read(str(path))
-    except sqlite3.Error as error:
-        raise KeepstepError(f"{path} is damaged: {error}") from None
-    flaw = first_flaw(entries, head, heads)
-    if flaw is not None:
-        raise KeepstepError(f"{path}: {flaw}")
-    summary = f"{path}: {len(entries)} entries, hash chain verified, head {head[1]}"
+    entries = verified_entries(path, [head.strip().lower() for head in heads])
+    head = entries[-1].hash if entries else GENESIS
+    summary = [f"{path}: {len(entries)} entries, hash chain verified, head {head}"]
     if public_key is not None:
         from keepstep.ledger.signing import check_signatures
 
-        summary += f"\n{check_signatures([Entry(*entry) for entry in entries], public_key)}"
+        summary.append(check_signatures(entries, public_key))
     return summary
-
-
-def add_correction(
-    place: Path, number: int, *, because: str, by: str, cause: str | None, not_resolved: bool
-) -> str:
-    """Append a correction to a ledger and return a summary. Raises UsageError."""
-    if cause is None and not not_resolved:
-        raise UsageError("a correction requires --cause CAUSE, --not-resolved, or both")
-    if cause is not None and cause not in [one.value for one in Cause]:
-        raise UsageError(f"--cause must be one of {', '.join(Cause)}, not {cause!r}")
-    path = ledger_at(place)
-    with LedgerReader(path) as reader:
-        numbers = {one.value().get("number") for one in reader.entries() if one.kind == "incident"}
-    if number not in numbers:
-        raise UsageError(f"{path} has no incident {number}")
-    body: dict[str, Any] = {"about": "correction", "incident": number, "reason": because, "by": by}
-    if cause is not None:
-        body["cause"] = cause
-    if not_resolved:
-        body["resolved"] = False
-    with Ledger(path) as ledger:
-        entry = ledger.append("note", body)
-    return f"entry {entry.sequence} corrects incident {number}; head {entry.hash}"

@@ -9,6 +9,7 @@ from typing import Any
 
 from keepstep.client.views.incident import span
 from keepstep.core.replicas.formatting import counted
+from keepstep.escaping import for_markdown, for_terminal
 
 RULES = "docs/reference/guarantee.md"
 _STYLE = """
@@ -22,7 +23,7 @@ td:first-child { white-space: nowrap }
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Section:
-    """A report section, with a heading, paragraphs and a table."""
+    """A report section, with a heading, paragraphs and a table. Only `rows` may hold users' text."""
 
     title: str
     text: Sequence[str] = ()
@@ -38,30 +39,33 @@ def as_text(report: Mapping[str, Any]) -> str:
         for sentence in section.text:
             lines += ["", sentence]
         if section.rows:
-            lines += ["", _row(section.head), _row(["---"] * len(section.head)), *map(_row, section.rows)]
+            lines += ["", _row(section.head), "| --- " * len(section.head) + "|", *map(_row, section.rows)]
     return "\n".join(lines)
 
 
 def _row(cells: Sequence[str]) -> str:
-    return "| " + " | ".join(" ".join(cell.split()).replace("|", "\\|") for cell in cells) + " |"
+    return "| " + " | ".join(map(for_markdown, cells)) + " |"
+
+
+def _escape(text: str) -> str:
+    return html.escape(for_terminal(text))
 
 
 def as_page(report: Mapping[str, Any]) -> str:
     """Return the report as an HTML page without scripts, images or links."""
-    escape = html.escape
-    parts = [f"<h1>{escape(_title(report))}</h1>", f'<p class="verdict">{escape(_summary(report))}</p>']
+    parts = [f"<h1>{_escape(_title(report))}</h1>", f'<p class="verdict">{_escape(_summary(report))}</p>']
     for section in _sections(report):
         parts += [
-            f"<h2>{escape(section.title)}</h2>",
-            *(f"<p>{escape(sentence)}</p>" for sentence in section.text),
+            f"<h2>{_escape(section.title)}</h2>",
+            *(f"<p>{_escape(sentence)}</p>" for sentence in section.text),
         ]
         if section.rows:
-            head = "".join(f"<th>{escape(cell)}</th>" for cell in section.head)
-            rows = ("".join(f"<td>{escape(cell)}</td>" for cell in row) for row in section.rows)
+            head = "".join(f"<th>{_escape(cell)}</th>" for cell in section.head)
+            rows = ("".join(f"<td>{_escape(cell)}</td>" for cell in row) for row in section.rows)
             body = "".join(f"<tr>{row}</tr>" for row in rows)
             parts.append(f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>")
     return (
-        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{escape(_title(report))}</title>'
+        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{_escape(_title(report))}</title>'
         f"<style>{_STYLE}</style></head><body>{''.join(parts)}</body></html>"
     )
 
@@ -74,23 +78,42 @@ def percent(value: float | None) -> str:
     return "n/a" if value is None else f"{int(value * 10_000 + 1e-6) / 100:g}%"
 
 
+def _term(value: float) -> str:
+    """Format a target or credit as it was given."""
+    return f"{value * 100:.10g}%"
+
+
 def _title(report: Mapping[str, Any]) -> str:
     return f"Guarantee report from {report['from'][:10]} to {report['to'][:10]}"
 
 
 def _summary(report: Mapping[str, Any]) -> str:
-    """Summarize the contract years. Failures outside them appear only in the tables."""
-    years, terms = report["years"], report["terms"]
+    if not report["provisional"]:
+        return _verdict(report)
+    jobs = report["jobs"]["provisional"]
+    return f"{_verdict(report)} Provisional: {counted(jobs, 'job')} {'has' if jobs == 1 else 'have'} no end."
+
+
+def _verdict(report: Mapping[str, Any]) -> str:
+    """Give the period's rate and the verdict on its contract years. Earlier failures are only in the tables."""
+    years, terms, period = report["years"], report["terms"], report["under_contract"]
     if not years:
         return f"No contract year has begun by {report['to'][:10]}: the first one begins on {terms['start']}."
-    failures = sum(year["supported_failures"] for year in years)
-    if not failures:
+    in_period, in_years = period["supported_failures"], sum(year["supported_failures"] for year in years)
+    if not in_years and not in_period:
         return "No supported failures occurred."
-    resolved = sum(year["resolved_supported"] for year in years)
+    target = f"(target {_term(terms['target'])}, {_met(years)})"
+    if in_years <= in_period:
+        return f"{_rate(period['resolved_supported'], in_period)} {target}."
+    whole = _rate(sum(year["resolved_supported"] for year in years), in_years)
+    part = _rate(period["resolved_supported"], in_period) if in_period else "No supported failures occurred"
     return (
-        f"{percent(resolved / failures)}: {resolved} of {counted(failures, 'failure')} cost no progress "
-        f"(target {percent(terms['target'])}, {_met(years)})."
+        f"{part} in this period. Over the whole of {counted(len(years), 'contract year')}, {whole} {target}."
     )
+
+
+def _rate(resolved: int, failures: int) -> str:
+    return f"{percent(resolved / failures)}: {resolved} of {counted(failures, 'failure')} cost no progress"
 
 
 def _met(years: Sequence[Mapping[str, Any]]) -> str:
@@ -116,26 +139,32 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
             rows=_side_by_side(report["causes"], report["outcomes"]),
         ),
         _failures(report["incidents"]),
-        Section(
-            title="Ledgers",
-            text=[
-                "To verify a ledger without installing Keepstep, run python3 verify_ledger.py LEDGER HEAD."
-            ],
-            head=("", "job", "from", "to", "entries", "head", "file"),
-            rows=[
-                [
-                    str(place + 1),
-                    one["job"],
-                    one["from"],
-                    one["to"] if one["ended"] else f"{one['to']}, not ended",
-                    str(one["entries"]),
-                    one["head"],
-                    one["path"],
-                ]
-                for place, one in enumerate(report["ledgers"])
-            ],
-        ),
+        _ledgers(report["ledgers"]),
     ]
+
+
+def _ledgers(ledgers: Sequence[Mapping[str, Any]]) -> Section:
+    text = ["To verify a ledger without installing Keepstep, run python3 verify_ledger.py LEDGER HEAD."]
+    text += [
+        f"Ledger {place + 1} has the same incidents as ledger {one['same_incidents_as'] + 1}, in another chain. "
+        "Both are counted: check that it is not a rewritten copy."
+        for place, one in enumerate(ledgers)
+        if one["same_incidents_as"] is not None
+    ]
+    rows = [
+        [
+            str(place + 1),
+            one["job"],
+            one["from"],
+            one["to"] if one["ended"] else f"{one['to']}, {'lost' if one['lost'] else 'not ended'}",
+            str(one["entries"]),
+            one["head"],
+            one["path"],
+        ]
+        for place, one in enumerate(ledgers)
+    ]
+    head = ("", "job", "from", "to", "entries", "head", "file")
+    return Section(title="Ledgers", text=text, head=head, rows=rows)
 
 
 def _rates(total: Mapping[str, Any], unverified: int) -> Section:
@@ -167,26 +196,32 @@ def _rates(total: Mapping[str, Any], unverified: int) -> Section:
 
 
 def _years(report: Mapping[str, Any]) -> Section:
-    rows = []
+    terms, rows = report["terms"], []
     for year in report["years"]:
         verdict = "met" if year["met"] else "missed"
-        due = f"{percent(year['credit'])} of the next renewal or expansion" if year["credit"] else "none"
+        due = _term(year["credit"]) if year["credit"] else "none"
         if not year["over"]:
             verdict += " so far"
             due = f"{due} would be due" if year["credit"] else "the year is in progress"
+        if year["provisional"]:
+            verdict += ", provisional"
         rows.append(
             [
                 f"from {year['from']}, before {year['before']}",
                 f"{year['resolved_supported']} of {year['supported_failures']}",
                 percent(year["rate_of_supported"]),
                 percent(year["rate_of_all"]),
-                percent(report["terms"]["target"]),
+                _term(terms["target"]),
                 verdict,
                 due,
             ]
         )
     head = ("contract year", "resolved", "rate of supported", "rate of all", "target", "", "credit due")
-    text = ["Each year is evaluated as a whole. Failures before the first year are not counted in any year."]
+    text = [
+        f"The target ({_term(terms['target'])}) and the credit ({_term(terms['credit'])}) are terms that a provider "
+        "and its customer configure, with --target and --credit. Keepstep promises neither.",
+        "Each year is evaluated as a whole. Failures before the first year are not counted in any year.",
+    ]
     return Section(title="Contract years", text=text, head=head, rows=rows)
 
 
@@ -239,7 +274,7 @@ def _failures(incidents: Sequence[Mapping[str, Any]]) -> Section:
 
 def _failure(one: Mapping[str, Any]) -> list[str]:
     if not one["counted"]:
-        counts = "not a failure"
+        counts = f"not a failure: {one['exempt']}"
     elif not one["supported"]:
         counts = "failure, not supported"
     else:
@@ -248,7 +283,7 @@ def _failure(one: Mapping[str, Any]) -> list[str]:
     most = "at most " if one["at_most"] else ""
     lost = "all its steps" if _lost_steps_unknown(one) else f"{most}{counted(one['steps_lost'], 'step')}"
     cost = f"{one['stalled_s']:.2f} s, {lost} lost, {one['steps_recomputed']} retried"
-    evidence = [f"entries {_runs(one['entries'])}", *filter(None, [one["blame"]]), *one["files"]]
+    evidence = [f"entries {_runs(one['entries'])}", *map(str, filter(None, [one["blame"]])), *one["files"]]
     evidence += [f"unverified: {one['unverified']}"] if one["unverified"] else []
     evidence += [f"corrected by {fix.get('by')}: {fix.get('reason')}" for fix in one["corrections"]]
     because = "" if one["because"] == one["reason"] else f": {one['because']}"

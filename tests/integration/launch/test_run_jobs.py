@@ -199,11 +199,20 @@ def test_api_stops_the_job(launch: Callable[..., FakeWorkerJob]) -> None:
     assert run(["guarantee", "verify", str(job.run_dir), *heads]) == 0
 
 
-def test_workers_exit_when_the_launcher_is_killed(launch: Callable[..., FakeWorkerJob]) -> None:
+def test_workers_exit_and_the_job_is_lost_when_the_launcher_is_killed(
+    launch: Callable[..., FakeWorkerJob], capsys: pytest.CaptureFixture[str]
+) -> None:
+    def guarantee() -> tuple[int, int, bool]:
+        assert run(["guarantee", "report", str(job.run_dir), "--json"]) == 0
+        report = json.loads(capsys.readouterr().out)
+        return report["jobs"]["lost"], report["total"]["failures"], report["provisional"]
+
     job = launch(*TWO_AND_A_SPARE, *LONG, "--child")
     job.until(job.training)
+    assert guarantee() == (0, 0, True)
     job.process.kill()
     job.process.wait(10)
+    assert guarantee() == (1, 1, True)
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline and (
         job.members() or any(job.job in name for name in os.listdir("/dev/shm"))

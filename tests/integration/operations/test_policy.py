@@ -136,11 +136,11 @@ def test_faulty_gpus_trigger_their_policy_actions_without_losing_steps(
     lost = [(victim["rank"], victim["reason"]) for incident in incidents for victim in incident["victims"]]
     assert [rank for rank, _ in lost] == [3, 0], lost
     assert "xid 79 on gpu1 of node1, seen by kernel: NVRM: Xid (PCI:0000:3b:00): 79" in lost[0][1]
-    # The guarantee report counts each incident as a hardware failure and cites the health signal.
+    # The guarantee report counts each warning as one hardware failure and cites the health signal.
     capsys.readouterr()
     assert run(["guarantee", "report", str(job.run.path), "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
-    total, count = report["total"], len(incidents)
+    total, count = report["total"], 1 + sum(bool(incident["victims"]) for incident in incidents)
     assert (total["failures"], total["resolved_supported"], total["rate_of_all"]) == (count, count, 1)
     assert report["causes"] == {"hardware": count}
     because = [one["because"] for one in report["incidents"]]

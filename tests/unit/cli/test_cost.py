@@ -223,18 +223,20 @@ def test_failure_rate_counts_migrations_after_health_warnings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As in the guarantee report, a migration after a warning counts and a requested one does not."""
-    hours = iter((0, 10, 20, 30, 100))
+    hours = iter((0, 9, 10, 20, 30, 100))
     with Ledger(tmp_path / "ledger.sqlite", clock_ns=lambda: next(hours) * 3600 * 10**9) as ledger:
         ledger.append("job", {"job": "j", "world_size": 8})
+        signal = {"source": "nvml", "kind": "temperature", "severity": "warn"}
+        ledger.append("note", {"about": "policy", "reason": "hot", "signal": signal})
         for number, by in enumerate(("the policy", "operator", "its agent"), 1):
             moved = {"number": number, "cause": "migration", "resolution": "moved", "total_s": 0.1}
-            ledger.append("incident_closed", moved | {"evidence": {"moves": [{"by": by}]}})
+            ledger.append("incident_closed", moved | {"evidence": {"moves": [{"by": by, "reason": "hot"}]}})
         ledger.append("end", {"exit_code": 0})
     # A run directory is accepted in place of the ledger.
     found = run_json(capsys, "cost", "--gpus", "16", "--ledger", str(tmp_path), "--json", "-")
-    assert found["inputs"]["mttf_h"] == pytest.approx(100 * 8 / 2 / 16)
+    assert found["inputs"]["mttf_h"] == pytest.approx(100 * 8 / 16)
     report = run_json(capsys, "guarantee", "report", str(tmp_path), "--json")
-    assert report["total"]["failures"] == 2
+    assert report["total"]["failures"] == 1
 
 
 @pytest.mark.parametrize(

@@ -13,10 +13,12 @@ from keepstep.agent.diagnostics.host_dump import RECENT_S
 from keepstep.config.health import resolve_sources
 from keepstep.config.parsers import SOURCES
 from keepstep.config.settings import resolve
-from keepstep.core.accounting import classify
+from keepstep.core.accounting import classify, health_warnings
+from keepstep.core.accounting.attribution import REPEAT_S
 from keepstep.core.accounting.guarantee import Terms
 from keepstep.core.accounting.job_history import SILENT_S
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES
+from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
 from keepstep.launcher.health_sources import SOURCE_CLASSES, build_source_runner
 from keepstep.ledger.signing import INTERVAL_S
@@ -47,8 +49,8 @@ def test_generated_page_is_current(name: str) -> None:
 
 def test_guarantee_rules_match_the_constants() -> None:
     text = " ".join(reference("guarantee.md").split())
-    terms, xids = Terms(), ", ".join(map(str, classify._APPLICATION_XIDS))
-    assert SILENT_S == 24 * 3600 and INTERVAL_S == 3600, "the pages say a day and an hour"
+    terms, xids = Terms(), ", ".join(map(str, APPLICATION))
+    assert SILENT_S == REPEAT_S == 24 * 3600 and INTERVAL_S == 3600, "the pages say a day and an hour"
     for rule in (
         f"`--target` (default {terms.target:.0%})",
         f"`--credit` for a miss (default {terms.credit:.0%})",
@@ -58,6 +60,9 @@ def test_guarantee_rules_match_the_constants() -> None:
         f"at the same step {CARDINALS[classify.SAME_FAILURES]} times, in new processes on more than one slot, and not by SIGKILL",
         f"at most {CARDINALS[classify.MAX_RECOMPUTED]} step in progress was retried",
         f"an Xid (not {xids}) or a machine check within the last {CARDINALS[int(RECENT_S / 60)]} minutes",
+        f"`{health_warnings.PLANNED_WORDS}`",
+        f"`{health_warnings.FAULT_WORDS}`",
+        f"`{health_warnings.COMPONENT_WORDS}`",
     ):
         assert rule in text, rule
     assert "prints the head of the chain every hour" in " ".join(reference("ledger.md").split())

@@ -79,7 +79,10 @@ def lost_node(place: Path, seconds: int, since: str = "2026-03-01") -> Path:
 @pytest.fixture
 def runs(tmp_path: Path) -> Path:
     """Jobs of two clusters."""
-    write_ledger(killed_and_rebuilt(), tmp_path / "runs" / "east" / "a")
+    with Ledger(
+        write_ledger(killed_and_rebuilt(), tmp_path / "runs" / "east" / "a") / "ledger.sqlite"
+    ) as ledger:
+        ledger.append("end", {"exit_code": 0, "reason": "", "steps": 50})
     write_ledger(same_failure(-9), tmp_path / "runs" / "east" / "b")
     write_ledger(script_failed(), tmp_path / "runs" / "west" / "c")
     return tmp_path / "runs"
@@ -145,7 +148,7 @@ def test_report_shows_credit_and_evidence(tmp_path: Path, capsys: pytest.Capture
         ledger.append("note", {"about": "evidence", "incident": 1, "blame": blame, "nodes": nodes})
     text = guarantee(capsys, "report", place, "--md", "--contract-start", "1970-01-01")
     assert "missed in 1 contract year: credit is due" in text
-    assert "| missed | 25% of the next renewal or expansion |" in text
+    assert "| missed | 25% |" in text
     assert "rank 1 alone was outside the collective" in text and "evidence/incident-1/here" in text
 
 
@@ -222,7 +225,7 @@ def test_summary_covers_only_contract_years(tmp_path: Path, capsys: pytest.Captu
     assert "the first one begins on 2100-01-01" in summary("2100-01-01")
     # Failures before the contract start belong to no contract year.
     whole = summary("2025-01-01", "--to", "2025-12-31")
-    assert whole == "**100%: 1 of 1 failure cost no progress (target 90%, met so far).**"
+    assert whole == "**100%: 1 of 1 failure cost no progress (target 90%, met).**"
     assert "(target 90%, met)" in summary("2025-01-01", "--to", "2026-01-01")
     assert "1 of 2 failures" in summary("2024-01-01", "--to", "2025-12-31")
     assert "missed in 1 contract year: credit is due" in summary("2024-01-01", "--to", "2025-12-31")
@@ -230,15 +233,14 @@ def test_summary_covers_only_contract_years(tmp_path: Path, capsys: pytest.Captu
 
 
 def test_credit_is_due_only_when_a_year_is_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    place = write_ledger(same_failure(-9), tmp_path / "run", **every(60, "2024-01-01"))
-    for until, due, word in (
-        ("2024-12-31", 0.0, "| missed so far | 25% of the next renewal or expansion would be due |"),
-        ("2025-01-01", 0.25, "| missed | 25% of the next renewal or expansion |"),
+    today = datetime.now(UTC).date().isoformat()
+    for number, (start, due, word) in enumerate(
+        [(today, 0.0, "| missed so far | 25% would be due |"), ("2024-01-01", 0.25, "| missed | 25% |")]
     ):
-        terms = ("--contract-start", "2024-01-01", "--to", until)
-        [year] = json.loads(guarantee(capsys, "report", place, *terms, "--json"))["years"]
+        place = write_ledger(same_failure(-9), tmp_path / str(number), **every(60, start))
+        year = json.loads(guarantee(capsys, "report", place, "--json"))["years"][0]
         assert (year["met"], year["credit_due"]) == (False, due)
-        assert word in guarantee(capsys, "report", place, *terms)
+        assert word in guarantee(capsys, "report", place)
 
 
 def test_report_respects_period_and_rejects_bad_options(

@@ -18,9 +18,20 @@ from keepstep.core.accounting.classify import (
 )
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.core.accounting.job_history import SILENT_S, JobHistory, Line, read_history
-from keepstep.core.actions import Persist
-from keepstep.core.events import ScriptFailed, SignalSeen, StopRequested, UsageRejected, WorkerIdle
-from tests.unit.core.harness import Job, report_failure, report_plan, training
+from keepstep.core.actions import Persist, Prepare, ServeMigration
+from keepstep.core.events import (
+    DrainRequested,
+    LeaveAnnounced,
+    MigrationSourceReady,
+    ScriptFailed,
+    SignalSeen,
+    StopRequested,
+    UsageRejected,
+    WorkerIdle,
+)
+from keepstep.core.state.migrations import POLICY
+from tests.unit.core.detection.test_node_failure import cluster
+from tests.unit.core.harness import Job, of, report_failure, report_plan, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
 
 DAY_S = 86_400.0
@@ -270,8 +281,10 @@ def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
 @pytest.mark.parametrize(("dead", "cause"), [(0, Cause.HOST), (1, Cause.HARDWARE)])
 def test_migration_signal_explains_only_the_migrating_ranks_death(dead: int, cause: Cause) -> None:
     job = training(spares=2)
-    ready(job, prepare(job, 1))
-    why = job.machine.state.moves.by_rank[1].reason
+    order = prepare(job, 1)
+    move = job.machine.state.moves.by_rank[1]
+    why, move.by = move.reason, POLICY
+    ready(job, order)
     signal = {"source": "kernel", "kind": "xid", "detail": "as read"}
     job.past.insert(1, Persist(kind="note", body={"about": "policy", "reason": why, "signal": signal}))
     job.die(dead, step=6)
@@ -331,21 +344,54 @@ def test_correction_can_only_worsen_the_rate() -> None:
     assert not corrected(rolled_back(), resolved=True).resolved
 
 
-def test_corrected_migration_can_become_a_failure_but_not_stop_being_one() -> None:
+@pytest.mark.parametrize(
+    ("event", "cause", "counted"),
+    [
+        (DrainRequested(node="n1", reason="bad GPU", by="root"), Cause.OPERATOR, False),
+        (LeaveAnnounced(node="n1", reason="SIGTERM"), Cause.OPERATOR, False),
+        (("slurm", "state", "MIXED+DRAIN: planned firmware update"), Cause.SCHEDULER, False),
+        (("slurm", "state", "MIXED+DRAIN: NHC: 12 ECC errors"), Cause.SCHEDULER, True),
+        (("kubernetes", "taint", "node.kubernetes.io/unschedulable:NoSchedule"), Cause.SCHEDULER, False),
+        (("report", "maintenance", ""), Cause.OPERATOR, False),
+        (("report", "nhc", "12 ECC errors"), Cause.HARDWARE, True),
+    ],
+)
+@pytest.mark.parametrize("dies", [False, True])
+def test_drain_counts_only_after_a_fault(event: Any, cause: Cause, counted: bool, dies: bool) -> None:
+    if isinstance(event, tuple):
+        event = SignalSeen(node="n1", source=event[0], kind=event[1], detail=event[2], severity="critical")
+    job = cluster({"n0": 1, "n1": 1, "n2": 1}, world_size=2, shards="xx")
+    [serve] = of(ServeMigration, job.send(event))
+    if dies:  # the node is shut down before its rank has left
+        job.die(serve.worker, -15, step=5, published=5)
+        job.advance_time(0.5)
+        for worker in job.generation.ranks:
+            report_plan(job, worker, 5)
+    else:
+        [order] = of(
+            Prepare, job.send(MigrationSourceReady(worker=serve.worker, target=serve.target, address="x:1"))
+        )
+        ready(job, order)
+        for worker in (*job.generation.ranks, serve.worker):
+            vote(job, worker)
+    job.resume_all(7)
+    found = only(job)
+    assert (found.outcome, found.counted) == (Outcome.REPLICA if dies else Outcome.MIGRATED, counted)
+    assert dies or found.cause is cause
+
+
+def test_corrected_migration_can_only_become_an_unresolved_failure() -> None:
     moved = {"number": 1, "cause": "migration", "reason": "asked for", "resolution": "moved", "total_s": 0.1}
 
-    def found(by: str, *corrections: dict[str, Any]) -> Classification:
-        body = moved | {"evidence": {"moves": [{"by": by}]}}
+    def found(*corrections: dict[str, Any]) -> Classification:
         seen = FailureRecord(
-            number=1, time_s=0.0, entries=[1], incident=body, closed=True, corrections=list(corrections)
+            number=1, time_s=0.0, entries=[1], incident=moved, closed=True, corrections=list(corrections)
         )
         return classify(seen)
 
-    wrong, operator = {"resolved": False, "by": "ops"}, {"cause": "operator", "by": "ops"}
-    assert not found("operator").counted
-    assert found("operator", wrong).counted and not found("operator", wrong).resolved
-    assert found("the policy").counted
-    assert found("the policy", operator).counted and not found("the policy", wrong, operator).resolved
+    assert not found().counted and not found({"cause": "hardware"}).counted
+    denied = found({"resolved": False}, {"cause": "operator", "resolved": True})
+    assert denied.counted and not denied.resolved
 
 
 # ---- the cause ------------------------------------------------------------------------------------
@@ -377,8 +423,18 @@ def test_only_kernel_logs_of_the_victims_node_set_the_cause(node: str, cause: Ca
         ({"cause": "suspicion", "evidence": {"1": {"state": "T"}}}, {}, Cause.OPERATOR, "medium"),
         ({"cause": "suspicion", "evidence": {"1": {"state": "D"}}}, {}, Cause.HOST, "medium"),
         ({"cause": "suspicion", "evidence": {"1": {"state": "S"}}}, {}, Cause.HOST, "low"),
-        ({}, {"health": {"source": "slurm", "kind": "drain"}}, Cause.SCHEDULER, "high"),
-        ({}, {"health": {"source": "kubernetes", "kind": "cordon"}}, Cause.SCHEDULER, "high"),
+        (
+            {},
+            {"health": {"source": "slurm", "kind": "state", "detail": "DRAIN: Xid 79"}},
+            Cause.SCHEDULER,
+            "high",
+        ),
+        (
+            {},
+            {"health": {"source": "kubernetes", "kind": "taint", "detail": "not-ready"}},
+            Cause.SCHEDULER,
+            "high",
+        ),
         ({}, {"health": {"source": "host", "kind": "memory_used"}}, Cause.HOST, "high"),
         ({"cause": "later"}, {}, Cause.UNKNOWN, "low"),
     ],
@@ -395,11 +451,11 @@ def test_first_matching_evidence_sets_the_cause(
     assert found.counted and found.supported, "only script failures are excluded"
 
 
-def test_migration_requested_by_the_agent_is_a_scheduler_failure() -> None:
-    evidence = {"moves": [{"by": "its agent"}]}
+def test_migration_in_the_policys_name_does_not_count_without_a_signal() -> None:
+    evidence = {"moves": [{"by": POLICY}]}
     body = {"number": 1, "cause": "migration", "resolution": "moved", "evidence": evidence}
     found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
-    assert (found.cause, found.counted) == (Cause.SCHEDULER, True)
+    assert (found.cause, found.counted) == (Cause.UNKNOWN, False)
 
 
 def test_observed_failure_is_not_supported() -> None:

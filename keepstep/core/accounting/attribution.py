@@ -1,0 +1,106 @@
+"""Trace each incident to the health signal or the drain that led to it, in time independent of their number."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.core.accounting.classify import FailureRecord
+from keepstep.core.accounting.health_warnings import Meaning, meaning_of
+from keepstep.core.state.migrations import POLICY
+
+REPEAT_S = 24 * 3600.0
+_DRAIN = "the drain of "  # how a drain appears as the requester of a migration
+_KILLED = re.compile(r" was declared lost: (.*) at step \d+ \(generation \d+\)$")  # by the policy
+
+
+@dataclass(slots=True, kw_only=True)
+class _Decision:
+    """A decision of the policy. `incident` is the first that it led to."""
+
+    signal: Mapping[str, Any]
+    meaning: Meaning
+    incident: int | None = None
+
+
+class Attribution:
+    """Follows the notes of one ledger, in order, and explains its incidents."""
+
+    def __init__(self) -> None:
+        self._decisions: dict[str, _Decision] = {}  # the latest, by reason
+        self._drained_by: dict[str, str] = {}  # the latest requester, by node
+        self._in_maintenance: set[str] = set()
+        self._lost_in_maintenance: dict[Any, bool] = {}  # by worker
+        self._warned: dict[str, tuple[int | None, float]] = {}  # warning -> its first incident, latest time
+
+    def note(self, body: Mapping[str, Any]) -> None:
+        match body.get("about"):
+            case "policy" if not body.get("dry_run"):
+                signal = body["signal"]
+                self._decisions[str(body["reason"])] = _Decision(signal=signal, meaning=meaning_of(signal))
+            case "drain":
+                node, by = str(body["node"]), str(body.get("by"))
+                self._drained_by[node] = by
+                decision = self._decision(str(body.get("reason"))) if by == POLICY else None
+                if decision is None or decision.meaning is not Meaning.FAULT:
+                    self._in_maintenance.add(node)
+            case "undrain" | "worker":
+                self._in_maintenance.discard(str(body["node"]))
+
+    def explain(self, record: FailureRecord) -> None:
+        """Set `health`, `in_maintenance` and `repeats` from the record's latest entry."""
+        decisions = self._decisions_behind(record)
+        faults = [one for one in decisions if one.meaning is Meaning.FAULT]
+        record.health = next((one.signal for one in (*faults, *decisions)), {})
+        planned = [self._was_planned(victim) for victim in record.victims]
+        record.in_maintenance = bool(planned) and all(planned)
+        if record.closed:
+            earlier = [self._first_incident(one, record) for one in faults]
+            if earlier and record.number not in earlier and not record.victims:
+                record.repeats = earlier[0]
+
+    def _decisions_behind(self, record: FailureRecord) -> list[_Decision]:
+        """Return the decisions that rebuilt or migrated its ranks.
+
+        The death of another rank during a migration is not attributed to them, and neither is a request that
+        merely quotes one.
+        """
+        lost = {victim.get("rank") for victim in record.victims}
+        found = [self._killed_by(victim) for victim in record.victims]
+        found += [
+            self._decision(str(move.get("reason")))
+            for move in record.moves
+            if self._requester(move) == POLICY and (not lost or move.get("rank") in lost)
+        ]
+        return [one for one in found if one is not None]
+
+    def _killed_by(self, victim: Mapping[str, Any]) -> _Decision | None:
+        found = _KILLED.search(str(victim.get("reason"))) if victim.get("cause") == "hardware" else None
+        return None if found is None else self._decisions.get(found[1])
+
+    def _requester(self, move: Mapping[str, Any]) -> str:
+        by = str(move.get("by"))
+        return self._drained_by.get(by.removeprefix(_DRAIN), by) if by.startswith(_DRAIN) else by
+
+    def _decision(self, reason: str) -> _Decision | None:
+        """Return the decision whose reason this is, alone or after a prefix that ends with a colon."""
+        return self._decisions.get(reason) or self._decisions.get(reason.partition(": ")[2])
+
+    def _was_planned(self, victim: Mapping[str, Any]) -> bool:
+        """Return whether the victim's node was in maintenance, or the policy killed it without a fault."""
+        if (decision := self._killed_by(victim)) is not None:
+            return decision.meaning is not Meaning.FAULT
+        drained = victim.get("node") in self._in_maintenance
+        return self._lost_in_maintenance.setdefault(victim.get("worker"), drained)
+
+    def _first_incident(self, decision: _Decision, record: FailureRecord) -> int | None:
+        """Return the first incident of this warning. It is the same warning until it has paused for a day."""
+        warning = repr([decision.signal.get(name) for name in ("node", "slot", "kind", "code")])
+        if decision.incident is None:
+            first, last_s = self._warned.get(warning, (None, 0.0))
+            recent = first is not None and record.time_s - last_s < REPEAT_S
+            decision.incident = first if recent else record.number
+        self._warned[warning] = (decision.incident, record.time_s)
+        return decision.incident
