@@ -66,7 +66,7 @@ def _resend_commands(state: JobState, node: str) -> None:
         elif worker.node == node and fenced:
             state.kill(worker.number, f"worker {worker.number} is fenced")
         elif worker.node == node and worker.stage is WorkerStage.IDLE:
-            worker.warm_up_requested = False
+            state.members.set_warm_up_requested(worker, False)
             if not state.restarting:
                 state.stand_by(worker)
 
@@ -99,12 +99,7 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)
     state.link(facts, Link.CONNECTED)
-    if (place := facts.place) is not None:
-        state.members.ordinals[event.node] = place
-    if facts.for_spares:
-        state.members.spare_nodes.add(event.node)
-    else:
-        state.members.spare_nodes.discard(event.node)
+    state.members.apply_labels(facts)
 
 
 def node_lost(

@@ -52,8 +52,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):
         state.log(f"{line}: losing that node would lose every copy", "warning")
         state.persist("note", {"about": "placement", "text": line, "generation": generation.number})
-    for worker in state.spares():
-        state.stand_by(worker)
+    state.warm_up_spares()
 
 
 def announce(state: JobState, reason: str) -> None:
@@ -68,7 +67,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
     return Announce(
         generation=state.newest,
         reason=reason,
-        peers=state.peer_directory.peers(state.nodes),
+        peers=state.peer_directory.peers(),
         keepers=placement.backup_nodes(state),
         ahead=state.moves.pending,
     )

@@ -46,7 +46,7 @@ def before_init(state: JobState) -> bool:
         return False
     if not launch.init_called:
         checked = bool(state.spare_tests or members.failed_checks)
-        launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.spares())
+        launch.init_called = checked or any(one.readiness != BEFORE_INIT for one in members.idle())
     return not launch.init_called
 
 

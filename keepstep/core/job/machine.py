@@ -112,7 +112,7 @@ from keepstep.core.scheduling.spare_checks import (
 )
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState, PendingExit
-from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.membership import WorkerStage
 from keepstep.exit_codes import EXIT_USAGE
 
 __all__ = ["JobConfig", "JobMachine"]
@@ -125,7 +125,6 @@ class JobMachine:
 
     def __init__(self, config: JobConfig) -> None:
         self.state = JobState(config=config)
-        self._warming_spares: list[Worker] = []
         self.state.members.ranks_per_node = config.ranks_per_node
 
     @classmethod
@@ -317,11 +316,7 @@ class JobMachine:
         """Tell spares to warm up, unless a rank is vacant and they are about to be assigned to it."""
         state = self.state
         if state.over is None and not state.restarting and not state.finishing and state.waiting is None:
-            spares = state.spares()
-            if spares is not self._warming_spares:  # cached until a worker's standing changes
-                self._warming_spares = spares
-                for worker in spares:
-                    state.stand_by(worker)
+            state.warm_up_spares()
 
     def _worker_exited(self, event: WorkerExited, now_s: float) -> None:
         state = self.state

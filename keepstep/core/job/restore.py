@@ -54,12 +54,11 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 # The end was persisted, but may not have been executed.
                 state.over = EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"]))
                 state.actions.append(state.over)
-    newest = state.newest
     state.shards = state.replicas.shards()
     state.absent = {worker.node for worker in state.members.workers.values()}
     for worker in state.members.workers.values():
         worker.stage = WorkerStage.STARTING
-        if newest is not None and any(worker.number in g.members for g in state.generations):
+        if worker.number in state.all_members:
             worker.stage = WorkerStage.RUNNING
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
@@ -107,10 +106,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             state.nodes[name] = node = NodeState(name=name, labels=labels, peer=str(body["peer"]))
             node.since_s = UNDATED
             state.link(node, Link.DISCONNECTED)  # until it joins again
-            if (place := node.place) is not None:
-                state.members.ordinals[name] = place
-            if node.for_spares:
-                state.members.spare_nodes.add(name)
+            state.members.apply_labels(node)
         case "restart":
             state.restarting, state.setup_over = True, False
         case "drain":
@@ -146,7 +142,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             state.finishing, state.final_step = True, int(body["step"])
             state.cut_short = {int(rank): int(worker) for rank, worker in body.get("cut_short", {}).items()}
         case "spare_check":
-            state.members.failed_checks[(str(body["node"]), int(body["slot"]))] += 1
+            state.members.count_failed_check(str(body["node"]), int(body["slot"]))
         case "borrow":
             state.preemptions.restore(body)
         case "spare_memory" | "spare_rehearsal":

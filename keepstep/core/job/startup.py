@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 
 from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.first_start import (
@@ -121,8 +122,8 @@ def _spares_at_start(state: JobState) -> int:
 
 def _describe_quarantined(state: JobState) -> str:
     """Describe the quarantined slots, to explain why the job has not started."""
-    lost = sorted(state.members.quarantined)
-    named = ", ".join(f"slot {slot} of {node}" for node, slot in lost[:MAX_LISTED_SLOTS])
+    lost = state.members.quarantined
+    named = ", ".join(f"slot {slot} of {node}" for node, slot in islice(lost, MAX_LISTED_SLOTS))
     more = f" and {len(lost) - MAX_LISTED_SLOTS} more" if len(lost) > MAX_LISTED_SLOTS else ""
     return f" (quarantined after failed checks: {named}{more})" if lost else ""
 

@@ -265,7 +265,9 @@ def _acquire_workers(
     reuse_quarantined_slots(state, wanted, f"for {ranks}")
     restarts, limit = state.restarts, state.config.max_restarts
     renew_budget(state, now_s)
-    free = sorted(state.free_slots(), key=state.fill.by_slot.__contains__)  # avoid evictions
+    free = state.free_slots()
+    if state.fill.by_slot:
+        free = sorted(free, key=state.fill.by_slot.__contains__)  # avoid evictions
     for node, slot in free[: max(0, wanted)]:
         if not may_start_worker(state):
             break

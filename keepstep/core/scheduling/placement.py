@@ -6,9 +6,10 @@ innermost.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Collection, Sequence
-from itertools import chain
+from bisect import bisect_left
+from collections import Counter, deque
+from collections.abc import Callable, Sequence, Set
+from itertools import chain, filterfalse
 
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
@@ -24,10 +25,15 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
     A rank's own migration target is preferred, and spares on slow links come last. Otherwise prefer hot to
     warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
     """
-    left = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else list(spares)
+    usable = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else spares
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
     chosen = []
     claimed = state.moves.targets()
+    # Spares that differ only in age are compared once, through the oldest.
+    alike: dict[tuple[str, bool, int | None], deque[tuple[int, Worker]]] = {}
+    for age, spare in enumerate(usable):
+        traits = (spare.node, spare.readiness == "hot", claimed.get(spare.number))
+        alike.setdefault(traits, deque()).append((age, spare))
     for rank in vacant:
         victim = victims.get(rank)
         previous_node = [node] if (node := victim.node if victim else state.node_of_rank(rank)) else []
@@ -35,20 +41,24 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
         replica_ranks = state.replicas_of(rank)
         few = replica_ranks if len(replica_ranks) <= MAX_REPLICAS_CONSIDERED else []
         near = [node for replica in few if (node := state.node_of_rank(replica))]
-        best = min(
-            left,
-            key=lambda spare: (
-                claimed.get(spare.number) != rank,  # already built for this rank
-                spare.number in claimed,
-                spare.node in state.links.slow,
-                spare.readiness != "hot",
-                _nearness(state, spare.node, dead),
-                _nearness(state, spare.node, near),
-                _nearness(state, spare.node, previous_node),
-            ),
+        _, best = min(
+            (
+                (
+                    claim != rank,  # already built for this rank
+                    claim is not None,
+                    name in state.links.slow,
+                    not hot,
+                    _nearness(state, name, dead),
+                    _nearness(state, name, near),
+                    _nearness(state, name, previous_node),
+                    left[0][0],
+                ),
+                left,
+            )
+            for (name, hot, claim), left in alike.items()
+            if left
         )
-        left.remove(best)
-        chosen.append(best.number)
+        chosen.append(best.popleft()[1].number)
     return chosen
 
 
@@ -123,9 +133,9 @@ def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
 
     Suspect nodes are used only if there is no other.
     """
-    names, suspected = state.members.by_name(), state.suspected
+    names, suspect = state.members.occupied_nodes, state.suspected.__contains__
     # Iterate lazily, because the first of possibly thousands of nodes usually qualifies.
-    for node in chain((n for n in names if n not in suspected), (n for n in names if n in suspected)):
+    for node in chain(filterfalse(suspect, names()), filter(suspect, names())):
         if any(is_member(worker.number) for worker in state.members.of_node(node)):
             return node
     return ""
@@ -161,26 +171,39 @@ def backup_nodes(state: JobState) -> dict[str, str]:
     """
     names = state.member_nodes()
     # After a controller restart, assume that nodes with ranks are alive and about to rejoin.
-    rejoining = state.peer_directory.peers(state.nodes).keys() & (state.absent & names)
-    available = state.peer_directory.connected(state.nodes) | rejoining
-    if state.backup_nodes.keys() != names or not available.issuperset(state.backup_nodes.values()):
+    rejoining = state.peer_directory.peers().keys() & (state.absent & names)
+    connected = state.peer_directory.connected_peers
+    lost = set(filterfalse(connected.__contains__, state.backup_nodes.values())) - rejoining
+    if state.backup_nodes.keys() != names or lost:
         found = {
             name: backup
             for name, backup in state.backup_nodes.items()
-            if name in names and backup in available
+            if name in names and backup not in lost
         }
         if len(found) < len(names):
-            _assign_backup_nodes(state, sorted(names - found.keys(), key=natural_key), available, found)
+            unassigned = sorted(names - found.keys(), key=natural_key)
+            _assign_backup_nodes(state, unassigned, _backup_candidates(state, rejoining), found)
         state.backup_nodes = found
     return state.backup_nodes
 
 
+def _backup_candidates(state: JobState, rejoining: Set[str]) -> list[str]:
+    """Return the connected and rejoining nodes: first those with spares, then the others, each by name."""
+    connected = state.peer_directory.connected_peers
+    order = sorted(rejoining | set(connected), key=natural_key) if rejoining else list(connected)
+    spare_nodes = {
+        spare.node for spare in state.spares() if spare.node in connected or spare.node in rejoining
+    }
+    for name in spare_nodes:
+        del order[bisect_left(order, natural_key(name), key=natural_key)]
+    order[:0] = sorted(spare_nodes, key=natural_key)
+    return order
+
+
 def _assign_backup_nodes(
-    state: JobState, names: Sequence[str], available: Collection[str], found: dict[str, str]
+    state: JobState, names: Sequence[str], order: Sequence[str], found: dict[str, str]
 ) -> None:
     levels = state.config.domains
-    spare_nodes = {spare.node for spare in state.spares()}
-    order = sorted(sorted(available, key=natural_key), key=lambda name: name not in spare_nodes)
     load = Counter(found.values())
     # Nodes with adjacent names tend to share a rack, so start the search halfway around.
     for at, name in enumerate(names, start=len(order) // 2):

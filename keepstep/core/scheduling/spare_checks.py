@@ -186,10 +186,8 @@ def _failed(state: JobState, worker: Worker, found: str, now_s: float) -> None:
         f"spare worker {worker.number} ({where}) failed its self-test and will not be used: {found}",
         "warning",
     )
-    place = (worker.node, worker.slot)
-    state.members.failed_checks[place] += 1
-    if state.members.failed_checks[place] >= FAILURES_UNTIL_QUARANTINE:
-        state.members.quarantined.add(place)
+    if state.members.count_failed_check(worker.node, worker.slot) >= FAILURES_UNTIL_QUARANTINE:
+        state.members.quarantined.add((worker.node, worker.slot))
         state.persist("note", {"about": "quarantine", **body})
         state.log(
             f"{where} is quarantined after {FAILURES_UNTIL_QUARANTINE} failed self-tests: no more "

@@ -6,7 +6,7 @@ Events are applied in `keepstep.core.job` and decisions are made in `keepstep.co
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Literal
@@ -229,9 +229,7 @@ class JobState:
             return []
         key = (self.members.version, self.newest.number)
         if self._gone[0] != key:
-            inactive = [
-                worker.number for worker in self.members.inactive() if worker.number in self.member_ranks
-            ]
+            inactive = self.members.inactive_among(self.member_ranks.keys())
             self._gone = (key, sorted(inactive, key=self.member_ranks.__getitem__))
         return self._gone[1]
 
@@ -240,22 +238,27 @@ class JobState:
 
     def spares(self) -> list[Worker]:
         """Return the idle workers that can take a rank, best first. Former members are excluded."""
-        avoided = self.suspected | self.moves.draining.keys()
-        key = (self.members.version, len(self.generations), frozenset(avoided), self.fill.version)
+        avoided = frozenset(self.suspected | self.moves.draining.keys())
+        key = (self.members.version, len(self.generations), avoided, self.fill.version)
         if self._spares[0] != key:
-            idle = self.members.spares(self.all_members)
-            occupied = self.fill.by_slot
-            self._spares = (
-                key,
-                [s for s in idle if s.node not in avoided and (s.node, s.slot) not in occupied],
-            )
+            self._spares = (key, self._spares_among(self.members.idle()))
         return self._spares[1]
 
     def backfill_blocked_spares(self) -> list[Worker]:
         """Return the idle workers that would be available if a backfill job were not using their slots."""
+        return self._spares_among(self.members.idle(), blocked=True) if self.fill.by_slot else []
+
+    def _spares_among(self, idle: Iterable[Worker], *, blocked: bool = False) -> list[Worker]:
+        """Select the spares whose slots a backfill job does or does not use: hot before warm, then oldest first."""
         occupied, avoided = self.fill.by_slot, self.suspected | self.moves.draining.keys()
-        idle = self.members.spares(self.all_members) if occupied else []
-        return [s for s in idle if (s.node, s.slot) in occupied and s.node not in avoided]
+        found = [
+            one
+            for one in idle
+            if one.number not in self.all_members
+            and one.node not in avoided
+            and ((one.node, one.slot) in occupied) == blocked
+        ]
+        return sorted(found, key=lambda worker: (worker.readiness != "hot", worker.number))
 
     def reserves(self) -> list[Worker]:
         """Return the idle workers that can take a rank now or after a backfill job is evicted."""
@@ -373,11 +376,17 @@ class JobState:
             self.members.workers[number].released = True
         self.actions.append(Release(workers=workers, abort=abort))
 
+    def warm_up_spares(self) -> None:
+        """Tell the spares to warm up that have not been told yet."""
+        if not self.spares_stay_warm and (idle := self.members.not_warming()):
+            for worker in self._spares_among(idle):
+                self.stand_by(worker)
+
     def stand_by(self, worker: Worker) -> None:
         """Tell an idle spare to warm up, as a rank other than 0 if there is one."""
         if worker.warm_up_requested or self.spares_stay_warm:
             return
-        worker.warm_up_requested = True
+        self.members.set_warm_up_requested(worker, True)
         others = max(1, self.config.world_size - 1)
         rank = 0 if self.config.world_size == 1 else 1 + worker.number % others
         self.actions.append(StandBy(worker=worker.number, rehearse_rank=rank))

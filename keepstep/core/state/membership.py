@@ -1,19 +1,22 @@
 """Slots, and the workers that occupy them.
 
 Ranks are assigned by generations, not here. A job can have tens of thousands of workers and is queried many
-times per event, so workers are indexed by status and results are cached until a status changes.
+times per event, so workers are indexed by status and results are cached until a status changes. Exited
+workers, lost nodes and broken slots accumulate for as long as the job runs, so recovery must not scan them.
 """
 
 from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Collection, Iterable, Iterator, KeysView, Set
 from dataclasses import dataclass, field
 from itertools import chain
 
 from keepstep.core.state.launch import LaunchState
-from keepstep.core.state.nodes import natural_key
+from keepstep.core.state.nodes import NodeState, natural_key
+from keepstep.core.state.ordered import Ordered
+from keepstep.core.state.quarantine import Place, Quarantine
 
 
 class WorkerStage(enum.StrEnum):
@@ -95,14 +98,13 @@ class Worker:
 class Membership:
     """All slots and workers of one job. Worker numbers increase and are never reused.
 
-    `version` changes with any worker's `stage`, and `alive_version` when a worker starts or exits.
+    `version` changes with any worker's `stage`.
     """
 
     slots: dict[str, int] = field(default_factory=dict)
     workers: dict[int, Worker] = field(default_factory=dict)
     next_number: int = 0
     version: int = 0
-    alive_version: int = 0
     spare_nodes: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
     ordinals: dict[str, int] = field(default_factory=dict)  # node ranks set by the user
     ranks_per_node: int = 0  # slots from this index on are also used last; 0: no limit
@@ -111,25 +113,48 @@ class Membership:
     )
     _of_node: dict[str, dict[int, Worker]] = field(default_factory=dict)  # live workers only
     _taken: dict[str, Counter[int]] = field(default_factory=dict)  # node -> slot -> live workers on it
-    _shrunk: set[str] = field(default_factory=set)  # nodes that came back with fewer slots
-    _offers: int = 0
-    _free: tuple[object, list[tuple[str, int]]] = (None, [])
-    _names: tuple[object, list[str]] = (None, [])
-    failed_checks: Counter[tuple[str, int]] = field(default_factory=Counter)  # node, slot
-    quarantined: set[tuple[str, int]] = field(default_factory=set)
+    _not_warming: dict[int, Worker] = field(default_factory=dict)  # idle, and not yet told to warm up
+    _occupied: Ordered[str] = field(default_factory=Ordered)  # nodes with live workers
+    _free: Ordered[Place] = field(default_factory=Ordered)
+    _stale: set[str] = field(default_factory=set)  # nodes whose entries in `_free` may be out of date
+    _indexed_ordinal: int = 0  # the `_default_ordinal` by which `_free` is ordered
+    failed_checks: Counter[Place] = field(default_factory=Counter)  # changed by `count_failed_check`
+    quarantined: Quarantine = field(init=False)
     launch: LaunchState = field(default_factory=LaunchState)
+
+    def __post_init__(self) -> None:
+        self.quarantined = Quarantine(self._invalidate)
 
     def offer(self, node: str, slots: int) -> None:
         """Register a node's slots."""
-        if slots < self.slots.get(node, 0):
-            self._shrunk.add(node)
+        self._drop_slots(node, keep=slots)
         self.slots[node] = slots
-        self._offers += 1
+        self._invalidate(node)
 
     def withdraw(self, node: str) -> None:
         """Remove a node's slots."""
+        self._drop_slots(node, keep=0)
         self.slots.pop(node, None)
-        self._offers += 1
+
+    def _drop_slots(self, node: str, keep: int) -> None:
+        for slot in range(keep, self.slots.get(node, 0)):
+            self._free.discard((node, slot))
+
+    def apply_labels(self, node: NodeState) -> None:
+        """Record a node's rank and whether it is spare-only."""
+        if (place := node.place) is not None:
+            self.ordinals[node.name] = place
+        (self.spare_nodes.add if node.for_spares else self.spare_nodes.discard)(node.name)
+        self._invalidate(node.name)
+
+    def count_failed_check(self, node: str, slot: int) -> int:
+        """Count a failed self-test on a slot, and return how many it has had."""
+        self.failed_checks[node, slot] += 1
+        self._invalidate(node)
+        return self.failed_checks[node, slot]
+
+    def _invalidate(self, node: str) -> None:
+        self._stale.add(node)
 
     def start(self, node: str, slot: int) -> Worker:
         """Register a new worker on a free slot."""
@@ -142,6 +167,7 @@ class Membership:
         self.next_number = max(self.next_number, worker.number + 1)
         self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
+        self._index_warm_up(worker)
         self._settle(worker)
         worker.join(self)
 
@@ -150,12 +176,22 @@ class Membership:
         self._by_stage[before].pop(worker.number, None)
         self._by_stage[worker.stage][worker.number] = worker
         self.version += 1
+        self._index_warm_up(worker)
         if WorkerStage.EXITED in (before, worker.stage):
             self._settle(worker)
 
+    def set_warm_up_requested(self, worker: Worker, requested: bool) -> None:
+        worker.warm_up_requested = requested
+        self._index_warm_up(worker)
+
+    def _index_warm_up(self, worker: Worker) -> None:
+        if worker.stage is WorkerStage.IDLE and not worker.warm_up_requested:
+            self._not_warming[worker.number] = worker
+        else:
+            self._not_warming.pop(worker.number, None)
+
     def _settle(self, worker: Worker) -> None:
         """Update the per-node indexes after a worker has started or exited."""
-        self.alive_version += 1
         here = self._of_node.setdefault(worker.node, {})
         if worker.alive == (worker.number in here):
             return
@@ -168,40 +204,45 @@ class Membership:
             taken[worker.slot] -= worker.slot >= 0
         if not taken[worker.slot]:
             del taken[worker.slot]
+        if here:
+            self._occupied.put(worker.node, natural_key(worker.node))
+        else:
+            self._occupied.discard(worker.node)
+        self._invalidate(worker.node)
 
-    def free_slots(self) -> list[tuple[str, int]]:
+    def free_slots(self) -> list[Place]:
         """Return the unoccupied slots that are not quarantined, in node order.
 
         Slots reserved for spares come last. Within each group, slots with failed self-tests come last.
         """
-        failed = self.failed_checks
-        lost = frozenset(self.quarantined)
-        key = (self.alive_version, self._offers, len(self.spare_nodes), sum(failed.values()), lost)
-        if self._free[0] != key:
-            empty: Counter[int] = Counter()
-            taken = {node: self._taken.get(node, empty) for node in self.slots}
-            with_room = [n for n, slots in self.slots.items() if len(taken[n]) < slots or n in self._shrunk]
-            free = [
-                (node, slot)
-                for node in sorted(with_room, key=self._node_key)
-                for slot in range(self.slots[node])
-                if slot not in taken[node] and (node, slot) not in lost
-            ]
-            self._free = (key, sorted(free, key=lambda at: (self.for_spares(*at), failed[at])))
-        return self._free[1]
+        if self._indexed_ordinal != self._default_ordinal:
+            self._indexed_ordinal = self._default_ordinal
+            self._stale |= self.slots.keys() - self.ordinals.keys()
+        while self._stale:
+            self._index_free_slots(self._stale.pop())
+        return self._free.snapshot()
 
-    def by_name(self) -> list[str]:
-        """Return the nodes in natural order (node2 before node10)."""
-        if self._names[0] != self._offers:
-            self._names = (self._offers, sorted(self.slots, key=natural_key))
-        return self._names[1]
+    def _index_free_slots(self, node: str) -> None:
+        taken, node_key = self._taken.get(node, ()), self._node_key(node)
+        for slot in range(self.slots.get(node, 0)):
+            place = (node, slot)
+            if slot in taken or place in self.quarantined:
+                self._free.discard(place)
+            else:
+                self._free.put(place, (self.for_spares(*place), self.failed_checks[place], node_key, slot))
 
-    def node_order(self) -> list[str]:
-        """Return the nodes in rank assignment order: by node rank, then name, with spare-only nodes last."""
-        return sorted(self.slots, key=self._node_key)
+    def occupied_nodes(self) -> Iterator[str]:
+        """Return the nodes that offer slots and have live workers, in natural order (node2 before node10)."""
+        return filter(self.slots.__contains__, self._occupied)
+
+    @property
+    def _default_ordinal(self) -> int:
+        """The rank of nodes that were given none. It only matters if others were."""
+        return len(self.slots) if self.ordinals else 0
 
     def _node_key(self, node: str) -> tuple[object, ...]:
-        return (node in self.spare_nodes, self.ordinals.get(node, len(self.slots)), natural_key(node))
+        """Order nodes for rank assignment: by node rank, then name, with spare-only nodes last."""
+        return (node in self.spare_nodes, self.ordinals.get(node, self._default_ordinal), natural_key(node))
 
     def for_spares(self, node: str, slot: int) -> bool:
         return node in self.spare_nodes or 0 < self.ranks_per_node <= slot
@@ -216,6 +257,12 @@ class Membership:
     def inactive(self) -> list[Worker]:
         """Return the workers that have exited or are being shut down."""
         return self._in_stages((WorkerStage.ENDING, WorkerStage.EXITED))
+
+    def inactive_among(self, numbers: KeysView[int]) -> set[int]:
+        """Return those of `numbers` that have exited or are being shut down."""
+        # The intersection of two key views iterates over the smaller one.
+        ending, exited = self._by_stage[WorkerStage.ENDING], self._by_stage[WorkerStage.EXITED]
+        return (ending.keys() & numbers) | (exited.keys() & numbers)
 
     def active_count(self) -> int:
         return sum(len(self._by_stage[stage]) for stage in _ACTIVE)
@@ -245,18 +292,20 @@ class Membership:
     def idle_count(self) -> int:
         return len(self._by_stage[WorkerStage.IDLE])
 
-    def spares(self, fenced: Collection[int] = ()) -> list[Worker]:
-        """Return the idle workers that can take a rank: hot before warm, then oldest first."""
-        idle = [w for w in self._by_stage[WorkerStage.IDLE].values() if w.number not in fenced]
-        return sorted(idle, key=lambda worker: (worker.readiness != "hot", worker.number))
+    def idle(self) -> Collection[Worker]:
+        return self._by_stage[WorkerStage.IDLE].values()
+
+    def not_warming(self) -> Collection[Worker]:
+        """Return the idle workers that have not been told to warm up."""
+        return self._not_warming.values()
 
     def in_slot_order(self, workers: Iterable[Worker]) -> list[Worker]:
-        nodes = {node: index for index, node in enumerate(self.node_order())}
+        """Sort workers for rank assignment. In each group, those on nodes that offer no slots come last."""
         return sorted(
             workers,
             key=lambda worker: (
                 self.for_spares(worker.node, worker.slot),
-                nodes.get(worker.node, len(nodes)),
+                (0, self._node_key(worker.node)) if worker.node in self.slots else (1,),
                 worker.slot,
             ),
         )

@@ -11,6 +11,8 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
+from keepstep.core.state.ordered import Ordered
+
 NODE_RANK_LABEL = "node_rank"
 UNDATED = -1.0
 SPARE_LABEL = ("keepstep", "spare")  # a node that offers its slots for spares only
@@ -96,10 +98,9 @@ def shared_levels(one: tuple[str, ...], other: tuple[str, ...]) -> int:
 
 @functools.lru_cache(maxsize=1 << 16)
 def natural_key(name: str) -> tuple[tuple[int, int | str], ...]:
-    """Return a sort key that orders node10 after node9."""
-    return tuple(
-        (0, int(part)) if part.isdecimal() else (1, part) for part in re.split(r"(\d+)", name) if part
-    )
+    """Return a sort key that orders node10 after node9. Different names have different keys."""
+    parts = [(0, int(part)) if part.isdecimal() else (1, part) for part in re.split(r"(\d+)", name) if part]
+    return (*parts, (-1, name))
 
 
 @dataclass(slots=True, kw_only=True)
@@ -119,40 +120,39 @@ class PartitionCheck:
 
 @dataclass(slots=True)
 class PeerDirectory:
-    """A cache of agent addresses and connected nodes. Call `changed` after setting a node's link.
+    """Agent addresses and connected nodes, updated one node at a time. Call `changed` after setting a link.
 
-    `connected_nodes` holds the connected nodes by name. It is updated incrementally, because thousands may change at
-    once.
+    Attributes:
+        connected_nodes: The connected nodes by name.
+        connected_peers: Those of them that have a peer address, in natural order.
+        partition_checks: The checks in progress, by probed node.
     """
 
     connected_nodes: dict[str, NodeState] = field(default_factory=dict)
-    partition_checks: dict[str, PartitionCheck] = field(default_factory=dict)  # by probed node
-    _current: bool = False
+    connected_peers: Ordered[str] = field(default_factory=Ordered)
+    partition_checks: dict[str, PartitionCheck] = field(default_factory=dict)
     _peers: dict[str, str] = field(default_factory=dict)
-    _connected: frozenset[str] = frozenset()
+    _snapshot: dict[str, str] | None = None
 
     def changed(self, node: NodeState) -> None:
         """Record that a node is new or its connection state has changed."""
-        self._current = False
-        if node.link is Link.CONNECTED:
+        connected = node.link is Link.CONNECTED
+        if connected:
             self.connected_nodes[node.name] = node
         else:
             self.connected_nodes.pop(node.name, None)
+        if connected and node.peer:
+            self.connected_peers.put(node.name, natural_key(node.name))
+        else:
+            self.connected_peers.discard(node.name)
+        if node.peer and node.link is not Link.LOST:
+            self._peers[node.name] = node.peer
+        else:
+            self._peers.pop(node.name, None)
+        self._snapshot = None
 
-    def peers(self, nodes: Mapping[str, NodeState]) -> dict[str, str]:
-        """Return the peer address of every node that is not lost."""
-        self._refresh_cache(nodes)
-        return self._peers
-
-    def connected(self, nodes: Mapping[str, NodeState]) -> frozenset[str]:
-        """Return the nodes whose agents are connected and have a peer address."""
-        self._refresh_cache(nodes)
-        return self._connected
-
-    def _refresh_cache(self, nodes: Mapping[str, NodeState]) -> None:
-        if self._current:
-            return
-        reachable_nodes = [node for node in nodes.values() if node.peer and node.link is not Link.LOST]
-        self._peers = {node.name: node.peer for node in reachable_nodes}
-        self._connected = frozenset(node.name for node in reachable_nodes if node.link is Link.CONNECTED)
-        self._current = True
+    def peers(self) -> dict[str, str]:
+        """Return the peer address of every node that is not lost. Later changes leave the result alone."""
+        if self._snapshot is None:
+            self._snapshot = self._peers.copy()
+        return self._snapshot

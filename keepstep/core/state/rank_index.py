@@ -26,7 +26,9 @@ class RankIndex:
         for rank in changed_ranks(self._ranks, ranks):
             worker = workers.get(ranks[rank])
             self._rank_index[self._nodes[rank]] -= 1
+            if not self._rank_index[self._nodes[rank]]:
+                del self._rank_index[self._nodes[rank]]
             self._nodes[rank] = "" if worker is None else worker.node
             self._rank_index[self._nodes[rank]] += 1
         self._ranks = ranks
-        return {node for node, rank_workers in self._rank_index.items() if rank_workers and node}
+        return self._rank_index.keys() - {""}
