@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 
 Callback = Callable[[], None]
 
@@ -19,6 +20,24 @@ class EventQueue:
     def at(self, time_s: float, callback: Callback) -> None:
         self._entries += 1
         heapq.heappush(self._queue, (max(time_s, self.now_s), self._entries, callback))
+
+    def at_each(self, schedule: Iterable[tuple[float, Callback]]) -> None:
+        """Like calling `at` for each time and callback, but take each only when the one before it runs.
+
+        The times must not decrease.
+        """
+        self._entries += 1
+        entry, pending = self._entries, iter(schedule)
+
+        def queue_next() -> None:
+            if (due := next(pending, None)) is not None:
+                heapq.heappush(self._queue, (max(due[0], self.now_s), entry, partial(run, due[1])))
+
+        def run(callback: Callback) -> None:
+            queue_next()
+            callback()
+
+        queue_next()
 
     def after(self, delay_s: float, callback: Callback) -> None:
         self.at(self.now_s + delay_s, callback)

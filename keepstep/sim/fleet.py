@@ -11,7 +11,7 @@ from __future__ import annotations
 import resource
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 
@@ -41,6 +41,8 @@ from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.rates import CAUSES, DAY_S, FAILURES_PER_RANK_DAY
 
 SETTLE_S = 60.0
+# The controller wakes up to log that it is still waiting, which must not make a long startup slow to simulate.
+WAIT_LOG_INTERVAL_S, MAX_WAIT_LOGS = 30.0, 100
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,6 +107,7 @@ class FleetSimulation:
                 start_failure_limit=1_000,
                 same_failure_limit=same_failure_limit,
                 spare_check_s=0.0,
+                wait_log_interval_s=max(WAIT_LOG_INTERVAL_S, month.start_s / MAX_WAIT_LOGS),
             )
         )
         shards = tuple(f"shard {rank % max(1, month.ranks // month.replicas)}" for rank in range(month.ranks))
@@ -274,20 +277,29 @@ class FleetSimulation:
         if not generation.fresh and not self._vote(generation):
             return
         self._step += 1 if not generation.fresh else self._machine.config.setup_steps
-        for node, workers in list(self._live_workers.items()):
-            members = [worker for worker in workers if worker in self._places(generation)]
-            if members and generation.fresh:
+        for node, members in self._reporters(generation):
+            if generation.fresh:
                 steps = dict.fromkeys(members, self._step)
                 self._dispatch(
                     NodeProgressed(node=node, generation=number, published=self._step, steps=steps)
                 )
-            elif members:
-                resumed = [Resumed(worker=worker, generation=number, step=self._step) for worker in members]
-                self._dispatch(merge_events(node, resumed))
+            else:
+                self._report_resumed(node, members, generation)
         self._trained_s = self._event_queue.now_s
         if self._stopped_s is not None and not generation.fresh:
             self._stalled_s += self._event_queue.now_s - self._stopped_s
         self._stopped_s = None
+
+    def _reporters(self, generation: Generation) -> Iterator[tuple[str, list[int]]]:
+        """Yield each node that reports for live members of the generation, with those members."""
+        places = self._places(generation)
+        for node, workers in list(self._live_workers.items()):
+            if members := [worker for worker in workers if worker in places]:
+                yield node, members
+
+    def _report_resumed(self, node: str, members: Sequence[int], generation: Generation) -> None:
+        resumed = [Resumed(worker=one, generation=generation.number, step=self._step) for one in members]
+        self._dispatch(merge_events(node, resumed))
 
     def _places(self, generation: Generation) -> dict[int, int]:
         if self._generation_places[0] != generation.number:
@@ -317,22 +329,21 @@ class FleetSimulation:
         found = compute_plan(votes)
         if found.target != self._step:
             return self._no_copy_left(generation, found)
-        for node, workers in self._live_workers.items():
+        for node, members in self._reporters(generation):
             by_course: dict[Course, list[Event]] = {}
-            for worker in workers:
-                if worker in places:
-                    course = found.courses[worker]
-                    by_course.setdefault(course, []).append(
-                        RecoveryPlanned(
-                            worker=worker,
-                            generation=number,
-                            target=found.target,
-                            course=course.value,
-                            reason=found.reason,
-                            connect_s=0.5,
-                            vote_s=0.1,
-                        )
+            for worker in members:
+                course = found.courses[worker]
+                by_course.setdefault(course, []).append(
+                    RecoveryPlanned(
+                        worker=worker,
+                        generation=number,
+                        target=found.target,
+                        course=course.value,
+                        reason=found.reason,
+                        connect_s=0.5,
+                        vote_s=0.1,
                     )
+                )
             for course, plans in by_course.items():
                 self._dispatch(merge_events(node, plans))
                 if course is Course.RECEIVE:

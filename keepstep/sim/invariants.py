@@ -57,8 +57,7 @@ class Invariants:
             raise Violation(f"two different generations have the number {number}")
         older = self.maps.get(number - 1)
         if older is not None:
-            gone = self.ever - set(older.members)
-            back = gone & set(generation.members)
+            back = (set(generation.members) - set(older.members)) & self.ever
             if back:
                 raise Violation(f"fenced workers {sorted(back)} rejoined in generation {number}")
         if len(set(generation.members)) != len(generation.members):

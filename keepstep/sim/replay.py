@@ -7,7 +7,8 @@ downtime count as unresolved.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -17,8 +18,7 @@ from keepstep.core.accounting.guarantee import Failure as Counted
 from keepstep.core.accounting.guarantee import Tally
 from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.core.actions import Action, Persist
-from keepstep.core.events import FingerprintTaken, RecoveryPlanned, Resumed
-from keepstep.core.job.batching import merge_events
+from keepstep.core.events import FingerprintTaken, RecoveryPlanned
 from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.sim.fleet import SETTLE_S, FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
@@ -104,24 +104,23 @@ def replay(
 
     Args:
         month: The job's size and timings.
-        failures: The trace, sorted by time.
+        failures: The trace.
         log_line: Receives each line of the controller's log.
         advance: Called once per failure, when the replay reaches it.
     """
     found: list[Resolved] = []
     histories: list[JobHistory] = []
-    left, now_s = list(failures), 0.0
+    trace, now_s = sorted(failures, key=lambda failure: failure.time_h), 0.0
     repairs: list[tuple[float, int]] = []
-    while left:
-        job = _Job(replace(month, seed=month.seed + len(found)), left, now_s, repairs, log_line)
-        job.play(advance)
+    while len(found) < len(trace):
+        job = _Job(replace(month, seed=month.seed + len(found)), now_s, repairs, log_line)
+        job.play(map(trace.__getitem__, range(len(found), len(trace))), len(trace) - len(found), advance)
         found += job.found
         histories.append(read_history(job.ledger, job.ledger[-1][1]))
-        left = left[job.injected :]
         repairs = sorted(job.repairs)
         now_s = _starts_again_s(month, job.ended_s + month.start_s, repairs)
-        while job.ended and left and left[0].time_h * HOUR_S < now_s:
-            found.append(Resolved(failure=left.pop(0), how="down", kept=False, stalled_s=0.0, reason=job.why))
+        while len(found) < len(trace) and (failure := trace[len(found)]).time_h * HOUR_S < now_s:
+            found.append(Resolved(failure=failure, how="down", kept=False, stalled_s=0.0, reason=job.why))
             advance()
     order = {id(failure): place for place, failure in enumerate(failures)}
     counted = [
@@ -151,7 +150,6 @@ class _Job(FleetSimulation):
     def __init__(
         self,
         month: FleetConfig,
-        failures: Sequence[Failure],
         began_s: float,
         repairs: Sequence[tuple[float, int]],
         log_line: Callable[[str], None],
@@ -160,11 +158,10 @@ class _Job(FleetSimulation):
         self.found: list[Resolved] = []
         self.ledger: list[Line] = []
         self.repairs = [(due_s, slots) for due_s, slots in repairs if due_s > began_s]
-        self.injected = 0
-        self._trace = failures
+        self._injected = 0
         self._began_s = began_s  # in trace time
         self._offset_s = 0.0  # this job's clock at the end of setup
-        self._waiting: list[tuple[float, Failure]] = []  # failures without an incident yet
+        self._waiting: deque[tuple[float, Failure]] = deque()  # failures without an incident yet
         self._of_incident: dict[int, list[Failure]] = {}
         self._buggy_rank: int | None = None
         self._now: Failure | None = None
@@ -181,27 +178,28 @@ class _Job(FleetSimulation):
     def ended_s(self) -> float:
         return self._trace_s()
 
-    def play(self, advance: Callable[[], object]) -> None:
-        slots = self.month.ranks + self.month.spares - sum(count for _, count in self.repairs)
+    def play(self, failures: Iterable[Failure], count: int, advance: Callable[[], object]) -> None:
+        """Run the job through `count` failures, or until it ends. Each failure that it reaches is in `found`."""
+        slots = self.month.ranks + self.month.spares - sum(missing for _, missing in self.repairs)
         while slots > 0:
             self._join(min(slots, self.month.slots))
             slots -= self.month.slots
         while not self._machine.state.setup_over:
             self._next("the job does not start")
         self._offset_s = self._event_queue.now_s
-        for due_s, count in self.repairs:
-            self._event_queue.at(self._offset_s + due_s - self._began_s, partial(self._join, count))
-        for failure in self._trace:
-            self._event_queue.at(
+        for due_s, repaired in self.repairs:
+            self._event_queue.at(self._offset_s + due_s - self._began_s, partial(self._join, repaired))
+        self._event_queue.at_each(
+            (
                 self._offset_s + failure.time_h * HOUR_S - self._began_s,
                 partial(self._inject_failure, failure, advance),
             )
-        while not self.ended and (
-            self.injected < len(self._trace) or self._machine.state.incident or self._fresh()
-        ):
+            for failure in failures
+        )
+        while not self.ended and (self._injected < count or self._machine.state.incident or self._fresh()):
             self._next("training did not resume")
-        for failures in self._of_incident.values():  # still open when the job ended
-            self._record(failures, "unresolved", self.why)
+        for covered in self._of_incident.values():  # still open when the job ended
+            self._record(covered, "unresolved", self.why)
         self._record(
             [failure for _, failure in self._waiting], "unresolved" if self.ended else "nothing", self.why
         )
@@ -220,16 +218,13 @@ class _Job(FleetSimulation):
     # ---- failures ---------------------------------------------------------------------------------
 
     def _inject_failure(self, failure: Failure, advance: Callable[[], object]) -> None:
-        if self.ended:
-            return
-        self.injected += 1
+        self._injected += 1
         advance()
         self._advance_steps()
         generation = self._generation
         assert generation is not None
-        past = [item for since_s, item in self._waiting if self._event_queue.now_s > since_s + WITHIN_S]
-        self._waiting = [(since_s, item) for since_s, item in self._waiting if item not in past]
-        self._record(past, "nothing", "")
+        while self._waiting and self._event_queue.now_s > self._waiting[0][0] + WITHIN_S:
+            self._record([self._waiting.popleft()[1]], "nothing", "")
         rank = self._rng.randrange(self.month.ranks) if failure.rank is None else failure.rank
         rank %= self.month.ranks
         incident = self._machine.state.incident
@@ -270,14 +265,17 @@ class _Job(FleetSimulation):
                 self._dispatch(
                     FingerprintTaken(worker=worker, rank=rank, step=self._step, shard=shard, digest="same")
                 )
-            for node, workers in list(self._live_workers.items()):
-                back = [
-                    Resumed(worker=worker, generation=generation.number, step=self._step)
-                    for worker in workers
-                    if worker in self._places(generation)
-                ]
-                if back:
-                    self._dispatch(merge_events(node, back))
+            for node, members in self._reporters(generation):
+                self._report_resumed(node, members, generation)
+
+    def _reporters(self, generation: Generation) -> Iterator[tuple[str, list[int]]]:
+        """Report for all members at once.
+
+        The decisions are the same as with one report per node, but their cost does not grow as broken GPUs are
+        replaced one by one and the job spreads over ever more nodes.
+        """
+        if members := [worker for worker in generation.ranks if worker in self._node_of]:
+            yield "", members
 
     def _no_copy_left(self, generation: Generation, found: RecoveryPlan) -> bool:
         """Report a rollback as the members would. The core then restarts the script from its own checkpoint."""
