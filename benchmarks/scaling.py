@@ -69,10 +69,10 @@ class RecordedJob(FleetSimulation):
         self.entries: list[tuple[float, Persist]] = []
         self._join(self.month.slots)
         self._settle()
-        for number in range(incidents):
+        for _ in range(incidents):
             self._event_queue.after(INCIDENT_INTERVAL_S, self._advance_steps)
             self._settle()
-            self._warn_and_crash(number)
+            self._warn_and_crash()
             self._settle()
         self._dispatch(StopRequested(signal="SIGTERM"))
         self._settle()
@@ -81,10 +81,9 @@ class RecordedJob(FleetSimulation):
         while self._event_queue.run_next():
             pass
 
-    def _warn_and_crash(self, number: int) -> None:
-        for note in range(NOTES_PER_INCIDENT):
-            kind = f"check-{number}-{note}"  # the policy would not repeat an alert
-            self._dispatch(SignalSeen(node="node0", source="report", kind=kind, severity="warn"))
+    def _warn_and_crash(self) -> None:
+        for slot in range(NOTES_PER_INCIDENT):
+            self._dispatch(SignalSeen(node="node0", slot=slot, source="report", kind="fan", severity="warn"))
         assert self._generation is not None
         self._inject("process", "software", self._rng.choice(self._generation.ranks), self._generation)
 
@@ -107,7 +106,7 @@ def prepare_ledger(folder: Path, incidents: int) -> list[str]:
 
 SUBJECTS = (
     Subject(name="simulate", size=FAILURES, prepare=prepare_trace, counted=lambda out: len(out["failures"])),
-    Subject(name="report", size=INCIDENTS, prepare=prepare_ledger, counted=lambda out: len(out["failures"])),
+    Subject(name="report", size=INCIDENTS, prepare=prepare_ledger, counted=lambda out: len(out["incidents"])),
 )
 
 
