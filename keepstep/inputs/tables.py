@@ -195,6 +195,8 @@ def _rows(
     for number, cells in records:
         if not cells or cells == header:  # the header repeats in concatenated files
             continue
+        if delimiter == "|" and not "".join(cells).strip("-:"):  # the rule under a Markdown header
+            continue
         if cells[0].startswith("#") and (
             len(cells) == 1 or (cells[0][1:2].isspace() and len(cells) != len(header))
         ):

@@ -16,6 +16,7 @@ from keepstep.sim.trace_columns import UNIT_NAMES, UNITS_S, Columns, key, unit_o
 from keepstep.sim.trace_options import Record, TraceOptions
 
 MAX_HOURS = 1e10
+MAX_ASSUMED_REPAIR_H = 365 * 24
 
 _AMBIGUOUS = re.compile(r"[1-9]\d{0,2}([.,])\d{3}")
 _DECIMALS = re.compile(r"[\d.,' \u00a0\u202f]{0,40}([.,])\d+(?:[eE][+-]?\d+)?")
@@ -57,6 +58,7 @@ class TimeReader:
         values = [self._number(cell) for _, cell in cells]
         if self._options.time_unit is None and (unix_s := self._numeric_dates_s(cells, values, unit)):
             return self._from_first(unix_s)
+        unit = unit or ("d" if key(self._name) == "day" else None)
         if unit is None:
             if values[0] is None and (_TIME_OF_DAY.match(first) or not _is_duration(first)):
                 raise UsageError(
@@ -77,7 +79,10 @@ class TimeReader:
         if not any(one.repair for one in records) or (ends and unit is None):
             return self._until_ends_h() if ends else [None] * len(records)
         cells = [(one.where, "" if one.repair.lower() in ("-", "none") else one.repair) for one in records]
-        if unit is None and any(self._number(cell) is not None for _, cell in cells):
+        if unit is None and (bare := sorted(value for _, cell in cells if (value := self._number(cell)))):
+            if (median := bare[len(bare) // 2]) > MAX_ASSUMED_REPAIR_H:  # pandas writes milliseconds
+                where, cell = next(one for one in cells if self._number(one[1]) == median)
+                raise UsageError(f"{where}: {name} is {quoted(cell)}, too long for hours: pass --repair-unit")
             self._notes.append(f"Assumed that {quoted(name)} is in hours (--repair-unit).")
         return [self._hours(where, cell, name, unit or "h") if cell else None for where, cell in cells]
 
