@@ -14,6 +14,7 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
+from keepstep.core.policy.health_report import parse_severity
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy, PolicyAction, Rule
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
@@ -208,7 +209,7 @@ def _value(key: str, value: Any) -> Any:
             raise ValueError(f"action must be one of {', '.join(PolicyAction)}, not {quoted(value)}")
         return PolicyAction(word)
     if key == "severity":
-        return value.strip().lower().replace("warning", "warn")
+        return parse_severity(value.strip())
     return value.strip().lower() if key == "quarantine" else value
 
 

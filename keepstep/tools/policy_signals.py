@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.core.events import (
-    SEVERITIES,
     SIGNAL_BOOL_FIELDS,
     SIGNAL_FLOAT_FIELDS,
     SIGNAL_INT_FIELDS,
     SIGNAL_TEXT_FIELDS,
     SignalSeen,
 )
+from keepstep.core.policy.health_report import parse_severity
 from keepstep.errors import UsageError
 from keepstep.inputs import quantities
 from keepstep.inputs.documents import parse_json
@@ -110,7 +110,7 @@ def _value(name: str, value: Any) -> Any:
     if name in SIGNAL_TEXT_FIELDS:
         if not isinstance(value, str):
             raise ValueError(f"{name} must be text in quotes, not {_shown(value)}")
-        return _severity(value) if name == "severity" else value
+        return parse_severity(value.strip()) if name == "severity" else value
     if name in SIGNAL_BOOL_FIELDS:
         if not isinstance(value, bool):
             raise ValueError(f"{name} must be true or false, not {_shown(value)}")
@@ -129,13 +129,6 @@ def _value(name: str, value: Any) -> Any:
     if name == "at_s" and not math.isfinite(value):
         raise ValueError(f"at_s must be a finite number of seconds, not {_shown(value)}")
     return float(value) if name == "at_s" else value
-
-
-def _severity(word: str) -> str:
-    severity = word.strip().lower().replace("warning", "warn")
-    if severity not in SEVERITIES:
-        raise ValueError(f"severity must be one of {', '.join(SEVERITIES)}, not {quoted(word)}")
-    return severity
 
 
 def _shown(value: Any) -> str:

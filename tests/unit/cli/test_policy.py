@@ -169,7 +169,7 @@ def test_replay_prints_decisions_and_reasons(tmp_path: Path, capsys: pytest.Capt
         ('{"at_s": 1, "node": "a", "source": "x", "kind": "y", "slot": 0.5}', "slot must be a whole number"),
         (
             '{"at_s": 1, "node": "a", "source": "x", "kind": "y", "severity": "bad"}',
-            "severity must be one of",
+            "severity must be info, warn, critical",
         ),
     ],
 )
