@@ -82,7 +82,8 @@ Batches are selected by step number, so no system needs sampler state. On averag
 Keepstep runs with its default flags. The other systems have much shorter timeouts than their defaults.
 
 - **Keepstep** runs as `keepstep run --nproc-per-node {RANKS} --spares 1`. In model-aware mode the spare is hot. Transparent mode runs
-  the plain script unchanged, and its spare is warm. After each fault a new spare starts on the cores that the ranks use.
+  the plain script unchanged, and its spare is warm. Its first drill, and the new spare that either mode starts after each
+  fault, share the cores with the ranks.
 - **torchrun** saves a checkpoint every {SAVE_EVERY} steps and polls for dead workers every 0.1 s. Its collectives time out after {TIMEOUT_S:.0f} s
   (default 30 minutes), which ends a hang. It then waits a fixed 30 s for the stopped process, which cannot act on SIGTERM.
 - **torchft** times out after 1 s, because two survivors can wait for each other when the third dies mid-message. Its heartbeat
@@ -94,7 +95,7 @@ Keepstep runs with its default flags. The other systems have much shorter timeou
 
 DESIGN_ADVANTAGES = """\
 - **Other hangs.** Keepstep recognizes a stopped process by its state. A worker that is deadlocked instead is replaced only after
-  the [hang timeout](../reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems' timeouts apply to both.
+  the [hang timeout](../reference/timeouts.md#hang-timeout), 10 minutes by default. The other systems detect both by their timeouts.
 - **Checkpoints** survive the loss of every machine. Keepstep needs one live copy of each shard, so keep saving them. Its runs
   here save none.
 - **torchrun** needs no spare and nothing beyond PyTorch. A Keepstep spare is a device that does not train.
