@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import html
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from keepstep.client.views.incident import span
 from keepstep.core.replicas.formatting import counted
-from keepstep.escaping import for_markdown, for_terminal
+from keepstep.escaping import for_html, for_markdown
 
 RULES = "docs/reference/guarantee.md"
 _STYLE = """
@@ -47,25 +46,21 @@ def _row(cells: Sequence[str]) -> str:
     return "| " + " | ".join(map(for_markdown, cells)) + " |"
 
 
-def _escape(text: str) -> str:
-    return html.escape(for_terminal(text))
-
-
 def as_page(report: Mapping[str, Any]) -> str:
     """Return the report as an HTML page without scripts, images or links."""
-    parts = [f"<h1>{_escape(_title(report))}</h1>", f'<p class="verdict">{_escape(_summary(report))}</p>']
+    parts = [f"<h1>{for_html(_title(report))}</h1>", f'<p class="verdict">{for_html(_summary(report))}</p>']
     for section in _sections(report):
         parts += [
-            f"<h2>{_escape(section.title)}</h2>",
-            *(f"<p>{_escape(sentence)}</p>" for sentence in section.text),
+            f"<h2>{for_html(section.title)}</h2>",
+            *(f"<p>{for_html(sentence)}</p>" for sentence in section.text),
         ]
         if section.rows:
-            head = "".join(f"<th>{_escape(cell)}</th>" for cell in section.head)
-            rows = ("".join(f"<td>{_escape(cell)}</td>" for cell in row) for row in section.rows)
+            head = "".join(f"<th>{for_html(cell)}</th>" for cell in section.head)
+            rows = ("".join(f"<td>{for_html(cell)}</td>" for cell in row) for row in section.rows)
             body = "".join(f"<tr>{row}</tr>" for row in rows)
             parts.append(f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>")
     return (
-        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{_escape(_title(report))}</title>'
+        f'<!doctype html>\n<html lang="en"><head><meta charset="utf-8"><title>{for_html(_title(report))}</title>'
         f"<style>{_STYLE}</style></head><body>{''.join(parts)}</body></html>"
     )
 
@@ -177,8 +172,10 @@ def _rates(total: Mapping[str, Any], unverified: int) -> Section:
         f"step in progress may be retried. The rules are in {RULES}."
     ]
     if total["moved_ahead"]:
-        moved = f"{total['moved_ahead']} of them were migrations after a warning, before anything had failed"
-        text.append(f"{moved}; without these the rate is {percent(total['rate_without_moved_ahead'])}.")
+        moved = f"The resolved failures include {counted(total['moved_ahead'], 'migration')} on a warning of a fault"
+        text.append(
+            f"{moved}; without such migrations the rate is {percent(total['rate_without_moved_ahead'])}."
+        )
     if unverified:
         text.append(
             f"Unverified: {unverified} of the resolved failures. They lost no progress, but transparent mode's "
