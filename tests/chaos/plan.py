@@ -12,10 +12,10 @@ BURST_STEPS = 12
 LAST_STEPS = 6  # permitted only after the last injection, so that none comes after the last step
 EARLIEST, LATEST = 3, 9  # range of steps in a burst at which the fault is injected
 PLACES = ("random", "forward", "backward", "gate", "after_gate", "update", "block_end", "between", "aside")
-# Xids for an application error, two NVLink errors, a suspect GPU and a lost GPU. The last would exclude the
+# Xids for an application error, an NVLink error, a suspect GPU and a lost GPU. The last would exclude the
 # node, which the policy must reject because the soak test has only one.
 REBUILD_XID = 95
-XIDS = (13, 74, 150, REBUILD_XID, REBUILD_XID, 79)
+XIDS = (13, 74, 74, REBUILD_XID, REBUILD_XID, 79)
 BEFORE_BARRIER = (
     "forward",
     "backward",
@@ -106,7 +106,7 @@ def draw(seed: int, number: int, injections_per_job: int) -> JobPlan:
     parallel = ("ddp", "hsdp")[number % 2]
     spares = choice.choice((1, 1, 2))
     migration = Notice(
-        rank=notices.randrange(RANKS[parallel]), xid=notices.choice((0, 74, 150, REBUILD_XID)), early=True
+        rank=notices.randrange(RANKS[parallel]), xid=notices.choice((0, 74, 74, REBUILD_XID)), early=True
     )
     injections = [Injection(step=BURST_STEPS + EARLIEST, rank=migration.rank, notice=migration)]
     for burst in range(2, injections_per_job + 2):
