@@ -106,7 +106,9 @@ def prepare_ledger(folder: Path, incidents: int) -> list[str]:
 
 SUBJECTS = (
     Subject(name="simulate", size=FAILURES, prepare=prepare_trace, counted=lambda out: len(out["failures"])),
-    Subject(name="report", size=INCIDENTS, prepare=prepare_ledger, counted=lambda out: len(out["incidents"])),
+    Subject(
+        name="report", size=INCIDENTS, prepare=prepare_ledger, counted=lambda out: out["total"]["failures"]
+    ),
 )
 
 
