@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 ROLES, TRANSPORTS = ("source", "target"), ("nccl", "tcp")
-TIMEOUT_S = 180.0
+TIMEOUT_S = 600.0
 
 
 def measure(state_mb: int = 2048, env: Mapping[str, str] | None = None) -> dict[str, dict[str, float]]:
