@@ -28,7 +28,7 @@ def first_flaw(entries: list[Row], head: tuple[int, str], heads: Sequence[str] =
     """Describe the first invalid row of `entries`, or return None. `head` is (sequence, hash)."""
     previous = GENESIS
     for place, (sequence, time_ns, kind, body, before, digest) in enumerate(entries, 1):
-        name = f"entry {place} ({ascii(str(kind))[1:-1]})"  # a forged kind may hold control characters
+        name = f"entry {place} ({repr(str(kind))[1:-1]})"  # a forged kind may hold control characters
         if sequence != place:
             return f"entry {place} is missing: {place - 1 or 'the start'} is followed by {sequence}"
         if entry_hash(sequence, time_ns, kind, body, before) != digest:
