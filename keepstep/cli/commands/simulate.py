@@ -9,6 +9,7 @@ import typer
 from keepstep.cli import trace_options
 
 MAX_START_DAYS = 30  # the controller's timers run, and take time to simulate, while workers start
+MAX_FAILURES = 50_000  # a replayed failure takes about 20 KB of memory
 
 
 def simulate(
@@ -73,6 +74,11 @@ def simulate(
         node_gpus=node_gpus,
     )
     loaded = read(Path(trace), options)
+    if len(loaded.failures) > MAX_FAILURES:
+        raise UsageError(
+            f"{trace} has {len(loaded.failures):,} failures, and the limit for a simulation is "
+            f"{MAX_FAILURES:,}: select fewer with --where, or split the file"
+        )
     if loaded.gpus is not None and loaded.gpus > gpus:
         loaded = loaded.assuming(f"Replayed every failure on {gpus:,} GPUs, with ranks modulo that number.")
     if not as_json:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, MutableSet
+from typing import TypeVar
 
 from keepstep.core.state.ordered import Ordered
 
 Place = tuple[str, int]  # node, slot
+_T = TypeVar("_T")
 
 
 class Quarantine(MutableSet[Place]):
@@ -31,7 +33,7 @@ class Quarantine(MutableSet[Place]):
         return len(self._places)
 
     @classmethod
-    def _from_iterable(cls, places: Iterable[Place]) -> set[Place]:
+    def _from_iterable(cls, places: Iterable[_T]) -> set[_T]:
         """Make the results of `&`, `|` and `-` plain sets."""
         return set(places)
 

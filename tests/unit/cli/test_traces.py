@@ -297,3 +297,10 @@ def test_simulate_reports_progress(capsys: Capture, monkeypatch: pytest.MonkeyPa
     Path("trace").write_text(CLEAN)
     output_of(capsys, "simulate", "trace", "--gpus", "8")
     assert left == [2, 1, 0]
+
+
+def test_simulate_refuses_more_failures_than_fit_in_memory(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("keepstep.cli.commands.simulate.MAX_FAILURES", 2)
+    trace = tmp_path / "trace.csv"
+    trace.write_text("time_h,kind,rank\n1,device,0\n2,device,1\n3,device,2\n")
+    assert "the limit for a simulation is 2" in refusal_of(capsys, "simulate", str(trace), "--gpus", "8")
