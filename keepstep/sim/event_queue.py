@@ -31,7 +31,8 @@ class EventQueue:
 
         def queue_next() -> None:
             if (due := next(pending, None)) is not None:
-                heapq.heappush(self._queue, (max(due[0], self.now_s), entry, partial(run, due[1])))
+                callback: Callback = partial(run, due[1])
+                heapq.heappush(self._queue, (max(due[0], self.now_s), entry, callback))
 
         def run(callback: Callback) -> None:
             queue_next()
