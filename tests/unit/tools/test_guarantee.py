@@ -308,7 +308,7 @@ def run_standalone(tmp_path: Path, ledger: Path, *heads: str) -> subprocess.Comp
             "UPDATE entries SET body = CAST(x'7bff7d' AS TEXT) WHERE sequence = 3",
             "entry 3 (note) was altered",
         ),
-        ("UPDATE entries SET kind = CAST(x'80' AS TEXT) WHERE sequence = 3", r"entry 3 (\ufffd) was altered"),
+        ("UPDATE entries SET kind = CAST(x'80' AS TEXT) WHERE sequence = 3", "entry 3 (\ufffd) was altered"),
         ("DELETE FROM head", "the ledger's head is missing"),
         ("DELETE FROM head; UPDATE entries SET body = '{}' WHERE sequence = 3", "entry 3 (note) was altered"),
         ("DELETE FROM entries WHERE sequence = 4", "entry 4 is missing"),
