@@ -178,8 +178,11 @@ def test_source_with_an_aborted_step_sends_its_state_from_the_start_of_the_step(
 
 
 def test_state_too_large_for_one_step_is_copied_after_the_switch(references: Path, tmp_path: Path) -> None:
-    """The state is 200 MB, and each step reaches its update within milliseconds and sleeps after it."""
-    arguments = ("--parallel", "ddp", "--frozen-mb", "200", "--no-loader", "--until", "60")
+    """Each step reaches its update within milliseconds and sleeps after it.
+
+    The source waits 50 ms for a copy in progress, so 1 GB would only fit at 20 GB/s, checksums included.
+    """
+    arguments = ("--parallel", "ddp", "--frozen-mb", "1000", "--no-loader", "--until", "60")
     baseline = reference(references, arguments, 1)
     with paused_job(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1) as job:
         job.ready("hot")
@@ -191,7 +194,7 @@ def test_state_too_large_for_one_step_is_copied_after_the_switch(references: Pat
     (moved,) = incident["evidence"]["moves"]
     assert not moved["fits"] and "a step is too short" in ended.worker_log()
     assert incident["resolution"] == "moved" and incident["steps_recomputed"] == 0
-    assert incident["transfer_bytes"] > 200e6
+    assert incident["transfer_bytes"] > 1000e6
 
 
 def test_invalid_migration_requests_get_one_line_errors(tmp_path: Path) -> None:
