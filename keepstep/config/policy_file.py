@@ -222,9 +222,9 @@ class _Lines:
 
     def __init__(self, text: str) -> None:
         self._at: dict[tuple[int | None, str], int] = {}
-        index, quoted = -1, ""
+        index, open_quotes = -1, ""
         for number, line in enumerate(text.split("\n"), 1):
-            if not quoted:
+            if not open_quotes:
                 if _RULE.match(line):
                     index += 1
                     self._at[(index, "")] = number
@@ -233,8 +233,8 @@ class _Lines:
                 elif (found := _TABLE.match(line)) is not None:
                     self._at.setdefault((None, found.group(1)), number)
             for mark in ('"""', "'''"):
-                if quoted in ("", mark) and line.count(mark) % 2:
-                    quoted = "" if quoted else mark
+                if open_quotes in ("", mark) and line.count(mark) % 2:
+                    open_quotes = "" if open_quotes else mark
 
     def of(self, rule: int | None, key: str) -> int:
         """Return the line of a key, or the line of its rule if the key is not found."""

@@ -31,20 +31,20 @@ KINDS: Mapping[str, str] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Counter:
+class CounterRule:
     """The increase between two readings at which a counter warns, and whether it survives resets."""
 
     warn_increase: float = 1
     lifetime: bool = False
 
 
-COUNTERS: Mapping[str, Counter] = {
-    "rows_uncorrectable": Counter(lifetime=True),
-    "rows_correctable": Counter(math.inf, lifetime=True),
-    "ecc_volatile": Counter(),
-    "ecc_aggregate": Counter(lifetime=True),
-    "nvlink_errors": Counter(),
-    "pcie_replays": Counter(100),
+COUNTERS: Mapping[str, CounterRule] = {
+    "rows_uncorrectable": CounterRule(lifetime=True),
+    "rows_correctable": CounterRule(math.inf, lifetime=True),
+    "ecc_volatile": CounterRule(),
+    "ecc_aggregate": CounterRule(lifetime=True),
+    "nvlink_errors": CounterRule(),
+    "pcie_replays": CounterRule(100),
 }
 
 HEAT = 0x20 | 0x40  # software and hardware thermal slowdown

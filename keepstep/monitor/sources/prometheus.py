@@ -22,7 +22,7 @@ from keepstep.monitor.readers import fetch_text
 from keepstep.monitor.source import NotHereError, Place, judged, one_line
 from keepstep.monitor.sources import dcgm
 from keepstep.monitor.sources.dcgm import Metric
-from keepstep.monitor.sources.nvml_readings import COUNTERS, KINDS, Counter
+from keepstep.monitor.sources.nvml_readings import COUNTERS, KINDS, CounterRule
 
 MAX_DEVICE = 64
 MAX_COUNTERS = 10_000
@@ -108,7 +108,7 @@ class PrometheusSource:
                     severity = "info" if limit is None else judged(value, limit)
                     yield self._signal(metric.kind, device, sample.card, severity, value=value, limit=limit)
         for (metric, device), parts in counted.items():
-            rule = COUNTERS[metric.kind] if metric.how == "counter" else Counter()
+            rule = COUNTERS[metric.kind] if metric.how == "counter" else CounterRule()
             counter = self._counters.pop((metric, device), SummedCounter(rule.lifetime))
             self._counters[metric, device] = counter
             if len(self._counters) > MAX_COUNTERS:
