@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from collections.abc import Iterator
 from typing import Any
 
 from keepstep.errors import UsageError
-from keepstep.inputs.files import FilePath, read_lines, read_text
+from keepstep.inputs.files import FilePath, read_text
 from keepstep.inputs.limits import MAX_NESTING, MAX_NUMBER_DIGITS
 
 _TOO_DEEP = f"the nesting is deeper than the limit of {MAX_NESTING} levels"
@@ -33,13 +32,6 @@ def parse_json(text: str, where: str) -> Any:
         raise _over_limit(error, where) from None
     _check_limits(document, where)
     return document
-
-
-def read_json_lines(path: FilePath, *, limit_bytes: int) -> Iterator[tuple[int, Any]]:
-    """Yield the number and the value of every line that is not blank. Raises UsageError."""
-    for number, line in read_lines(path, limit_bytes=limit_bytes):
-        if line.strip():
-            yield number, parse_json(line, f"{path}, line {number}")
 
 
 def parse_toml(text: str, where: str) -> dict[str, Any]:

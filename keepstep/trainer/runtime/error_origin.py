@@ -28,9 +28,7 @@ _FORWARDING_MODULES = frozenset(
         "completion",
     }
 )
-_FORWARDING_FUNCTIONS = frozenset(
-    {"scaled_step", "broadcast_object_list", "exit_join", "finish", "_promoted"}
-)
+_FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
 _SANDBOX_PACKAGE = "keepstep.transparent.sandbox."  # its OSErrors stand for those of the file system
 _DATA_LOADING_PACKAGES = ("keepstep.trainer.data.", "keepstep.transparent.loaders.")
 # The script's data errors pass through these only below a cursor, whose frame identifies them.

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import UsageError
-from keepstep.inputs.documents import parse_json, parse_toml, read_json_lines
+from keepstep.inputs.documents import parse_json, parse_toml
 from keepstep.inputs.files import MissingFileError, decode, read_lines, read_text
 
 TEXT = "node,cause\nn1,défaut\u2028✓\n"
@@ -60,7 +60,8 @@ def test_missing_file_and_directory_are_named(tmp_path: Path) -> None:
 def test_json_lines_may_be_blank_or_concatenated(tmp_path: Path) -> None:
     path = tmp_path / "events"
     path.write_bytes("1\r\n \r\n".encode("utf-8-sig") + "2\r\n{".encode("utf-8-sig"))
-    lines = read_json_lines(path, limit_bytes=100)
+    filled = (item for item in read_lines(path, limit_bytes=100) if item[1].strip())
+    lines = ((number, parse_json(line, f"{path}, line {number}")) for number, line in filled)
     assert [next(lines), next(lines)] == [(1, 1), (3, 2)]
     with pytest.raises(UsageError, match="events, line 4: not valid JSON"):
         next(lines)
