@@ -8,9 +8,8 @@ from typing import Protocol
 
 from keepstep.core.devices import GpuIdentity, slot_of
 from keepstep.core.events import OTHERS, SignalSeen
+from keepstep.core.policy.health_report import truncate_detail
 from keepstep.escaping import for_terminal
-
-MAX_DETAIL = 500
 
 
 class NotHereError(Exception):
@@ -76,8 +75,7 @@ class Source(Protocol):
 
 def one_line(text: str) -> str:
     """Return text as a signal's detail: one printable line of limited length."""
-    line = for_terminal(" ".join(text.split()))
-    return line if len(line) <= MAX_DETAIL else line[: MAX_DETAIL - 3] + "..."
+    return truncate_detail(for_terminal(" ".join(text.split())))
 
 
 def judged(value: float, warn: float, critical: float | None = None) -> str:

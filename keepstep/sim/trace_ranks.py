@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
+from keepstep.core.replicas.formatting import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count
@@ -116,7 +117,7 @@ def _of_nodes(
         ranks.append(number * per_node + (seen[number] if slot is None else slot) % per_node)
         seen[number] += 1
     nodes = max(numbers.values(), default=0) + 1
-    each = f"{per_node} GPU{'' if per_node == 1 else 's'} per node"
+    each = f"{counted(per_node, 'GPU')} per node"
     notes.append(f"Assumed {each}{'' if columns.layout.node_gpus else ' (--node-gpus)'}.")
     if options.gpus is None:
         source = (

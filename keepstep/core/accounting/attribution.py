@@ -9,10 +9,9 @@ from typing import Any
 
 from keepstep.core.accounting.classify import FailureRecord
 from keepstep.core.accounting.health_warnings import Meaning, meaning_of
-from keepstep.core.state.migrations import POLICY
+from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY
 
 REPEAT_S = 24 * 3600.0
-_DRAIN = "the drain of "  # how a drain appears as the requester of a migration
 _KILLED = re.compile(r" was declared lost: (.*) at step \d+ \(generation \d+\)$")  # by the policy
 
 
@@ -82,7 +81,7 @@ class Attribution:
 
     def _requester(self, move: Mapping[str, Any]) -> str:
         by = str(move.get("by"))
-        return self._drained_by.get(by.removeprefix(_DRAIN), by) if by.startswith(_DRAIN) else by
+        return self._drained_by.get(by.removeprefix(DRAIN_PREFIX), by) if by.startswith(DRAIN_PREFIX) else by
 
     def _decision(self, reason: str) -> _Decision | None:
         """Return the decision whose reason this is, alone or after a prefix that ends with a colon."""

@@ -120,6 +120,11 @@ def _detail(value: Any) -> str:
     text = " ".join(map(str, value)) if isinstance(value, list) else str(value)
     if has_controls(text):
         text = for_terminal(" ".join(_COLOR.sub("", text).split()))
+    return truncate_detail(text)
+
+
+def truncate_detail(text: str) -> str:
+    """Shorten a signal's detail to `MAX_DETAIL` characters."""
     return text if len(text) <= MAX_DETAIL else text[: MAX_DETAIL - 3] + "..."
 
 

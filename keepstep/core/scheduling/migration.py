@@ -30,7 +30,7 @@ from keepstep.core.scheduling.preemption import request_machine
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
+from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY, Migration, MigrationStage
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
@@ -265,7 +265,7 @@ def advance_migrations(state: JobState, now_s: float) -> None:
     for node, reason in migrations.draining.items():
         for rank in ranks_on(state, node):
             if rank not in migrations.by_rank:
-                _begin_migration(state, rank, reason, f"the drain of {node}", node, now_s)
+                _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s)
     for rank, move in list(migrations.by_rank.items()):
         _advance_migration(state, rank, move, now_s)
     ready = [move for move in migrations.by_rank.values() if move.stage is MigrationStage.READY]

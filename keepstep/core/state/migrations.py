@@ -9,6 +9,7 @@ from typing import Any
 from keepstep.core.timeouts import StepTimer
 
 POLICY = "the policy"  # requester of a migration or drain; stored in ledgers
+DRAIN_PREFIX = "the drain of "  # followed by the node, as the requester of a migration; stored in ledgers
 
 
 class MigrationStage(enum.StrEnum):

@@ -9,13 +9,13 @@ from pathlib import Path
 from keepstep.core.devices import GpuIdentity
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.engine import insert_bounded
+from keepstep.core.policy.health_report import MAX_DETAIL
 from keepstep.core.policy.xids import OFF_THE_BUS, SXID_FABRIC, severity_of_xid
 from keepstep.monitor.gpus import GPUS, bus_of, cards
 from keepstep.monitor.readers import FileLines, KernelRing
 from keepstep.monitor.source import NotHereError, Place
 
 KMSG = Path("/dev/kmsg")
-MAX_DETAIL = 500
 MAX_CONTINUATION_LINES = 3  # of a driver message, after the line that names the GPU
 
 _PCI = r"(?:PCI:)?(?P<pci>(?:[0-9a-fA-F]{4,8}:)?[0-9a-fA-F]{2}:[0-9a-fA-F]{2}(?:\.\d)?)"
