@@ -1,0 +1,1 @@
+"""Network findings, and the decisions that follow from them."""

@@ -1,0 +1,1 @@
+"""The fleet monitor: clock synchronisation, one-way delays and fault localisation from a mesh of UDP probes."""

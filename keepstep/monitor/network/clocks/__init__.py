@@ -1,0 +1,1 @@
+"""Estimates the offset and drift of every clock from probe timestamps."""

@@ -1,0 +1,1 @@
+"""Attributes loss and delay to links and switches."""

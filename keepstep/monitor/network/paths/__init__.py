@@ -1,0 +1,1 @@
+"""Finds the links and switches that each probe flow crosses."""

@@ -1,0 +1,1 @@
+"""The prober, which runs on every host."""
