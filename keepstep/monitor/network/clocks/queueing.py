@@ -83,7 +83,7 @@ def choose_offsets(fits: PairFits, predicted: Lines, histories: Sequence[PairHis
     doubt = np.where(side != 0, QUEUE_THRESHOLD_NS + surprise, np.abs(excess))
     for history, *window in zip(histories, fits.margin.tolist(), side.tolist(), queued.tolist(), strict=True):
         history.record(*window)
-    # A bend takes half its depth from the margin.
+    # A bend takes half its depth from the margin. A factor of 3 instead of 2 allows for gaps between probes.
     return PairOffsets(
-        lines, TIMESTAMP_NOISE_NS + _TYPICAL_ASYMMETRY * floor + doubt, 2 * np.maximum(-excess, 0)
+        lines, TIMESTAMP_NOISE_NS + _TYPICAL_ASYMMETRY * floor + doubt, 3 * np.maximum(-excess, 0)
     )
