@@ -518,7 +518,7 @@ class SignalSeen:
     """A health source on `node` reported a signal. The policy decides how to respond.
 
     Attributes:
-        source: nvml, kernel, prometheus, infiniband, host, slurm, kubernetes, report or straggler.
+        source: nvml, kernel, prometheus, infiniband, host, slurm, kubernetes, report, straggler or network.
         kind: The source's name for the signal, such as "xid", "temperature" or "ecc_volatile".
         slot: The affected slot, or None for the whole node.
         device: The source's name for the device, such as "gpu3" or "mlx5_0/1".
@@ -542,6 +542,13 @@ class SignalSeen:
     age_s: float = 0.0
     whose: str = ""
     counter: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NetworkRated:
+    """The fleet monitor finished a window. `impaired` maps each node behind a bad link to the loss there."""
+
+    impaired: Mapping[str, float]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -794,6 +801,7 @@ Event = (
     | BackfillEvent
     | PreemptionEvent
     | SignalSeen
+    | NetworkRated
     | PersistFailed
     | StopRequested
     | Ticked

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from keepstep.core.events import SEVERITIES
+from keepstep.core.network import signals as network
 from keepstep.core.policy.rules import ANY, Policy, Rule
 from keepstep.escaping import for_terminal
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 MIN_READ_INTERVAL_S = 5.0  # no source reads a value more often
-CONTROLLER_SIGNALS = {"straggler": ("slow_rank",)}
+CONTROLLER_SIGNALS = {"straggler": ("slow_rank",), network.SOURCE: tuple(network.KINDS)}
 MAX_COMPARED_RULES = 500  # comparing every pair takes quadratic time
 
 
@@ -24,6 +25,16 @@ def policy_warnings(policy: Policy) -> list[str]:
     if len(policy.rules) > MAX_COMPARED_RULES:
         warnings.append(f"only the policy's first {MAX_COMPARED_RULES} rules were compared with each other")
     return [for_terminal(warning) for warning in warnings]
+
+
+def network_warnings(policy: Policy) -> list[str]:
+    """Return a warning if the policy ignores the fleet monitor, as one saved by an earlier release does."""
+    if any(rule.source == network.SOURCE or rule.kind == network.UPLINK_LOSS for rule in policy.rules):
+        return []
+    return [
+        "the policy has no rule for the source network, so a node with a bad link will not be drained: copy "
+        "the network rules from `keepstep policy show`, or set defaults = true"
+    ]
 
 
 def unreachable_rules(policy: Policy) -> Iterator[tuple[str, str]]:

@@ -259,7 +259,7 @@ def _outcome(record: FailureRecord) -> Outcome:
 # ---- the cause ------------------------------------------------------------------------------------
 
 Finding = tuple[Cause, str, str]
-_CAUSE_BY_SOURCE = {"infiniband": Cause.NETWORK, "host": Cause.HOST}
+_CAUSE_BY_SOURCE = {"infiniband": Cause.NETWORK, "network": Cause.NETWORK, "host": Cause.HOST}
 
 
 def _cause_corrections(record: FailureRecord) -> list[Mapping[str, Any]]:

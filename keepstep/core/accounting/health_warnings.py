@@ -11,6 +11,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from keepstep.core.network import signals as network
 from keepstep.core.policy.xids import APPLICATION
 
 MEASURING_SOURCES = ("kernel", "nvml", "prometheus", "infiniband", "host")
@@ -49,6 +50,8 @@ def meaning_of(signal: Mapping[str, Any]) -> Meaning:
     source, kind, detail = (str(signal.get(name) or "") for name in ("source", "kind", "detail"))
     if source == STRAGGLER:
         return Meaning.SLOW
+    if source == network.SOURCE and kind in network.KINDS:  # the job's own traffic can cause the other kinds
+        return Meaning.FAULT if kind in (network.UPLINK_LOSS, network.FABRIC_LOSS) else Meaning.UNCLEAR
     measured = source in MEASURING_SOURCES
     if _has(kind if measured else f"{kind} {detail}", _PLANNED):
         return Meaning.PLANNED

@@ -44,6 +44,7 @@ from keepstep.core.events import (
     MigrationSourceStopped,
     MigrationTargetReady,
     ModeChosen,
+    NetworkRated,
     NodeProgressed,
     NodeRecoveryPlanned,
     NodeResumed,
@@ -257,6 +258,8 @@ class JobMachine:
                 handle_preemption_event(state, event, now_s)
             case SignalSeen():
                 signal_seen(state, event, now_s)
+            case NetworkRated():
+                state.impaired = event.impaired
             case PersistFailed():
                 self._persist_failed(event)
             case StopRequested():

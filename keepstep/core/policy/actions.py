@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
+from keepstep.core.network import signals as network
 from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
 from keepstep.core.policy.rules import PolicyAction
 from keepstep.core.recovery.protection import unprotected
@@ -21,6 +22,7 @@ from keepstep.core.scheduling.migration import (
     migration_rejection,
     migration_requested,
 )
+from keepstep.core.scheduling.placement import vacancies
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.migrations import POLICY
@@ -70,6 +72,13 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     decision = engine.judge(event, _affected_ranks(state, event), now_s)
     if decision is None:
         return
+    if _leaves_bad_link(decision):
+        if event.node in state.moves.draining:
+            return  # the signal repeats until the link is repaired
+        if not decision.ranks and not state.has_members(event.node):
+            # A drain would discard its spares for good. Placement avoids them while the finding lasts.
+            reason = f"{decision.reason}; it runs no ranks, and its spares are used last"
+            decision = replace(decision, action=PolicyAction.ALERT, reason=reason)
     dry = engine.policy.dry_run or state.config.observe
     if not dry and not decision.refused:
         decision = replace(decision, refused=_rejection(state, decision))
@@ -136,11 +145,35 @@ def _rejection(state: JobState, decision: Decision) -> str:
         case PolicyAction.MIGRATE:
             refusals = (migration_rejection(state, rank, "") for rank in decision.ranks)
             return next((why for why in refusals if why is not None), "")
+        case PolicyAction.DRAIN if _leaves_bad_link(decision):
+            return _no_better_network(state, decision)
         case PolicyAction.DRAIN:
             return drain_rejection(state, decision.signal.node) or ""
         case PolicyAction.REBUILD:
             return _rebuild_rejection(state, decision)
     return ""
+
+
+def _leaves_bad_link(decision: Decision) -> bool:
+    signal = decision.signal
+    own_link = signal.source == network.SOURCE and signal.kind in (network.UPLINK_LOSS, network.UPLINK_DELAY)
+    return own_link and decision.action is PolicyAction.DRAIN
+
+
+def _no_better_network(state: JobState, decision: Decision) -> str:
+    """Return why the ranks would gain nothing from leaving their node, or "".
+
+    Losses are estimates, so a place counts as better only if it loses less than half as much.
+    """
+    node = decision.signal.node
+    limit = state.impaired.get(node, 0.0) / 2
+    places = [other for other in vacancies(state) if other != node]
+    better = sum(other not in state.impaired or state.impaired[other] < limit for other in places)
+    # Drains that were decided a moment ago have not claimed their targets yet.
+    waiting = sum(move.target is None for move in state.moves.by_rank.values())
+    if better >= len(decision.ranks) + waiting or (state.config.can_preempt and better == len(places)):
+        return ""
+    return "too few spares and free slots have a better network"
 
 
 def _rebuild_rejection(state: JobState, decision: Decision) -> str:

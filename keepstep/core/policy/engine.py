@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
+from keepstep.core.network.signals import is_shared
 from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
 
 HOUR_S = 3600.0
@@ -150,7 +151,7 @@ class PolicyEngine:
         return streak.count >= rule.times and streak.windows >= rule.windows
 
     def _decide(self, rule: Rule, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
-        place: Place = (signal.node, signal.slot)
+        place = _place_of(signal)
         if now_s < self.cooldown_until_s.get((rule.name, place), now_s):
             return None  # in cooldown
         why = f" ({rule.why})" if rule.why else ""
@@ -197,7 +198,7 @@ class PolicyEngine:
 
     def settle(self, decision: Decision, now_s: float) -> None:
         """Start the cooldown and charge the budget. A rejected action is free and is reconsidered soon."""
-        rule, place = decision.rule, (decision.signal.node, decision.signal.slot)
+        rule, place = decision.rule, _place_of(decision.signal)
         self.start_cooldown(rule, place, now_s, decision.refused if decision.recurred is None else "")
         if not decision.refused:
             self.charge(rule, decision.ranks, place, now_s)
@@ -251,6 +252,9 @@ class PolicyEngine:
             if rule is None:
                 continue
             place: Place = (str(body["node"]), body["slot"])
+            signal = body.get("signal", {})
+            if is_shared(signal.get("source", ""), signal.get("kind", "")):
+                place = (str(signal.get("device", "")), None)
             at_s = min(float(body["at_s"]), now_s)
             self.start_cooldown(rule, place, at_s, body["refused"] if body["uncured"] is None else "")
             if body["uncured"] is not None:
@@ -268,6 +272,11 @@ def insert_bounded(entries: dict[K, V], key: K, value: V) -> None:
         del entries[next(iter(entries))]
 
 
+def _place_of(signal: SignalSeen) -> Place:
+    """Return where a cooldown applies. A switch has its own, whichever node its signal is reported on."""
+    return (signal.device, None) if is_shared(signal.source, signal.kind) else (signal.node, signal.slot)
+
+
 def _is_gauge(signal: SignalSeen) -> bool:
     """Return whether the signal is a gauge reading, as opposed to an event or a counter."""
     return signal.value is not None and not signal.counter
@@ -280,6 +289,8 @@ def describe(signal: SignalSeen) -> str:
         what += f" {signal.value:g}" + ("" if signal.limit is None else f" (limit {signal.limit:g})")
     at = signal.device or (f"slot {signal.slot}" if signal.slot is not None else "")
     where = f"{at} of {signal.node}" if at else signal.node
+    if at and is_shared(signal.source, signal.kind):
+        where = at
     detail = f": {signal.detail}" if signal.detail else ""
     return f"{what} on {where}, seen by {signal.source}{detail}"
 

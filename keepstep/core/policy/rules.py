@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.events import SEVERITIES, SignalSeen
+from keepstep.core.network import signals as network
 from keepstep.core.policy import xids
 
 ANY = "*"
@@ -280,6 +281,27 @@ DEFAULT_RULES: tuple[Rule, ...] = (
         action=PolicyAction.ALERT,
         cooldown_s=3600.0,
         why="slower than the other ranks, but not by enough to justify a migration",
+    ),
+    Rule(
+        name="network-uplink",
+        source=network.SOURCE,
+        kind=network.UPLINK_LOSS,
+        severity="warn",
+        above=network.MIN_LOSS,
+        windows=2,
+        window_s=5.0,
+        action=PolicyAction.DRAIN,
+        quarantine="node",
+        why="the node's own link loses packets",
+    ),
+    Rule(
+        name="network-fabric",
+        source=network.SOURCE,
+        kind=network.FABRIC_LOSS,
+        severity="warn",
+        action=PolicyAction.ALERT,
+        cooldown_s=3600.0,
+        why="the loss cannot be attributed to one node, so no node is drained",
     ),
     # The fallback for signals that no other rule matches.
     Rule(

@@ -268,7 +268,7 @@ def _acquire_workers(
     free = state.free_slots()
     if state.fill.by_slot:
         free = sorted(free, key=state.fill.by_slot.__contains__)  # avoid evictions
-    for node, slot in free[: max(0, wanted)]:
+    for node, slot in state.healthiest_first(free)[: max(0, wanted)]:
         if not may_start_worker(state):
             break
         if state.start_failures >= state.config.start_failure_limit:
@@ -346,5 +346,5 @@ def _refill(state: JobState, now_s: float) -> None:
         )
         return
     missing = config.world_size + config.spares - state.members.active_count()
-    for node, slot in state.free_slots()[: max(0, missing)]:
+    for node, slot in state.healthiest_first(state.free_slots())[: max(0, missing)]:
         state.start_worker(node, slot, f"new spare on slot {slot} of {node}")

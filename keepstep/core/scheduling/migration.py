@@ -25,7 +25,7 @@ from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
-from keepstep.core.scheduling.placement import store_node, target_for
+from keepstep.core.scheduling.placement import store_node, target_for, vacancies
 from keepstep.core.scheduling.preemption import request_machine
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
@@ -379,9 +379,13 @@ def _usable(state: JobState, target: Worker) -> bool:
 
 def _find_target(state: JobState, move: Migration, now_s: float) -> None:
     """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
-    claimed = state.moves.targets()
+    claimed, avoided = state.moves.targets(), _nodes_to_avoid(state, move)
+
+    def allowed(node: str) -> bool:
+        return move.to in ("", node) and node not in avoided
+
     candidates: Sequence[Worker] = [
-        spare for spare in state.spares() if spare.number not in claimed and move.to in ("", spare.node)
+        spare for spare in state.spares() if spare.number not in claimed and allowed(spare.node)
     ]
     if state.config.replace_unit == "node":
         candidates = _spares_for_unit(state, move, candidates)
@@ -390,8 +394,8 @@ def _find_target(state: JobState, move: Migration, now_s: float) -> None:
         return
     needed = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
     leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", now_s, move.to)
-    starting = [w for w in state.members.starting() if w.number not in claimed and move.to in ("", w.node)]
-    slots = [slot for slot in state.free_slots() if move.to in ("", slot[0])]
+    starting = [w for w in state.members.starting() if w.number not in claimed and allowed(w.node)]
+    slots = [slot for slot in state.free_slots() if allowed(slot[0])]
     slots.sort(key=state.fill.by_slot.__contains__)  # avoid evictions
     if leaving:
         pass  # its spare becomes a candidate after the eviction
@@ -414,6 +418,20 @@ def _find_target(state: JobState, move: Migration, now_s: float) -> None:
             f"rank {move.rank}: migration is waiting for {waits}",
             "info" if move.target is not None else "warning",
         )
+
+
+def _nodes_to_avoid(state: JobState, move: Migration) -> set[str]:
+    """Return the nodes behind a bad link that the migration can do without.
+
+    Training continues meanwhile, so starting a worker on a healthy node beats a hot spare on one of these.
+    """
+    if move.to or not state.impaired:
+        return set()
+    whole = state.config.replace_unit == "node"
+    together = [one for one in state.moves.by_rank.values() if one.unit == move.unit] if whole else [move]
+    taken = [state.members.workers[one.target].node for one in together if one.target is not None]
+    best = sorted(map(state.impairment, (*taken, *vacancies(state))))[: len(together)]
+    return {node for node in state.impaired if best and state.impairment(node) > best[-1]}
 
 
 def _spares_for_unit(state: JobState, move: Migration, spares: Sequence[Worker]) -> Sequence[Worker]:

@@ -22,8 +22,8 @@ CANDIDATES = 32
 def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[int]:
     """Choose one spare for each vacant rank, in order. `spares` has at least as many, best first.
 
-    A rank's own migration target is preferred, and spares on slow links come last. Otherwise prefer hot to
-    warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
+    A rank's own migration target is preferred, and spares behind bad or slow links come last. Otherwise prefer
+    hot to warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
     """
     usable = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else spares
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
@@ -46,6 +46,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
                 (
                     claim != rank,  # already built for this rank
                     claim is not None,
+                    state.impairment(name),
                     name in state.links.slow,
                     not hot,
                     _nearness(state, name, dead),
@@ -72,6 +73,7 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     return min(
         spares,
         key=lambda spare: (
+            state.impairment(spare.node),
             spare.node in state.links.slow,
             spare.readiness != "hot",
             _nearness(state, spare.node, own),
@@ -79,6 +81,15 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
             spare.number,
         ),
     )
+
+
+def vacancies(state: JobState) -> list[str]:
+    """Return the node of every place that a migration could use: unclaimed spares and free slots."""
+    claimed = state.moves.targets()
+    workers = chain(state.reserves(), state.members.starting())
+    nodes = [one.node for one in workers if one.number not in claimed and not state.is_member(one.number)]
+    nodes += (node for node, _ in state.free_slots())
+    return [node for node in nodes if node not in state.moves.draining and node not in state.suspected]
 
 
 def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
@@ -117,14 +128,14 @@ def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
 
 
 def _spares_of_one_node(state: JobState, vacant: Sequence[int], spares: Sequence[Worker]) -> list[Worker]:
-    """Return the spares of the node with the fewest that suffice, or all spares if no node has enough."""
+    """Return the spares of the healthiest node with the fewest that suffice, or all if no node has enough."""
     by_node: dict[str, list[Worker]] = {}
     for spare in spares:
         by_node.setdefault(spare.node, []).append(spare)
     enough = [group for group in by_node.values() if len(group) >= len(vacant)]
     if not enough:
         return list(spares)
-    fewest = min(enough, key=len)
+    fewest = min(enough, key=lambda group: (state.impairment(group[0].node), len(group)))
     return list(fewest)
 
 

@@ -138,6 +138,7 @@ class JobState:
     awaited: set[int] = field(default_factory=set)  # stopped workers that hold a shard's last copy
     spare_tests: dict[int, SpareTest] = field(default_factory=dict)
     links: BandwidthResults = field(default_factory=BandwidthResults)
+    impaired: Mapping[str, float] = field(default_factory=dict)  # node behind a bad link -> packet loss
     broadcast: BroadcastState = field(default_factory=BroadcastState)
     replicas: ReplicaTable = field(default_factory=lambda: ReplicaTable(0))
     nodes: dict[str, NodeState] = field(default_factory=dict)
@@ -272,6 +273,14 @@ class JobState:
         """Return the slots on which a worker can start, excluding suspect and draining nodes."""
         free, avoided = self.members.free_slots(), self.suspected | self.moves.draining.keys()
         return [slot for slot in free if slot[0] not in avoided] if avoided else free
+
+    def impairment(self, node: str) -> tuple[bool, float]:
+        """Return a sort key that puts nodes with a healthy network first, and then those that lose least."""
+        return node in self.impaired, self.impaired.get(node, 0.0)
+
+    def healthiest_first(self, slots: list[tuple[str, int]]) -> list[tuple[str, int]]:
+        """Move the slots behind a bad link to the end."""
+        return sorted(slots, key=lambda slot: self.impairment(slot[0])) if self.impaired else slots
 
     def link(self, node: NodeState, link: Link) -> None:
         """Set the connection state of a node's agent."""
