@@ -22,6 +22,7 @@ from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
 from keepstep.agent.draining import NodeDrainer
 from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.metrics import create_metrics_listener
+from keepstep.agent.network import serve_prober
 from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.peers.store import GenerationStore
@@ -84,6 +85,8 @@ class Agent:
         self._console_router = ConsoleRouter(config, self._announcements)
         self.rpc_handlers = RpcHandlers()
         BandwidthService(config.advertise, config.tls).answer(self.rpc_handlers)
+        if config.prober is not None:
+            serve_prober(config.prober, self.rpc_handlers)
         self._store = GenerationStore()
         self._workers = WorkerPool(
             node=config.node,
@@ -457,6 +460,8 @@ class Agent:
         self._suspects.close()
         await self._tasks.cancel()
         await self._peers.close()
+        if self._config.prober is not None:
+            await self._config.prober.close()
         if self._socket is not None:
             await self._socket.close()
         if self._detached:

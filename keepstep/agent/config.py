@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from keepstep.agent.metrics_listener import MetricsAddress
+from keepstep.agent.network import Prober
 from keepstep.agent.watchdog.health import HealthWatch
 from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
@@ -56,6 +57,7 @@ class AgentConfig:
         say: Called with the text and level of each user-facing message.
         metrics: The address of the Prometheus endpoint. None disables it.
         health: The hardware health monitor. None disables it.
+        prober: The fleet monitor's prober, which runs only if the controller asks for it.
         host_controller: Starts a controller from the directory that `keepstep.agent.control.failover`
             prepared. None if this node cannot host one.
     """
@@ -85,6 +87,7 @@ class AgentConfig:
     log_line: Callable[[str, str], None] | None = None
     metrics: MetricsAddress | None = None
     health: HealthWatch | None = None
+    prober: Prober | None = None
     host_controller: Callable[[Path], Awaitable[None]] | None = None
 
     @property

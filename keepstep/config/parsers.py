@@ -17,10 +17,12 @@ from keepstep.config.addresses import Endpoint, parse_endpoint
 from keepstep.core.timeouts import MAX_TIMEOUT_S, RULES
 from keepstep.inputs import quantities
 from keepstep.inputs.messages import quoted
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR
 from keepstep.wire.shared_memory import MAX_RECORD_BYTES
 
 MAX_RANKS = 4096
 MAX_DURATION_S = 1e9
+MIN_NET_WINDOW_S, MAX_NET_WINDOW_S = 0.5, 60.0
 _NOT_FORWARDED = ("KILL", "STOP", "CHLD", "CLD", "PIPE", "SEGV", "BUS", "FPE", "ILL")
 
 # Health sources (keepstep.monitor), in the order of docs/reference/signals.md.
@@ -40,6 +42,19 @@ def duration(text: str) -> float:
     if value_s >= MAX_DURATION_S:
         raise ValueError(f"must be less than {MAX_DURATION_S:,.0f} seconds, not {quoted(text)}")
     return value_s
+
+
+def net_window(text: str) -> float:
+    """Parse the length of the fleet monitor's window into seconds."""
+    value_s = duration(text)
+    if not MIN_NET_WINDOW_S <= value_s <= MAX_NET_WINDOW_S:
+        raise ValueError(f"must be between {MIN_NET_WINDOW_S:g}s and {MAX_NET_WINDOW_S:g}s, not {quoted(text)}")
+    return value_s
+
+
+def net_port(text: str) -> int:
+    """Parse the first of a prober's consecutive UDP ports."""
+    return int(integer(0, 65_536 - FLOWS_PER_PAIR)(text))
 
 
 def timeouts(text: str) -> dict[str, float]:

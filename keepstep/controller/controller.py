@@ -229,8 +229,8 @@ class Controller:
         """Submit a user request and wait until it is in the ledger. Return the reason if it is rejected."""
         return self._machine.refusal(event) or await self._requests.submit(event, self._put)
 
-    def report(self, event: PreemptionEvent) -> None:
-        """Queue the result of a preemption action."""
+    def report(self, event: PreemptionEvent | evt.NetworkRated) -> None:
+        """Queue the result of a preemption action, or of a window of the fleet monitor."""
         self._put(event)
 
     def lose_agent(self, node: str, reason: str, since_s: float | None = None) -> None:

@@ -11,7 +11,7 @@ from keepstep.escaping import for_terminal
 from keepstep.launcher.health_sources import SOURCE_CLASSES
 
 MIN_READ_INTERVAL_S = 5.0  # no source reads a value more often
-CONTROLLER_SIGNALS = {"straggler": ("slow_rank",), network.SOURCE: tuple(network.KINDS)}
+CONTROLLER_SIGNALS = {"straggler": ("slow_rank",), network.SOURCE: network.KINDS}
 MAX_COMPARED_RULES = 500  # comparing every pair takes quadratic time
 
 

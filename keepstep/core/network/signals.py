@@ -12,14 +12,7 @@ SOURCE = "network"
 UPLINK_LOSS, UPLINK_DELAY = "uplink_loss", "uplink_delay"
 FABRIC_LOSS, FABRIC_DELAY = "fabric_loss", "fabric_delay"
 CONGESTION = "congestion"
-KINDS = {
-    UPLINK_LOSS: "fraction of packets lost or damaged on the node's own link, in either direction",
-    UPLINK_DELAY: "rise of the minimum delay on the node's own link, in seconds",
-    FABRIC_LOSS: "the same loss at a switch or between switches, or where the suspects include either or "
-    "several hosts",
-    FABRIC_DELAY: "the same rise of the delay there",
-    CONGESTION: "queueing on a link, with or without drops; display only",
-}
+KINDS = (UPLINK_LOSS, UPLINK_DELAY, FABRIC_LOSS, FABRIC_DELAY, CONGESTION)
 MIN_LOSS = 0.001  # a smaller loss justifies neither a migration nor passing over a spare
 MAX_DEVICE_CHARS = 200
 MAX_DETAIL_CHARS = 500

@@ -7,6 +7,7 @@ from pathlib import Path
 from keepstep.config.settings import SOURCES
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
 from keepstep.launcher.health_sources import SOURCE_CLASSES
+from keepstep.launcher.policy_lint import CONTROLLER_SIGNALS
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference" / "signals.md"
 
@@ -39,9 +40,8 @@ def test_every_configurable_source_is_registered_under_its_name() -> None:
 
 def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
     sent = {(source.name, kind) for source in SOURCE_CLASSES.values() for kind in source.kinds}
+    sent |= {(source, kind) for source, kinds in CONTROLLER_SIGNALS.items() for kind in kinds}
     for rule in DEFAULT_RULES:
-        if rule.source == "straggler":
-            continue  # the controller compares the ranks itself
         assert any(rule.source in (ANY, source) and rule.kind in (ANY, kind) for source, kind in sent), (
             rule.name
         )
@@ -49,6 +49,7 @@ def test_every_default_rule_matches_a_signal_that_a_source_sends() -> None:
 
 def test_docs_list_every_signal_with_its_default_action() -> None:
     page = PAGE.read_text(encoding="utf-8")
+    assert all(f"`{kind}`" in page for kinds in CONTROLLER_SIGNALS.values() for kind in kinds)
     for source in SOURCE_CLASSES.values():
         for kind, what in source.kinds.items():
             shown = "any" if kind == "*" else f"`{kind}`"
