@@ -10,14 +10,13 @@ import itertools
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from keepstep.client.job import get_json
 from keepstep.errors import KeepstepError
-from keepstep.ledger.rundir import Address
 from keepstep.tools.local_job import JobFailed
 from tests.support.cluster import Ask
 from tests.support.namespaces import enter_network
@@ -25,6 +24,7 @@ from tests.support.namespaces import enter_network
 SUBNET = "10.231.77"
 CONTROLLER, PORT = "ctl", 29400
 _numbers = itertools.count()  # numbers this process's networks
+T = TypeVar("T")
 
 
 class NetworkUnavailableError(KeepstepError):
@@ -32,20 +32,71 @@ class NetworkUnavailableError(KeepstepError):
 
 
 @dataclass
-class Network:
+class Namespaces:
+    """Network namespaces whose names are unique to this process. `hosts` has the address of each host."""
+
+    tag: str = field(default_factory=lambda: f"ks{os.getpid()}-{next(_numbers)}")
+    hosts: dict[str, str] = field(default_factory=dict)
+
+    def space(self, name: str) -> str:
+        """Return the name of a host's or switch's namespace."""
+        return f"{self.tag}-{name}"
+
+    def inside(self, name: str) -> tuple[str, ...]:
+        """Return the command prefix that runs a command on this host."""
+        return ("ip", "netns", "exec", self.space(name))
+
+    def call(self, name: str, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` on this host. The sockets and processes that it creates stay there."""
+        with ThreadPoolExecutor(1, initializer=_enter, initargs=(self.space(name),)) as there:
+            return there.submit(function, *args).result()
+
+    def ask(self, name: str) -> Ask:
+        """Return a function that queries the controller from this host, as it is unreachable from outside."""
+        return lambda address, path: self.call(name, get_json, address, path)
+
+    def controller_on(self, name: str) -> dict[str, Any]:
+        """Return the `Cluster` arguments that run the controller on this host."""
+        return {
+            "bind": f"{self.hosts[name]}:{PORT}",
+            "controller_prefix": self.inside(name),
+            "get_json": self.ask(name),
+        }
+
+    @contextlib.contextmanager
+    def created(self, *names: str) -> Iterator[None]:
+        """Create namespaces, and finally delete them and those of all hosts.
+
+        Raises:
+            NetworkUnavailableError: If this machine does not allow it.
+        """
+        if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("bridge") is None:
+            raise NetworkUnavailableError(
+                "network namespaces need root and the commands `ip` and `bridge` (iproute2)"
+            )
+        try:
+            try:
+                run_tool("ip", "-batch", "-", lines=[f"netns add {self.space(name)}" for name in names])
+            except JobFailed as error:
+                raise NetworkUnavailableError(f"cannot create a network namespace: {error}") from None
+            yield
+        finally:
+            lines = [f"netns del {self.space(name)}" for name in {*self.hosts, *names}]
+            with contextlib.suppress(JobFailed):
+                run_tool("ip", "-force", "-batch", "-", lines=lines)
+
+
+class Network(Namespaces):
     """A bridge in its own namespace, and one namespace per attached host.
 
     Packets are dropped in the bridge, as in a switch, so senders get no error.
     """
 
-    tag: str
-    hosts: dict[str, str] = field(default_factory=dict)
-
     def add(self, name: str) -> str:
         """Add a host and return its address."""
         number = len(self.hosts) + 1
         address = f"{SUBNET}.{number}"
-        space, hub, port = self._space(name), self._space("hub"), f"p-{name}"
+        space, hub, port = self.space(name), self.space("hub"), f"p-{name}"
         _ip("netns", "add", space)
         _ip(*f"-n {hub} link add {port} type veth peer name eth0 netns {space}".split())
         _ip(*f"-n {hub} link set {port} master br0 up".split())
@@ -56,31 +107,14 @@ class Network:
         # Use static ARP entries, so that a host that cannot answer ARP requests still receives packets.
         for other, theirs in self.hosts.items():
             self._set_neighbor(space, theirs)
-            self._set_neighbor(self._space(other), address)
+            self._set_neighbor(self.space(other), address)
         self.hosts[name] = address
         return address
 
     def controller(self) -> dict[str, Any]:
         """Add a host for the controller, and return the `Cluster` arguments that use it."""
-        address = self.add(CONTROLLER)
-        return {
-            "bind": f"{address}:{PORT}",
-            "controller_prefix": self.inside(CONTROLLER),
-            "get_json": self.ask(CONTROLLER),
-        }
-
-    def inside(self, name: str) -> tuple[str, ...]:
-        """Return the command prefix that runs a command on this host."""
-        return ("ip", "netns", "exec", self._space(name))
-
-    def ask(self, name: str) -> Ask:
-        """Return a function that queries the controller from this host, as it is unreachable from outside."""
-
-        def from_there(address: Address, path: str) -> Any:
-            with ThreadPoolExecutor(1, initializer=_enter, initargs=(self._space(name),)) as there:
-                return there.submit(get_json, address, path).result()
-
-        return from_there
+        self.add(CONTROLLER)
+        return self.controller_on(CONTROLLER)
 
     def drop_from(self, name: str) -> None:
         """Drop packets from this host. It can still receive."""
@@ -97,43 +131,33 @@ class Network:
     def isolate(self, name: str) -> None:
         """Drop packets from this host to all but the controller, as if that had a separate network."""
         for other in self.hosts.keys() - {name, CONTROLLER}:
-            self._set_neighbor(self._space(name), self.hosts[other], _mac(0))
+            self._set_neighbor(self.space(name), self.hosts[other], _mac(0))
 
     def rejoin(self, name: str) -> None:
         """Undo `isolate`."""
         for other in self.hosts.keys() - {name, CONTROLLER}:
-            self._set_neighbor(self._space(name), self.hosts[other])
+            self._set_neighbor(self.space(name), self.hosts[other])
 
     def heal(self, name: str) -> None:
         """Undo `cut`, `drop_from` and `drop_to`."""
         self._port(name, "learning on locked off flood on bcast_flood on mcast_flood on")
 
     def _port(self, name: str, settings: str) -> None:
-        _bridge(*f"-n {self._space('hub')} link set dev p-{name} {settings}".split())
+        _bridge(*f"-n {self.space('hub')} link set dev p-{name} {settings}".split())
         # Flush the MAC addresses that the bridge has learned on this port.
-        _ip(*f"-n {self._space('hub')} link set dev p-{name} type bridge_slave fdb_flush".split())
+        _ip(*f"-n {self.space('hub')} link set dev p-{name} type bridge_slave fdb_flush".split())
 
     def _set_neighbor(self, space: str, address: str, mac: str = "") -> None:
         mac = mac or _mac(int(address.rpartition(".")[2]))
         _ip(*f"-n {space} neigh replace {address} lladdr {mac} dev eth0 nud permanent".split())
 
-    def _space(self, name: str) -> str:
-        return f"{self.tag}-{name}"
-
 
 @contextlib.contextmanager
 def network() -> Iterator[Network]:
     """Create an empty network. Raises NetworkUnavailableError if that is not allowed."""
-    if os.geteuid() != 0 or shutil.which("ip") is None or shutil.which("bridge") is None:
-        raise NetworkUnavailableError(
-            "network namespaces need root and the commands `ip` and `bridge` (iproute2)"
-        )
-    found = Network(f"ks{os.getpid()}-{next(_numbers)}")
-    hub = found._space("hub")
-    made = subprocess.run(["ip", "netns", "add", hub], capture_output=True, text=True)
-    if made.returncode != 0:
-        raise NetworkUnavailableError(f"cannot create a network namespace: {made.stderr.strip()}")
-    try:
+    found = Network()
+    hub = found.space("hub")
+    with found.created("hub"):
         bridge = subprocess.run(
             ["ip", "-n", hub, "link", "add", "br0", "type", "bridge"], capture_output=True, text=True
         )
@@ -141,9 +165,6 @@ def network() -> Iterator[Network]:
             raise NetworkUnavailableError(f"cannot create a bridge: {bridge.stderr.strip()}")
         _ip("-n", hub, "link", "set", "br0", "up")
         yield found
-    finally:
-        for name in (*found.hosts, "hub"):
-            subprocess.run(["ip", "netns", "del", found._space(name)], capture_output=True)
 
 
 def _enter(space: str) -> None:
@@ -157,14 +178,16 @@ def _mac(number: int) -> str:
 
 
 def _ip(*args: str) -> None:
-    _tool("ip", *args)
+    run_tool("ip", *args)
 
 
 def _bridge(*args: str) -> None:
-    _tool("bridge", *args)
+    run_tool("bridge", *args)
 
 
-def _tool(*args: str) -> None:
-    done = subprocess.run(args, capture_output=True, text=True)
+def run_tool(*args: str, lines: Iterable[str] = ()) -> str:
+    """Run a command with `lines` as its input, and return its output."""
+    done = subprocess.run(args, input="".join(f"{line}\n" for line in lines), capture_output=True, text=True)
     if done.returncode != 0:
         raise JobFailed(f"{' '.join(args)}: {done.stderr.strip()}")
+    return done.stdout
