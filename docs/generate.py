@@ -25,6 +25,7 @@ from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.cli.main import COMMAND_GROUPS, command_of
 from keepstep.config.settings import ALL_COMMANDS, SETTINGS, Flag, Group, Setting
 from keepstep.controller.metrics import EventCounters, JobMetrics
+from keepstep.controller.net_metrics import NetMetrics
 from keepstep.core.events import AgentJoined, Ticked
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.policy.rules import ANY, DEFAULT_RULES, Rule
@@ -124,7 +125,12 @@ def metrics() -> str:
     with controller_exporter() as controller:
         controller_metrics = list(controller.families())
     rows = []
-    for exporter, families in (("controller", controller_metrics), ("agent", agent_metrics())):
+    exporters = {
+        "controller": controller_metrics,
+        "agent": agent_metrics(),
+        "monitor": NetMetrics().families(),
+    }
+    for exporter, families in exporters.items():
         for family in families:
             name = family.name + ("_total" if family.type == "counter" else "")
             labels = ", ".join(code(label) for label in getattr(family, "_labelnames", ()) if label != "le")

@@ -248,3 +248,84 @@ tests:
         exp_samples:
           - {labels: '{alertname="KeepstepLedgerSlow", instance="c:1"}', value: 1}
           - {labels: '{alertname="KeepstepGateSlow", instance="a:1"}', value: 1}
+
+  - interval: 1m
+    input_series:
+      # The uplink stays lossy, the spine's delay passes at once, and one of two queues lasts.
+      - series: 'keepstep_net_suspect{component="link n3 -> leaf1", symptom="loss", instance="c:1", job="keepstep"}'
+        values: "1x40"
+      - series: 'keepstep_net_suspect{component="switch spine0", symptom="delay", instance="c:1", job="keepstep"}'
+        values: "_ 1 stale"
+      - series: 'keepstep_net_suspect{component="link leaf0 -> spine1", symptom="congestion", instance="c:1", job="keepstep"}'
+        values: "1x40"
+      - series: 'keepstep_net_suspect{component="link leaf1 -> spine1", symptom="congestion", instance="c:1", job="keepstep"}'
+        values: "1x20 stale 1x20"
+    alert_rule_test:
+      - {eval_time: 0m, alertname: KeepstepNetworkFault, exp_alerts: []}
+      - eval_time: 2m
+        alertname: KeepstepNetworkFault
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep, component: "link n3 -> leaf1", symptom: loss}
+            exp_annotations:
+              summary: "A link or switch loses, damages or delays packets"
+              description: "c:1: loss at link n3 -> leaf1. `keepstep net diagnose` shows the evidence and the affected hosts."
+              runbook_url: docs/operations.md#alert-network-fault
+      - {eval_time: 29m, alertname: KeepstepNetworkCongested, exp_alerts: []}
+      - eval_time: 31m
+        alertname: KeepstepNetworkCongested
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep, component: "link leaf0 -> spine1", symptom: congestion}
+            exp_annotations:
+              summary: "A link or switch has been congested for 30 minutes"
+              description: "c:1: link leaf0 -> spine1. `keepstep net matrix --measure queueing` shows the pairs."
+              runbook_url: docs/operations.md#alert-network-congested
+
+  - interval: 1m
+    input_series:
+      # c:2 recovers in time. The clock of n2 is behind, and that of n3 is within its error bound.
+      - series: 'keepstep_net_hosts{state="silent", instance="c:1", job="keepstep"}'
+        values: "2x12"
+      - series: 'keepstep_net_hosts{state="reporting", instance="c:1", job="keepstep"}'
+        values: "6x12"
+      - series: 'keepstep_net_hosts{state="silent", instance="c:2", job="keepstep"}'
+        values: "1x3 0x9"
+      - series: 'keepstep_net_data_age_seconds{instance="c:1", job="keepstep"}'
+        values: "0+60x12"
+      - series: 'keepstep_net_data_age_seconds{instance="c:2", job="keepstep"}'
+        values: "0+60x3 1x9"
+      - series: 'keepstep_net_clock_offset_seconds{host="n2", instance="c:1", job="keepstep"}'
+        values: "-2.5x12"
+      - series: 'keepstep_net_clock_bound_seconds{host="n2", instance="c:1", job="keepstep"}'
+        values: "0.5x12"
+      - series: 'keepstep_net_clock_offset_seconds{host="n3", instance="c:1", job="keepstep"}'
+        values: "0.2x12"
+      - series: 'keepstep_net_clock_bound_seconds{host="n3", instance="c:1", job="keepstep"}'
+        values: "0.15x12"
+    alert_rule_test:
+      - {eval_time: 4m, alertname: KeepstepProberSilent, exp_alerts: []}
+      - eval_time: 6m
+        alertname: KeepstepProberSilent
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep, state: silent}
+            exp_annotations:
+              summary: "Some hosts do not report network measurements"
+              description: "c:1: 2 hosts. Faults on their links go unnoticed."
+              runbook_url: docs/operations.md#alert-prober-silent
+      - {eval_time: 5m, alertname: KeepstepNetworkUnmeasured, exp_alerts: []}
+      - eval_time: 6m
+        alertname: KeepstepNetworkUnmeasured
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
+            exp_annotations:
+              summary: "The fleet monitor has no recent measurements"
+              description: "c:1: no probe was measured for 6m 0s."
+              runbook_url: docs/operations.md#alert-network-unmeasured
+      - {eval_time: 9m, alertname: KeepstepClockOffset, exp_alerts: []}
+      - eval_time: 11m
+        alertname: KeepstepClockOffset
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep, host: n2}
+            exp_annotations:
+              summary: "A host's clock is more than 100 ms off"
+              description: "c:1: n2 differs from the reference host by at least 2s."
+              runbook_url: docs/operations.md#alert-clock-offset

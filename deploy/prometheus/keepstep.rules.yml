@@ -157,3 +157,56 @@ groups:
           summary: "Webhook messages were dropped"
           description: "{{ $labels.instance }}: {{ $value | humanize }} messages could not be delivered."
           runbook_url: docs/operations.md#alert-webhook-dropped
+
+  # These series exist only with --net-monitor, or from `keepstep monitor`.
+  - name: keepstep-network
+    rules:
+      - alert: KeepstepNetworkFault
+        expr: keepstep_net_suspect{symptom!="congestion"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A link or switch loses, damages or delays packets"
+          description: "{{ $labels.instance }}: {{ $labels.symptom }} at {{ $labels.component }}. `keepstep net diagnose` shows the evidence and the affected hosts."
+          runbook_url: docs/operations.md#alert-network-fault
+
+      # Training fills queues by itself, so only lasting congestion is reported.
+      - alert: KeepstepNetworkCongested
+        expr: keepstep_net_suspect{symptom="congestion"} == 1
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A link or switch has been congested for 30 minutes"
+          description: "{{ $labels.instance }}: {{ $labels.component }}. `keepstep net matrix --measure queueing` shows the pairs."
+          runbook_url: docs/operations.md#alert-network-congested
+
+      - alert: KeepstepProberSilent
+        expr: keepstep_net_hosts{state="silent"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Some hosts do not report network measurements"
+          description: "{{ $labels.instance }}: {{ $value }} hosts. Faults on their links go unnoticed."
+          runbook_url: docs/operations.md#alert-prober-silent
+
+      - alert: KeepstepNetworkUnmeasured
+        expr: keepstep_net_data_age_seconds > 300
+        labels:
+          severity: warning
+        annotations:
+          summary: "The fleet monitor has no recent measurements"
+          description: "{{ $labels.instance }}: no probe was measured for {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations.md#alert-network-unmeasured
+
+      - alert: KeepstepClockOffset
+        expr: abs(keepstep_net_clock_offset_seconds) - keepstep_net_clock_bound_seconds > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A host's clock is more than 100 ms off"
+          description: "{{ $labels.instance }}: {{ $labels.host }} differs from the reference host by at least {{ $value | humanizeDuration }}."
+          runbook_url: docs/operations.md#alert-clock-offset

@@ -16,6 +16,7 @@ import pytest
 from docs import generate
 from keepstep.agent.metrics import NodeMetrics
 from keepstep.controller.metrics import EventCounters
+from keepstep.controller.net_metrics import NetMetrics
 from keepstep.core.actions import Announce
 from keepstep.core.events import NodeProgressed, Ticked
 from keepstep.core.types import Generation
@@ -63,7 +64,7 @@ def series_names() -> set[str]:
 def test_reference_lists_exactly_the_exported_metrics() -> None:
     with generate.controller_exporter() as exporter:
         assert exporter.text().startswith(b"# HELP keepstep_")
-        families = [*exporter.families(), *generate.agent_metrics()]
+        families = [*exporter.families(), *generate.agent_metrics(), *NetMetrics().families()]
     exported = {one.name + ("_total" if one.type == "counter" else ""): one.type for one in families}
     assert documented() == exported
 
@@ -176,7 +177,7 @@ def test_promtool_can_read_every_query_of_the_dashboard(tmp_path: Path) -> None:
     """Check the queries as recording rules, with Grafana's variables substituted."""
     board: dict[str, Any] = json.loads(DASHBOARD.read_text(encoding="utf-8"))
     queries = [target["expr"] for panel in board["panels"] for target in panel.get("targets", ())]
-    values = {"$__rate_interval": "1m", "$controller": "a:1|b:1", "$agent": ".*"}
+    values = {"$__rate_interval": "1m", "$controller": "a:1|b:1", "$agent": ".*", "$monitor": ".*"}
     rules = ["groups:", "- name: dashboard", "  rules:"]
     for number, query in enumerate(queries):
         for name, value in values.items():
