@@ -34,6 +34,10 @@ class RequestFailed(KeepstepError):  # noqa: N818  # an expected outcome: the jo
     """A request to the controller failed."""
 
 
+class NoSuchRoute(RequestFailed):
+    """The controller responded, but does not serve the requested path."""
+
+
 @dataclass(frozen=True, slots=True)
 class RemoteJob:
     """A running job that is known only by its controller's address, with no local files."""
@@ -91,7 +95,7 @@ def fetch(address: Address, path: str, limit: int, timeout_s: float = REQUEST_TI
     """GET at most `limit` raw bytes from the controller. Raises RequestFailed."""
     status, data = _exchange(address, "GET", path, None, limit, timeout_s)
     if status != 200:
-        raise RequestFailed(
+        raise (NoSuchRoute if status == 404 else RequestFailed)(
             f"the controller at {address.url} rejected the request: {_error_message(data) or status}"
         )
     return data

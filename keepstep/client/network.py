@@ -1,0 +1,142 @@
+"""Query the fleet monitor of a job or of `keepstep monitor`: its API while it runs, or else its saved files."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from keepstep.client.job import (
+    MAX_RESPONSE_BYTES,
+    Job,
+    NoSuchRoute,
+    RemoteJob,
+    RequestFailed,
+    fetch,
+    find_run,
+)
+from keepstep.client.network_shapes import first_problem
+from keepstep.core.network.findings import Component, Device, Finding, Link
+from keepstep.errors import UsageError
+from keepstep.inputs.files import read_text
+from keepstep.ledger.rundir import DEFAULT_PARENT, AccessDeniedError, RunDirectory, newest_run
+
+SAVED_FOLDER = "net"
+TURN_ON = "start the job with --net-monitor, or run `keepstep monitor` on each host"
+
+Document = dict[str, Any]
+
+
+def find_monitored_run(named: str | None) -> RunDirectory:
+    """Return the given directory of a job or standalone monitor, or the newest one. Raises UsageError."""
+    if named is not None:
+        run = RunDirectory(Path(named)).latest()
+        return run if _is_monitor(run) else find_run(named, None)
+    runs = [run for path in DEFAULT_PARENT.glob("*/") if _is_monitor(run := RunDirectory(path).latest())]
+    try:
+        runs.append(newest_run())
+    except AccessDeniedError:
+        if not runs:
+            raise
+    except UsageError:
+        if not runs:
+            raise UsageError(
+                f"no job or monitor found under {DEFAULT_PARENT}/: select one with --run DIR or --join "
+                f"HOST:PORT; to measure the network, {TURN_ON}"
+            ) from None
+    return max(runs, key=lambda run: run.path.stat().st_mtime)
+
+
+def _is_monitor(run: RunDirectory) -> bool:
+    try:
+        return (run.path / SAVED_FOLDER).is_dir() or run.address_file.is_file()
+    except PermissionError:
+        return False
+
+
+def network_document(job: Job, name: str) -> Document:
+    """Return the `clocks`, `matrix` or `diagnosis` document.
+
+    Adds `run_dir`, `live` (whether the monitor responded) and `silence` (why one that may be running did
+    not). A saved document is `stale` unless the monitor ended in order.
+
+    Raises:
+        UsageError: If the monitor is off, or the document is invalid.
+        RequestFailed: If the monitor does not respond and has saved nothing.
+    """
+    silence = None
+    try:
+        if (address := job.address()) is not None:
+            text = fetch(address, f"/api/net/{name}", MAX_RESPONSE_BYTES).decode(errors="replace")
+            return _parse(text, name, address.url) | {"run_dir": str(job), "live": True, "silence": None}
+    except NoSuchRoute:
+        raise UsageError(f"the fleet monitor of {job} is off: {TURN_ON}") from None
+    except (RequestFailed, AccessDeniedError) as error:
+        if isinstance(job, RemoteJob) or not _saved_file(job, name).exists():
+            raise
+        silence = str(error)
+    assert isinstance(job, RunDirectory)
+    file = _saved_file(job, name)
+    if not file.parent.exists():
+        raise UsageError(f"{job} has no network measurements, because the fleet monitor was off: {TURN_ON}")
+    document = _parse(read_text(file, limit_bytes=MAX_RESPONSE_BYTES), name, str(file))
+    state = "ended" if document["state"] == "ended" else "stale"
+    return document | {"state": state, "run_dir": str(job), "live": False, "silence": silence}
+
+
+def _saved_file(run: RunDirectory, name: str) -> Path:
+    return run.path / SAVED_FOLDER / f"{name}.json"
+
+
+def _parse(text: str, name: str, where: str) -> Document:
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        problem = f"invalid JSON ({error})"
+    else:
+        if (place := first_problem(name, document)) is None:
+            return dict(document)
+        problem = f"{place} is missing or invalid"
+    raise UsageError(f"{where}: {problem}; it is damaged, or from another version of Keepstep")
+
+
+def coverage(matrix: Document) -> dict[str, Any]:
+    """Return how much the last window measured, and the directions in which no probe arrived."""
+    pairs = [pair for pair in matrix["pairs"] if pair["sent"]]
+    return {
+        "directions": len(pairs),
+        **{key: sum(pair[key] for pair in pairs) for key in ("sent", "lost", "corrupt")},
+        "unreachable": [[pair["source"], pair["target"]] for pair in pairs if pair["lost"] >= pair["sent"]],
+    }
+
+
+class Fabric:
+    """The devices, links and findings of a diagnosis document, as objects."""
+
+    def __init__(self, diagnosis: Document) -> None:
+        self._devices = {one["name"]: Device(one["name"], one["kind"]) for one in diagnosis["devices"]}
+        for host in diagnosis["hosts"]:
+            self._devices.setdefault(host["host"], Device(host["host"], "host"))
+        self.devices = list(self._devices.values())
+        self.links = [self._link(link) for link in diagnosis["links"]]
+        self.findings = [self._finding(finding) for finding in diagnosis["findings"]]
+        self.unconfirmed = [self._finding(finding) for finding in diagnosis["unconfirmed"]]
+
+    def _link(self, link: Mapping[str, Any]) -> Link:
+        source, target = (
+            self._devices.get(link[end]) or Device(link[end], "switch") for end in ("source", "target")
+        )
+        return Link(source, target, link["port"])
+
+    def _component(self, one: Mapping[str, Any]) -> Component:
+        return self._link(one) if one["kind"] == "link" else Device(one["name"], one["kind"])
+
+    def _finding(self, one: Mapping[str, Any]) -> Finding:
+        plain = ("symptom", "value", "score", "flows", "bad_flows", "probes", "lost", "windows")
+        return Finding(
+            component=self._component(one["component"]),
+            alternatives=tuple(map(self._component, one["alternatives"])),
+            hosts=tuple(one["hosts"]),
+            **{key: one[key] for key in plain},
+        )

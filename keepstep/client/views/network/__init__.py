@@ -1,0 +1,1 @@
+"""Terminal and SVG views of the fleet monitor's documents."""

@@ -1,0 +1,104 @@
+"""The views of `keepstep net diagnose`: text, and a drawing of the fabric."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+
+from rich.console import RenderableType
+from rich.padding import Padding
+
+from keepstep.client.network import Document, Fabric
+from keepstep.client.views.console import Text
+from keepstep.client.views.network.formatting import name_list, percent
+from keepstep.client.views.network.state import state_line
+from keepstep.client.views.network.suspects import details, headline
+from keepstep.client.views.network.svg import fabric_svg
+from keepstep.core.replicas.formatting import counted
+
+MAX_FINDINGS = 20
+MAX_HOST_LINES = 10
+
+_STATUSES = {
+    "starting": "Still starting",
+    "silent": "Not reporting",
+    "invalid": "Sending invalid reports",
+    "overflowed": "Dropping probes locally, so loss is not counted",
+}
+
+
+def diagnosis_parts(document: Document) -> Iterator[RenderableType]:
+    """Yield the suspects with their evidence, and what was not measured. `document` must have `coverage`."""
+    fabric = Fabric(document)
+    if verdict := _verdict(document, fabric):
+        yield Text(verdict, "bold")
+    for number, finding in enumerate(fabric.findings[:MAX_FINDINGS], 1):
+        yield Text(f"{number}. {headline(finding)}", "bold red")
+        for label, text in details(finding):
+            yield Padding(Text(f"{label}: {text}"), (0, 0, 0, 3), expand=False)
+    if len(fabric.findings) > MAX_FINDINGS:
+        yield Text(f"{len(fabric.findings) - MAX_FINDINGS:,} more are listed by --json.")
+    for finding in fabric.unconfirmed[:MAX_FINDINGS]:
+        yield Text(f"Not confirmed yet: {headline(finding)}", "yellow")
+    if (seen := document["coverage"])["sent"]:
+        yield Text(
+            f"Last window: {seen['sent']:,} probes in {seen['directions']:,} directions, "
+            f"{seen['lost']:,} lost ({percent(seen['lost'] / seen['sent'])}), {seen['corrupt']:,} damaged."
+        )
+    for line in _gaps(document):
+        yield Text(line, "yellow")
+    rejected: Counter[str] = Counter()
+    for host in document["hosts"]:
+        rejected.update(
+            {reason: count for reason, count in host["rejected"].items() if isinstance(count, int)}
+        )
+    if counts := [f"{count:,} {reason}" for reason, count in rejected.most_common() if count]:
+        yield Text(f"Packets rejected since the start: {', '.join(counts)}.")
+
+
+def diagnosis_svg(document: Document) -> str:
+    """Return the fabric as SVG, with the suspects marked. The caption says how current it is."""
+    fabric = Fabric(document)
+    caption = [_verdict(document, fabric), state_line(document)]
+    caption += [f"{number}. {headline(one)}" for number, one in enumerate(fabric.findings[:MAX_FINDINGS], 1)]
+    return fabric_svg(
+        fabric.devices,
+        fabric.links,
+        fabric.findings,
+        silent=[host["host"] for host in document["hosts"] if host["status"] in ("silent", "invalid")],
+        caption=[*filter(None, caption), *_gaps(document)],
+    )
+
+
+def _verdict(document: Document, fabric: Fabric) -> str:
+    """Summarise the findings. Their absence counts only where probes were measured on known paths."""
+    when = "" if document["state"] == "live" else " at the last measurement"
+    seen = document["coverage"]
+    if fabric.findings:
+        return f"{counted(len(fabric.findings), 'suspect')}{when}:"
+    if document["measured_at"] is None:
+        return ""
+    if seen["unreachable"]:
+        return (
+            f"Some hosts could not reach each other{when}, but no link or switch is confirmed as the cause."
+        )
+    if not seen["sent"]:
+        return "No diagnosis: the last window has no usable probes."
+    if not fabric.links:
+        return "No diagnosis: no path is known yet."
+    return f"No {'confirmed ' * bool(fabric.unconfirmed)}suspect on the probed paths{when}."
+
+
+def _gaps(document: Document) -> Iterator[str]:
+    """Describe the hosts and paths that the diagnosis does not cover."""
+    if unreachable := [f"{source} -> {target}" for source, target in document["coverage"]["unreachable"]]:
+        yield f"No probe arrived (a firewall, a wrong --net-address or a dead link): {name_list(unreachable)}"
+    groups = defaultdict(list)
+    for host in document["hosts"]:
+        if host["status"] != "ok":
+            groups[host["status"], host["detail"]].append(host["host"])
+    for (status, detail), hosts in list(groups.items())[:MAX_HOST_LINES]:
+        yield f"{_STATUSES.get(status, status)}: {name_list(hosts)}" + (f" ({detail})" if detail else "")
+    if len(groups) > MAX_HOST_LINES:
+        yield "More hosts with problems are listed by --json."
+    yield from (f"Warning: {warning}" for warning in document["warnings"])

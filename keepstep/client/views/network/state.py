@@ -1,0 +1,28 @@
+"""Say how current a fleet monitor document is."""
+
+from __future__ import annotations
+
+from keepstep.client.network import Document
+from keepstep.inputs.times import format_utc
+
+
+def state_line(document: Document) -> str:
+    """Return the line that precedes every network view."""
+    state, measured_at = document["state"], document["measured_at"]
+    if measured_at is None and document["live"] and state != "ended":
+        return (
+            "Warming up: no measurements yet. The first take a few windows of "
+            f"{document['window_s']:g} s, and need two hosts that can exchange UDP."
+        )
+    when = "Nothing was measured." if measured_at is None else f"Last measured {format_utc(measured_at)}."
+    if state == "ended":
+        return f"Ended: the monitor has stopped. {when}"
+    if not document["live"]:
+        return f"Stale: {document['silence'] or 'the monitor is no longer running'}. {when}"
+    if state != "live":
+        return f"Stale: the monitor runs, but has no current measurements. {when}"
+    return f"Live: window {document['window']:,} of {document['window_s']:g} s. {when}"
+
+
+def state_style(document: Document) -> str:
+    return "dim" if document["state"] == "live" else "yellow"
