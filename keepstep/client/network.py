@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from keepstep.client.job import (
 from keepstep.client.network_shapes import first_problem
 from keepstep.core.network.findings import Component, Device, Finding, Link
 from keepstep.errors import UsageError
+from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import read_text
 from keepstep.ledger.rundir import DEFAULT_PARENT, AccessDeniedError, RunDirectory, newest_run
 
@@ -90,15 +90,12 @@ def _saved_file(run: RunDirectory, name: str) -> Path:
 
 
 def _parse(text: str, name: str, where: str) -> Document:
-    try:
-        document = json.loads(text)
-    except (ValueError, RecursionError) as error:
-        problem = f"invalid JSON ({error})"
-    else:
-        if (place := first_problem(name, document)) is None:
-            return dict(document)
-        problem = f"{place} is missing or invalid"
-    raise UsageError(f"{where}: {problem}; it is damaged, or from another version of Keepstep")
+    document: Document = parse_json(text, where)
+    if (place := first_problem(name, document)) is not None:
+        raise UsageError(
+            f"{where}: {place} is missing or invalid; the document is damaged, or from another version of Keepstep"
+        )
+    return document
 
 
 def coverage(matrix: Document) -> dict[str, Any]:

@@ -33,7 +33,7 @@ SUFFIXES = {
     "summary": ["_sum", "_count"],
     "histogram": ["_sum", "_count", "_bucket"],
 }
-NAME = re.compile(r"\bkeepstep_[a-z_]+")
+NAME = re.compile(r"\bkeepstep_[a-z0-9_]+")
 
 
 def test_unknown_worker_phase_is_exported_as_unknown(tmp_path: Path) -> None:

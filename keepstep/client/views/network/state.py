@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import time
+
 from keepstep.client.network import Document
-from keepstep.inputs.times import format_utc
 
 
 def state_line(document: Document) -> str:
@@ -14,14 +15,16 @@ def state_line(document: Document) -> str:
             "Warming up: no measurements yet. The first take a few windows of "
             f"{document['window_s']:g} s, and need two hosts that can exchange UDP."
         )
-    when = "Nothing was measured." if measured_at is None else f"Last measured {format_utc(measured_at)}."
+    when = "Nothing was measured."
+    if measured_at is not None:
+        when = time.strftime("Last measured %Y-%m-%d %H:%M:%S UTC.", time.gmtime(measured_at))
     if state == "ended":
         return f"Ended: the monitor has stopped. {when}"
     if not document["live"]:
         return f"Stale: {document['silence'] or 'the monitor is no longer running'}. {when}"
     if state != "live":
         return f"Stale: the monitor runs, but has no current measurements. {when}"
-    return f"Live: window {document['window']:,} of {document['window_s']:g} s. {when}"
+    return f"Live: window {document['window']:,} ({document['window_s']:g} s each). {when}"
 
 
 def state_style(document: Document) -> str:
