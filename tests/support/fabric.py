@@ -85,6 +85,9 @@ class Fabric(Namespaces):
         """Return the wire that arrives at `address`, such as a hop of a trace. Its target owns the address."""
         return next(one for one in self.wires if one.target_address == address)
 
+    def hosts_of(self, leaf: str) -> tuple[str, ...]:
+        return tuple(host for host in self.hosts if self.leaf_of[host] == leaf)
+
     def addresses(self, device: str) -> tuple[str, ...]:
         return tuple(one.target_address for one in self.wires if one.target == device)
 
@@ -99,12 +102,21 @@ class Fabric(Namespaces):
             path.append(self.wire_to(json.loads(answer)[0]["gateway"]))
         return (*path, self.downlink(target))
 
+    def write_topology(self, path: Path) -> Path:
+        """Write a topology file in Keepstep's format, with the switches' addresses."""
+        lines = [f"switch {one} addresses={','.join(self.addresses(one))}" for one in self.spines]
+        lines += [
+            f"switch {one} addresses={','.join(self.addresses(one))} hosts={','.join(self.hosts_of(one))}"
+            for one in self.leaves
+        ]
+        if self.spines:
+            lines.append(f"link {','.join(self.leaves)} {','.join(self.spines)}")
+        path.write_text("\n".join(lines) + "\n")
+        return path
+
     def write_slurm_topology(self, path: Path) -> Path:
         """Write a Slurm topology.conf."""
-        lines = [
-            f"SwitchName={leaf} Nodes={','.join(host for host in self.hosts if self.leaf_of[host] == leaf)}"
-            for leaf in self.leaves
-        ]
+        lines = [f"SwitchName={leaf} Nodes={','.join(self.hosts_of(leaf))}" for leaf in self.leaves]
         lines += [f"SwitchName={spine} Switches={','.join(self.leaves)}" for spine in self.spines]
         path.write_text("\n".join(lines) + "\n")
         return path
