@@ -33,6 +33,7 @@ class FailoverState:
         advertise: This node's address.
         port: The port on which the previous controller listened.
         gone_since_s: The time of the last contact with it, on this machine's monotonic clock.
+        topology: The content of the fleet monitor's topology file, if any.
     """
 
     quorum: Quorum
@@ -44,10 +45,17 @@ class FailoverState:
     port: int
     gone_since_s: float
     entries: Path
+    topology: str | None = None
 
 
 def build_failover_state(
-    spec: JobSpec, settings: Mapping[str, str], policy: Policy, *, embedded_node: str, port: int
+    spec: JobSpec,
+    settings: Mapping[str, str],
+    policy: Policy,
+    *,
+    embedded_node: str,
+    port: int,
+    topology: str | None = None,
 ) -> dict[str, Any]:
     """Return the controller's part of the failover state as JSON values. See `FailoverState`."""
     return {
@@ -56,6 +64,7 @@ def build_failover_state(
         "policy": write_policy(policy),
         "beside": embedded_node,
         "port": port,
+        **({} if topology is None else {"topology": topology}),
     }
 
 
@@ -78,6 +87,7 @@ def read_failover_state(folder: Path) -> FailoverState:
             port=int(kit["port"]),
             gone_since_s=float(raw["gone_since_s"]),
             entries=folder / ENTRIES_FILE,
+            topology=str(kit["topology"]) if "topology" in kit else None,
         )
     except (UsageError, ValueError, KeyError, TypeError) as error:
         raise UsageError(f"{folder} has no usable failover state: {error}") from None

@@ -17,6 +17,7 @@ from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_
 from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
 from keepstep.config.failover_state import FailoverState
 from keepstep.config.health import DEFAULT_SOURCES, SourceOptions, resolve_sources
+from keepstep.config.network import NetworkOptions, resolve_network
 from keepstep.config.node_rank import find_node_rank
 from keepstep.config.policy_file import read_policy
 from keepstep.config.script_check import Launch, check_script
@@ -64,6 +65,8 @@ class NodeOptions:
     signal_grace_s: float = SIGNAL_GRACE_S
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
+    net_address: str | None = None  # None: the advertised address
+    net_port: int = 0
     unranked: bool = False  # a launcher without a node rank; several may share one address
     trust: Credentials
 
@@ -113,6 +116,7 @@ class RunOptions:
     trust: Credentials
     telemetry: Telemetry
     node: NodeOptions | None
+    network: NetworkOptions | None = None  # None: the fleet monitor is off
     failover_state: FailoverState | None = None
     hang_timeout_s: float | None
     replica_check_steps: int
@@ -221,6 +225,7 @@ def resolve_run_options(
         trust=trust,
         telemetry=resolve_telemetry(settings, environ),
         node=node,
+        network=resolve_network(settings) if node_rank == 0 else None,  # only node 0 needs the topology file
         failover_settings=failover_settings(
             {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
         ),
@@ -340,6 +345,8 @@ def _common_node_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
         "signal_grace_s": _grace_s(settings, SIGNAL_GRACE_S),
         "signals": settings["signals_to_handle"],
         "numa_binding": settings["numa_binding"],
+        "net_address": settings["net_address"],
+        "net_port": settings["net_port"],
         "join_timeout_s": settings["join_timeout"],
         "isolation_timeout_s": settings["isolation_timeout"],
         "drain_grace_s": settings["drain_grace"],

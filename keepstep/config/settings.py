@@ -632,7 +632,8 @@ SETTINGS = (
         parse=parsers.folder,
         metavar="FILE",
         unset="inferred from traced paths",
-        description="Switches and links for --net-monitor: Slurm's topology.conf, or a Keepstep topology file.",
+        description="Switches and links for --net-monitor: Slurm's topology.conf or a Keepstep topology "
+        "file, of at most 2 MiB.",
     ),
     Setting(
         name="net-window",

@@ -53,6 +53,10 @@ class HealthMonitor:
         slots = {item["node"]: item["slots"] for item in self._snapshot()["nodes"]}.get(signal.node)
         if signal.slot is not None and slots is not None and signal.slot >= slots:
             raise WireError(f"{signal.node} has no slot {signal.slot}: it has {slots} slots, numbered from 0")
+        self.observe(signal)
+
+    def observe(self, signal: SignalSeen) -> None:
+        """Store a signal that did not come from an agent, and have it evaluated. Raises WireError."""
         for relevant in self.record(signal.node, [signal]):
             self._put(relevant)
 

@@ -87,6 +87,7 @@ class JobMetrics:
         self._counters, self._ledger = counters, ledger
         self._snapshot, self._incidents, self._agents = snapshot, incidents, agents
         self.webhook = webhook
+        self.network: Callable[[], Iterable[Metric]] = tuple  # replaced if the fleet monitor is on
         self._registry = CollectorRegistry()
         self._registry.register(_CallbackCollector(self.families))
 
@@ -102,6 +103,7 @@ class JobMetrics:
         yield from _worker_metrics(snapshot)
         yield from _incident_metrics(list(self._incidents()), snapshot)
         yield from self._controller_metrics(snapshot)
+        yield from self.network()
 
     def _job_metrics(self, snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         info = GaugeMetricFamily(

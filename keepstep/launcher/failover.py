@@ -46,7 +46,12 @@ def failover_config(
         quorum = options.failover_state.quorum
     embedded_node = "" if options.node is None else options.node.name or ""
     kit = build_failover_state(
-        spec, options.failover_settings, options.policy, embedded_node=embedded_node, port=port
+        spec,
+        options.failover_settings,
+        options.policy,
+        embedded_node=embedded_node,
+        port=port,
+        topology=None if options.network is None else options.network.topology,
     )
     return FailoverConfig(quorum=quorum, kit=kit, after_s=options.takeover_s)
 

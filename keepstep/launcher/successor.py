@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from keepstep.config.failover_state import FailoverState, read_failover_state
+from keepstep.config.network import save_topology
 from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.controller import resume
 from keepstep.controller.api.server import bind
@@ -52,6 +53,8 @@ def _options(failover_state: FailoverState, folder: Path) -> RunOptions:
             if f"KEEPSTEP_{name.upper()}" in os.environ
         },
     }
+    if failover_state.topology is not None:
+        given["net_topology"] = str(save_topology(failover_state.topology, folder))
     options = resolve_run_options(
         given,
         script=failover_state.spec.script,

@@ -14,7 +14,7 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from keepstep.controller.agents.connection import same_token
-from keepstep.controller.api import backfill, diagnostics, health, migration, network, signals
+from keepstep.controller.api import backfill, diagnostics, health, migration, net, network, signals
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
 from keepstep.wire.auth import read_token
@@ -24,12 +24,17 @@ if TYPE_CHECKING:
 
 
 def build_app(
-    controller: Controller, *, open_metrics: bool = False, beside: Callable[[], str | None] = lambda: None
+    controller: Controller,
+    *,
+    open_metrics: bool = False,
+    beside: Callable[[], str | None] = lambda: None,
+    monitor: net.NetDocuments | None = None,
 ) -> Starlette:
     """Build the application for one controller.
 
     If `open_metrics` is set, loopback clients can read /metrics without a token. `beside()` returns the
     advertised address of the embedded agent: None if there is no such agent, and "" until it listens.
+    `monitor` is the fleet monitor, if it is on.
     """
 
     async def job(request: Request) -> Response:
@@ -77,6 +82,7 @@ def build_app(
             Route("/api/stop", stop, methods=["POST"]),
             *diagnostics.routes(controller),
             *network.routes(controller),
+            *net.routes(monitor),
             *migration.routes(controller),
             *signals.routes(controller),
             *health.routes(controller),

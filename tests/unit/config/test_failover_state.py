@@ -34,7 +34,11 @@ def options_of(folder: Path) -> RunOptions:
     (folder / "policy.toml").write_text(
         'dry_run = true\nspares_per_hour = 7\n[[rule]]\nname = "own"\naction = "drain"\nkind = "xid"\n'
     )
+    (folder / "fabric.conf").write_text("SwitchName=leaf0 Nodes=node[0-2]\n")
     given = {
+        "net_monitor": "yes",
+        "net_window": "3s",
+        "net_topology": str(folder / "fabric.conf"),
         "nnodes": "3",
         "nproc_per_node": "2",
         "spares": "5",
@@ -108,6 +112,7 @@ def test_every_job_option_survives_failover(tmp_path: Path) -> None:
     (place / FAILOVER_STATE_FILE).write_text(
         json.dumps({**left, "advertise": "127.0.0.1", "gone_since_s": 1.0})
     )
+    (tmp_path / "fabric.conf").unlink()
     found = successor._options(read_failover_state(place), place)
     for field in dataclasses.fields(RunOptions):
         if field.name not in MACHINE_SPECIFIC:
