@@ -1,0 +1,69 @@
+"""Confirm a finding after two consecutive windows, and clear it after two windows without it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from keepstep.core.network.findings import Component, Finding
+
+CONFIRM_WINDOWS = 2
+CLEAR_WINDOWS = 2
+# A finding that nothing supports or refutes, for example because its host has left, expires after this many.
+EXPIRE_WINDOWS = 8
+
+Identity = tuple[Component, bool]
+
+
+def identity(finding: Finding) -> Identity:
+    """Return what makes two findings the same: the component, and whether it is faulty or only slow.
+
+    A fault may alternate between loss and corruption, and a queue between congestion and delay.
+    """
+    return finding.component, finding.symptom in ("loss", "corruption")
+
+
+@dataclass(slots=True)
+class _Suspect:
+    finding: Finding
+    absent: int = 0
+    clean: int = 0
+
+
+class Confirmation:
+    """Tracks findings over windows. The windows must not share probes, or one accident would count twice."""
+
+    def __init__(self) -> None:
+        self._suspects: dict[Identity, _Suspect] = {}
+
+    @property
+    def confirmed(self) -> list[Finding]:
+        """The confirmed findings, each with its latest evidence."""
+        return [s.finding for s in self._suspects.values() if s.finding.windows >= CONFIRM_WINDOWS]
+
+    @property
+    def unconfirmed(self) -> list[Finding]:
+        """The findings that first appeared in the last window."""
+        return [s.finding for s in self._suspects.values() if s.finding.windows < CONFIRM_WINDOWS]
+
+    def update(self, findings: Iterable[Finding], undecided: Collection[Identity] = ()) -> list[Finding]:
+        """Record one window and return the confirmed findings.
+
+        Args:
+            findings: What the window found. Of several with the same identity, the first counts.
+            undecided: Confirmed findings that the window had too few probes to refute.
+        """
+        suspects: dict[Identity, _Suspect] = {}
+        for finding in findings:
+            key = identity(finding)
+            windows = self._suspects[key].finding.windows + 1 if key in self._suspects else 1
+            suspects.setdefault(key, _Suspect(replace(finding, windows=windows)))
+        for key, suspect in self._suspects.items():
+            if key in suspects or suspect.finding.windows < CONFIRM_WINDOWS:
+                continue
+            suspect.absent += 1
+            suspect.clean += key not in undecided
+            if suspect.clean < CLEAR_WINDOWS and suspect.absent < EXPIRE_WINDOWS:
+                suspects[key] = suspect
+        self._suspects = suspects
+        return self.confirmed
