@@ -9,11 +9,11 @@ MISSING = "-"
 MAX_NAMES = 8
 
 
-def duration(ns: float | None, *, signed: bool = False) -> str:
+def duration(ns: float | None) -> str:
     """Format nanoseconds with three significant digits, such as "41.3 us"."""
     if ns is None:
         return MISSING
-    sign = "-" if ns < 0 else "+" if signed and ns else ""
+    sign = "-" if ns < 0 else ""
     for unit, size in (("ns", 1), ("us", 1e3), ("ms", 1e6)):
         if abs(ns) < 999.5 * size:
             return f"{sign}{abs(ns) / size:.3g} {unit}"
