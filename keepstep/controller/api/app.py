@@ -89,9 +89,9 @@ def build_app(
             *backfill.routes(controller),
             WebSocketRoute("/agent", controller.serve_agent),
         ],
-        exception_handlers={HTTPException: _error},
+        exception_handlers={HTTPException: error_response},
     )
-    app.add_middleware(_RequireToken, token=controller.token, open_metrics=open_metrics)
+    app.add_middleware(RequireToken, token=controller.token, open_metrics=open_metrics)
     return app
 
 
@@ -106,12 +106,12 @@ async def _parse_hard_flag(request: Request) -> bool:
     return bool(value.get("hard", False))
 
 
-async def _error(request: Request, error: Exception) -> Response:
+async def error_response(request: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     return JsonResponse({"error": error.detail}, status_code=error.status_code, headers=error.headers)
 
 
-class _RequireToken:
+class RequireToken:
     """Middleware that returns 401 without a valid token, and 403 for a write with the read-only token.
 
     Agents authenticate in their first WebSocket message instead.

@@ -1,0 +1,1 @@
+"""The standalone fleet monitor: one collector, and the hosts that join it."""
