@@ -29,7 +29,11 @@ class _Pair:
 
 
 class PathResolver:
-    """Answers which links each flow crossed in the latest window. Unchanged traces cost one comparison."""
+    """Answers which links each flow crossed in the latest window. Unchanged traces cost one comparison.
+
+    Attributes:
+        needs_tracing: False if the topology file lists every switch and leaves each probed pair one route.
+    """
 
     def __init__(self, topology: Topology | None = None) -> None:
         self._topology = topology
@@ -40,6 +44,7 @@ class PathResolver:
         self._window = 0
         self._changed = False
         self._abandoned: set[str] = set()  # addresses that a flow has stopped crossing in this window
+        self.needs_tracing = self._is_tracing_needed()
 
     def update(self, reports: Mapping[str, Report]) -> None:
         """Take in one window's reports, by host."""
@@ -56,9 +61,10 @@ class PathResolver:
                 del self._pairs[host], self._reported_in[host]
         declared = self._topology.addresses if self._topology else {}
         renamed = self._changed and self._layout.update(infer(self._evidence, declared))
+        traced, self.needs_tracing = self.needs_tracing, self._is_tracing_needed()
         for pairs in self._pairs.values():
             for pair in pairs.values():
-                if renamed or self._window in pair.usable_from:
+                if renamed or traced != self.needs_tracing or self._window in pair.usable_from:
                     pair.paths = None
 
     def path(self, source: str, target: str, flow: int) -> Path | None:
@@ -69,7 +75,7 @@ class PathResolver:
         """Return the paths of all flows from `source` to `target`."""
         pair = self._pairs.get(source, {}).get(target) or _Pair()
         if pair.paths is None:
-            if pair.known == _UNKNOWN:
+            if pair.known == _UNKNOWN or not self.needs_tracing:
                 pair.paths = (self._layout.declared_path(source, target),) * FLOWS_PER_PAIR
             else:
                 found = {
@@ -93,15 +99,6 @@ class PathResolver:
             for link in path or ()
         }
         return set(by_identity.values())
-
-    @property
-    def needs_tracing(self) -> bool:
-        """False if the topology file lists every switch, and leaves every probed pair only one route."""
-        topology = self._topology
-        if topology is None or not topology.exact or topology.addresses:
-            return True
-        routes = (topology.route(source, target) for source, pairs in self._pairs.items() for target in pairs)
-        return any(not route or any(device.kind == "group" for device in route) for route in routes)
 
     def retrace(self, host: str) -> tuple[str, ...]:
         """Return the peers to which `host` has a flow through a router that another flow has just left."""
@@ -136,6 +133,13 @@ class PathResolver:
             ends = " and ".join(map(shortened, min(unconnected)))
             warnings.append(f"{topology.name} has no route between {ends}: connect their switches")
         return tuple(warnings)
+
+    def _is_tracing_needed(self) -> bool:
+        topology = self._topology
+        if topology is None or not topology.exact or topology.addresses:
+            return True
+        routes = (topology.route(source, target) for source, pairs in self._pairs.items() for target in pairs)
+        return any(not route or any(device.kind == "group" for device in route) for route in routes)
 
     def _update_host(self, host: str, traces: Mapping[str, _Traces]) -> None:
         pairs = self._pairs[host]

@@ -98,7 +98,8 @@ class _Reader:
 
     def finish(self) -> Topology:
         neighbours: dict[str, set[str]] = {switch: set() for switch in self._defined_at}
-        for (one, other), self._line in self._links.items():
+        for (one, other), line in self._links.items():
+            self._line = line
             for switch in (one, other):
                 if switch not in neighbours:
                     similar = closest(switch, list(neighbours)[:1000])

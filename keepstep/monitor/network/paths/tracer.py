@@ -165,7 +165,10 @@ class Tracer:
         """Note a probe's TTL. If the way back has changed its length, the way there may have changed too."""
         flows = self._peers.get(host, ())
         if flow < len(flows) and (ttl := kernel.received_ttl(ancillary)) != flows[flow].probe_ttl:
-            self._recheck |= flows[flow].probe_ttl is not None
+            if flows[flow].probe_ttl is not None:
+                self._recheck = True
+            elif flows[flow].trace.length is None:  # The peer has only now begun to answer.
+                self._hurry([flows[flow]])
             flows[flow].probe_ttl = ttl
 
     def close(self) -> None:
