@@ -28,6 +28,7 @@ class Evidence:
         self.first: Counter[tuple[str, str]] = Counter()  # address, source host
         self.last: Counter[tuple[str, str]] = Counter()  # address, target host
         self.successions: Counter[tuple[str, str]] = Counter()
+        self.second: Counter[tuple[str, str, str]] = Counter()  # first hop, source host, second hop
         self.distant: Counter[tuple[str, str]] = Counter()  # hosts with several routers between them
 
     def add(self, source: str, target: str, hops: tuple[str, ...] | None, flows: int) -> None:
@@ -40,6 +41,8 @@ class Evidence:
             _count(self.last, (hops[-1], target), flows)
         if len(hops) > 1:
             _count(self.distant, (source, target), flows)
+            if hops[0] and hops[1]:
+                _count(self.second, (hops[0], source, hops[1]), flows)
         for pair in itertools.pairwise(hops):
             if all(pair):
                 _count(self.successions, pair, flows)
@@ -148,7 +151,10 @@ class _Solver:
             self._sets.labels.setdefault(self._sets.root(address), address)
         self._follow_cables(shared)
         self._join_cable_ends()
-        return Inference(self._switches(), self._upstream)
+        switches = self._switches()
+        senders = {address: switches.get(self._sets.root(node)) for address, node in self._upstream.items()}
+        upstream = {address: switch.addresses[0] for address, switch in senders.items() if switch}
+        return Inference(list(switches.values()), upstream)
 
     def _join_declared(self) -> None:
         first: dict[str, str] = {}
@@ -161,6 +167,10 @@ class _Solver:
         for address, hosts in sorted(self._hosts.items()):
             if not self._sets.join((address, *map(_node, hosts))):
                 self._addresses.remove(address)
+        for (gateway, host, address), flows in self._evidence.second.items():
+            if gateway not in self._addresses:
+                self._before[address].pop(gateway, None)
+                self._before[address][_node(host)] = self._after[_node(host)][address] = flows
 
     def _is_shared(self, address: str) -> bool:
         """Packets do not leave by the cable they came in on, and a cable to a host leads to no router."""
@@ -172,7 +182,7 @@ class _Solver:
     def _follow_cables(self, shared: set[str]) -> None:
         """Join the addresses before each interface, working backwards from the last hops."""
         # A last hop is an interface if its switch gives the hosts' own traces another address.
-        with_gateway = {self._sets.root(address) for address in self._gateways}
+        with_gateway = {self._sets.root(_node(host)) for _, host in self._evidence.first}
         queue = sorted(a for a in self._hosts.keys() - self._gateways if self._sets.root(a) in with_gateway)
         seen = shared | set(queue)
         busiest = {address: max(after.values(), default=0) for address, after in self._after.items()}
@@ -182,11 +192,11 @@ class _Solver:
             senders = sorted(
                 sender
                 for sender, flows in before.items()
-                if sender in self._addresses and flows * _OUTLIER_RATIO > min(most, busiest[sender])
+                if flows * _OUTLIER_RATIO > min(most, busiest[sender])
             )
             if senders and not self._is_shared(address) and self._sets.join(senders):
                 self._upstream[address] = senders[0]
-                queue += (sender for sender in senders if sender not in seen)
+                queue += (sender for sender in senders if sender not in seen and sender in self._addresses)
                 seen.update(senders)
 
     def _join_cable_ends(self) -> None:
@@ -200,7 +210,7 @@ class _Solver:
             if mate and self._sets.root(self._upstream[mate]) == self._sets.root(address):
                 self._sets.join((mate, self._upstream[address]))
 
-    def _switches(self) -> list[Switch]:
+    def _switches(self) -> dict[str, Switch]:
         switches: defaultdict[str, Switch] = defaultdict(Switch)
         for address in sorted(self._addresses):
             switch = switches[self._sets.root(address)]
@@ -212,4 +222,4 @@ class _Solver:
             if nearest := switches.get(self._sets.root(_node(host))):
                 nearest.hosts.append(host)
                 nearest.several |= gateways[host] > 1
-        return list(switches.values())
+        return switches

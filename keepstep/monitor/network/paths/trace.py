@@ -7,7 +7,7 @@ from dataclasses import dataclass
 MAX_HOPS = 30
 # A packet with this TTL reaches the peer, whose echo tells how many routers it passed.
 FULL_TTL = 64
-ATTEMPTS = 3
+ATTEMPTS = 4
 # A router that no longer answers, although packets get through, may have been replaced by a silent one.
 MAX_MISSED_PASSES = 4
 
@@ -30,28 +30,36 @@ class FlowTrace:
         hops: The published path, as in `Outbound.hops`.
         ttl: The TTL of the next packet, or None between passes.
         length: The number of routers according to the peer's last echo.
+        reached: Whether the peer has answered in this pass.
     """
 
     def __init__(self) -> None:
         self.hops: tuple[str, ...] | None = None
         self.ttl: int | None = None
         self.length: int | None = None
+        self.reached = False
+        self._hurried = False
         self._known: list[_Hop] | None = None
         self._answers: list[str] = []
         self._expected: int | None = None
-        self._reached = False
         self._attempts = 0
 
-    def start(self, peer_length: int | None) -> None:
-        """Begin a pass. `peer_length` is another flow's length, for use if this flow never gets through."""
-        self.ttl, self._attempts, self._answers, self._reached = FULL_TTL, 0, [], False
+    def start(self, peer_length: int | None, *, hurried: bool) -> None:
+        """Begin a pass.
+
+        Args:
+            peer_length: The length of another flow to the peer, for use if this flow never gets through.
+            hurried: Whether many flows are traced at once, so that silence may be due to a rate limit.
+        """
+        self._hurried = hurried
+        self.ttl, self._attempts, self._answers, self.reached = FULL_TTL, 0, [], False
         self._expected = peer_length if self.length is None else self.length
 
     def on_echo(self, routers: int) -> None:
         """Record that the packet reached the peer after passing `routers` routers."""
         if self.ttl == FULL_TTL and routers <= MAX_HOPS:
             self.length = self._expected = routers
-            self._reached = True
+            self.reached = True
             self._advance()
         else:  # The path became shorter during this pass, or is too long to report.
             self.hops = self._known = self.ttl = None
@@ -98,7 +106,7 @@ class FlowTrace:
             if new:
                 hop.confirmed |= hop.address == new and not any(doubtful[max(index - 1, 0) : index + 2])
                 hop.address, hop.missed = new, 0
-            elif self._reached:  # Otherwise a link is down, and the old path is what locates it.
+            elif self.reached and not self._hurried:  # If a link is down, the old path is what locates it.
                 hop.missed += 1
                 if hop.missed >= MAX_MISSED_PASSES:
                     known[index] = _Hop()

@@ -22,7 +22,8 @@ TRACE_MAGIC = b"KStr"
 MAX_PACKETS_PER_S = 400
 # Between changes, one flow is checked this often. Nothing else reveals that a remote switch has rehashed.
 ROTATION_INTERVAL_S = 0.25
-TIMEOUT_S = 0.3
+# The attempts for one hop span more than a second, which is how often Linux answers a host by default.
+TIMEOUT_S = 0.35
 # Hosts that run containers change their routes all the time.
 MIN_RECHECK_INTERVAL_S = 5.0
 
@@ -72,7 +73,7 @@ class Tracer:
         self._active: list[_Flow] = []
         self._recheck = False
         self._sequence = self._turn = 0
-        self._ticked_s = self._rotated_s = self._rechecked_s = -math.inf
+        self._ticked_s = self._next_turn_s = self._rechecked_s = -math.inf
 
     def set_peers(self, peers: Iterable[Endpoint]) -> None:
         """Trace exactly these peers. A peer whose endpoint is unchanged keeps its paths."""
@@ -185,14 +186,20 @@ class Tracer:
         if not room or not self._rotation:
             return
         due = [flow for flow in self._urgent if flow.trace.ttl is None][:room]
-        if not due and now_s - self._rotated_s >= ROTATION_INTERVAL_S:
-            self._rotated_s, self._turn = now_s, (self._turn + 1) % len(self._rotation)
+        hurried = bool(due)
+        # A pass that is stuck on a dead peer does not hold up the rotation. One that waits for a router does.
+        waiting = any(flow.trace.reached for flow in self._active)
+        if not due and not waiting and now_s >= self._next_turn_s:
+            self._next_turn_s = now_s + ROTATION_INTERVAL_S
+            self._turn = (self._turn + 1) % len(self._rotation)
             if (flow := self._rotation[self._turn]).trace.ttl is None:
                 due, flow.passes_left = [flow], _URGENT_PASSES if flow.trace.hops is not None else 2
         for flow in due:
             self._urgent.pop(flow, None)
             lengths = (other.trace.length for other in self._peers[flow.peer.host])
-            flow.trace.start(next((length for length in lengths if length is not None), None))
+            flow.trace.start(
+                next((length for length in lengths if length is not None), None), hurried=hurried
+            )
             self._active.append(flow)
 
     def _finish(self, flow: _Flow) -> None:
@@ -201,7 +208,7 @@ class Tracer:
             self._recheck = True  # Routes rarely change for one flow alone.
         flow.previous = flow.trace.hops
         if flow.trace.hops is None and flow.trace.length is not None and flow.passes_left > 0:
-            flow.trace.start(None)
+            flow.trace.start(None, hurried=True)
             return
         self._active.remove(flow)
         if flow.trace.hops is None and flow.passes_left > 0:

@@ -110,8 +110,9 @@ def test_trace_that_joins_two_routes_is_not_used():
     assert_no_merge(matches(resolver, network, traces))
 
 
-def test_anycast_gateway_does_not_merge_leaves():
-    network = Clos()
+@pytest.mark.parametrize("loopback", ["", "ls"])
+def test_anycast_gateway_does_not_merge_switches(loopback):
+    network = Clos(loopback=loopback)
     traces = edited(network.traces(), lambda hops: ("10.9.9.9", *hops[1:]))
     assert_exact(resolved(traces), network, traces)
 
@@ -240,7 +241,9 @@ def test_unlisted_and_unconnected_hosts_cause_warnings(topology):
 
 
 def test_complete_tree_needs_no_tracing_unless_a_host_is_unlisted(topology):
-    resolver = resolved(Clos(leaves=3).traces(), topology("switch a hosts=h[0-1]\nswitch b hosts=h[2-3]\nlink a b"))
+    resolver = resolved(
+        Clos(leaves=3).traces(), topology("switch a hosts=h[0-1]\nswitch b hosts=h[2-3]\nlink a b")
+    )
     assert resolver.needs_tracing
     for _ in range(RETENTION_WINDOWS):
         resolver.update(reports(edited(Clos(leaves=2).traces(), lambda _: None)))

@@ -1,6 +1,5 @@
 """Topology files in Slurm's format and in ours."""
 
-
 import pytest
 
 from keepstep.core.network.findings import Device

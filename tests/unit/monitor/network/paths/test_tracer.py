@@ -113,7 +113,7 @@ def test_silent_router_is_a_gap(network):
 def test_router_that_is_replaced_by_a_silent_one_is_dropped(network):
     network.run(1)
     network.answers = lambda router: router != OLD[1]
-    network.run(20)
+    network.run(90)
     assert network.paths == {(OLD[0], "", OLD[2])}
 
 
@@ -128,7 +128,7 @@ def test_rate_limited_routers_are_filled_in_over_time(network):
     network.answers = once_per_second
     published = network.run(120)
     assert all(set(hops) <= {"", *OLD} and len(hops) == 3 for hops in published)
-    assert sum(bool(hop) for hops in network.a.hops("b") for hop in hops) >= 0.8 * 3 * FLOWS
+    assert network.paths == {OLD}
 
 
 def test_dead_link_keeps_the_path_that_locates_it(network):
@@ -139,7 +139,7 @@ def test_dead_link_keeps_the_path_that_locates_it(network):
 
 def test_flow_that_never_got_through_has_the_start_of_its_path(network):
     network.lost = lambda ttl: ttl > 2 and network.requests[-1][0] == 0
-    network.run(10)
+    network.run(20)
     assert network.a.hops("b")[0] == (*OLD[:2], "")
 
 
