@@ -53,7 +53,14 @@ class SimulatedFabric:
     """
 
     def __init__(
-        self, hosts: int, leaves: int, spines: int, *, seed: int = 0, background: float = 0.0, uneven: bool = False
+        self,
+        hosts: int,
+        leaves: int,
+        spines: int,
+        *,
+        seed: int = 0,
+        background: float = 0.0,
+        uneven: bool = False,
     ) -> None:
         self.random = np.random.default_rng(seed)
         leaf = {f"h{number}": f"leaf{number * leaves // hosts}" for number in range(hosts)}

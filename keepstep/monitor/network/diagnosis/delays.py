@@ -81,7 +81,9 @@ class Delays:
             symptom: Symptom = "congestion" if waited_ns > RISE_NS else "delay"
             added_ns = rise_ns + waited_ns if symptom == "congestion" else rise_ns
             missing = found.lost + found.corrupt
-            finding = describe(routing, fit, column, symptom, added_ns / 1e9, sent=found.sent, missing=missing)
+            finding = describe(
+                routing, fit, column, symptom, added_ns / 1e9, sent=found.sent, missing=missing
+            )
             if waited_ns <= QUEUE_NS and rise_ns < _median(found.bound_ns[rows]):
                 finding = self._in_either_direction(finding)
             findings.append(finding)

@@ -48,7 +48,12 @@ class Fit:
     """
 
     def __init__(
-        self, routing: Routing, trials: Floats, failures: Floats, background: Background, known: Iterable[int] = ()
+        self,
+        routing: Routing,
+        trials: Floats,
+        failures: Floats,
+        background: Background,
+        known: Iterable[int] = (),
     ) -> None:
         """Search for suspects. Those in `known` are part of the explanation from the start."""
         self._routing = routing
@@ -159,7 +164,9 @@ class Fit:
         """Return the other suspects that share a failing flow with this one."""
         shared = np.zeros(len(self._failing), bool)
         shared[self._failing_rows(column)] = True
-        return [other for other in self._hazards if other != column and shared[self._failing_rows(other)].any()]
+        return [
+            other for other in self._hazards if other != column and shared[self._failing_rows(other)].any()
+        ]
 
     def _refit(self, columns: list[int]) -> None:
         """Maximise the likelihood over these hazards and the background, one at a time."""
@@ -168,7 +175,9 @@ class Fit:
             for column in columns:
                 self._set(column, self._best_hazard(column))
             others, counts = np.append(self._load, 0.0), np.append(self._counts, self._prior.failures)
-            self._background = _maximise(others, counts, self._all_passed, self._prior.lowest, self._prior.highest)
+            self._background = _maximise(
+                others, counts, self._all_passed, self._prior.lowest, self._prior.highest
+            )
             after = self._log_likelihood()
             if after - before < 0.1:
                 return
@@ -200,7 +209,9 @@ class Fit:
         # Flows that cross the same suspects have the same hazard, so there are few distinct values.
         levels, level = np.unique(self._load.round(9), return_inverse=True)
         levels = levels[:, None] + self._background
-        by_level = sparse.csr_array((self._counts, (np.arange(len(level)), level)), shape=(len(level), len(levels)))
+        by_level = sparse.csr_array(
+            (self._counts, (np.arange(len(level)), level)), shape=(len(level), len(levels))
+        )
         gained = (self._crossing.T @ by_level) @ (_log_failure(levels + _HAZARDS) - _log_failure(levels))
         gains: Floats = (gained - np.outer(self._passed, _HAZARDS)).max(axis=1, initial=0.0)
         return gains

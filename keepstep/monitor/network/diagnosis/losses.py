@@ -49,7 +49,14 @@ class Counts(NamedTuple):
         idle = ~standing & ~untimed
         idle_lost = np.maximum(found.idle_lost - found.corrupt, 0)
         arrived = found.sent - found.lost - found.corrupt
-        return cls(found.sent, found.lost, found.corrupt, found.idle_trials * idle, idle_lost * idle, arrived * untimed)
+        return cls(
+            found.sent,
+            found.lost,
+            found.corrupt,
+            found.idle_trials * idle,
+            idle_lost * idle,
+            arrived * untimed,
+        )
 
 
 class Losses:
@@ -85,7 +92,9 @@ class Losses:
         for fit, column, symptom in suspects:
             if fit.rate(column) >= MIN_RATE:
                 value = added_s(column) if symptom == "congestion" else fit.rate(column)
-                findings.append(describe(self._routing, fit, column, symptom, value, sent=sent, missing=missing))
+                findings.append(
+                    describe(self._routing, fit, column, symptom, value, sent=sent, missing=missing)
+                )
         return sorted(findings, key=lambda finding: -finding.score)
 
     def undecided(self, confirmed: Iterable[Finding]) -> set[Identity]:

@@ -111,5 +111,7 @@ def _consistent(found: Measurements) -> Measurements:
     np.clip(found.lost, 0, found.sent, out=found.lost)
     np.clip(found.corrupt, 0, found.sent - found.lost, out=found.corrupt)
     np.clip(found.idle_trials, 0, found.sent, out=found.idle_trials)
-    np.clip(found.idle_lost, 0, np.minimum(found.idle_trials, found.lost + found.corrupt), out=found.idle_lost)
+    np.clip(
+        found.idle_lost, 0, np.minimum(found.idle_trials, found.lost + found.corrupt), out=found.idle_lost
+    )
     return found

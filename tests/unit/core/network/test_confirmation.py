@@ -6,7 +6,14 @@ from keepstep.core.network.findings import Device, Finding
 
 def finding(symptom="loss", name="spine0"):
     return Finding(
-        component=Device(name, "switch"), symptom=symptom, value=0.02, score=50, flows=9, bad_flows=5, probes=900, lost=18
+        component=Device(name, "switch"),
+        symptom=symptom,
+        value=0.02,
+        score=50,
+        flows=9,
+        bad_flows=5,
+        probes=900,
+        lost=18,
     )
 
 
@@ -21,7 +28,14 @@ def confirmed():
 
 def test_windows_must_be_consecutive_and_agree():
     confirmation = Confirmation()
-    for window in ([finding()], [], [finding()], [finding("congestion")], [finding()], [finding(name="spine1")]):
+    for window in (
+        [finding()],
+        [],
+        [finding()],
+        [finding("congestion")],
+        [finding()],
+        [finding(name="spine1")],
+    ):
         assert confirmation.update(window, undecided={identity(finding())}) == []
 
 
