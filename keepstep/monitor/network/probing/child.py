@@ -18,7 +18,7 @@ from keepstep.monitor.network.probing.sockets import open_sockets
 from keepstep.monitor.network.probing.timestamps import Clock
 
 # The pause between turns is random, so that probes cannot stay in phase with periodic traffic.
-PAUSE_S = (0.015, 0.035)
+PAUSE_S = (0.025, 0.045)
 
 
 class _Input:

@@ -21,6 +21,7 @@ _HWTSTAMP_TX_ON, _HWTSTAMP_FILTER_ALL = 1, 1
 _ETHTOOL_GET_TS_INFO, _TS_INFO_WORDS = 0x41, 11
 _IFREQ_BYTES = 40
 
+MAX_NIC_LATENCY_NS = 1_000_000  # between a packet's software and hardware timestamps
 MAX_READING_NS = 10_000  # a slower reading of the NIC's clock was interrupted
 _MAX_SAMPLE_GAP_NS = 200_000_000
 _MAX_DRIFT = 1e-3

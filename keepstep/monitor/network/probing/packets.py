@@ -1,10 +1,12 @@
-"""The probe's wire format: a header, transmit timestamps of earlier probes, an HMAC and a CRC.
+"""The probe's wire format: a header, transmit timestamps of earlier probes, a MAC and a CRC.
 
-The CRC tells damage in transit from a wrong key, since both break the HMAC.
+The CRC tells damage in transit from a wrong key, since both break the MAC. The MAC is keyed BLAKE2s
+(RFC 7693), which takes a fraction of the CPU time of HMAC-SHA256.
 """
 
 from __future__ import annotations
 
+import hashlib
 import hmac
 import struct
 import zlib
@@ -14,6 +16,7 @@ from typing import NamedTuple
 MAGIC = b"KSp1"
 STAMPS_PER_PROBE = 3
 _HEADER = struct.Struct("!4sQQQQQB?")
+_FIELDS = struct.Struct("!4xQQQQQB?")
 _STAMP = struct.Struct("!Qqq")
 _STAMPS_BYTES = STAMPS_PER_PROBE * _STAMP.size
 _MAC_BYTES, _CRC_BYTES = 16, 4
@@ -55,11 +58,34 @@ def unpack_stamps(records: bytes) -> Iterator[tuple[int, int, int]]:
     return _STAMP.iter_unpack(records)
 
 
-def pack(key: bytes, header: Header, stamps: Sequence[bytes] = ()) -> bytes:
-    """Return a probe that carries up to STAMPS_PER_PROBE results of `pack_stamp`."""
-    body = _HEADER.pack(MAGIC, *header) + b"".join(stamps).ljust(_STAMPS_BYTES, b"\0")
-    signed = body + hmac.digest(key, body, "sha256")[:_MAC_BYTES]
-    return signed + zlib.crc32(signed).to_bytes(_CRC_BYTES)
+class Signer:
+    """Makes and verifies probes with the result of `derive_key`."""
+
+    def __init__(self, key: bytes) -> None:
+        self._keyed = hashlib.blake2s(key=key, digest_size=_MAC_BYTES, person=MAGIC)
+
+    def pack_pair(self, fields: tuple[int, ...], stamps: Sequence[bytes] = ()) -> list[bytes]:
+        """Return both probes of a pair.
+
+        Args:
+            fields: Those of `Header` without `second`.
+            stamps: Up to STAMPS_PER_PROBE results of `pack_stamp`.
+        """
+        records, probes = b"".join(stamps).ljust(_STAMPS_BYTES, b"\0"), []
+        for second in (False, True):
+            body = _HEADER.pack(MAGIC, *fields, second) + records
+            signed = body + self._mac(body)
+            probes.append(signed + zlib.crc32(signed).to_bytes(_CRC_BYTES))
+        return probes
+
+    def is_authentic(self, probe: bytes) -> bool:
+        """Return whether a holder of the key made this probe."""
+        return hmac.compare_digest(self._mac(probe[:_BODY_BYTES]), probe[_BODY_BYTES:-_CRC_BYTES])
+
+    def _mac(self, body: bytes) -> bytes:
+        mac = self._keyed.copy()
+        mac.update(body)
+        return mac.digest()
 
 
 def is_intact(probe: bytes) -> bool:
@@ -67,15 +93,9 @@ def is_intact(probe: bytes) -> bool:
     return zlib.crc32(probe[:-_CRC_BYTES]) == int.from_bytes(probe[-_CRC_BYTES:])
 
 
-def is_authentic(key: bytes, probe: bytes) -> bool:
-    """Return whether a holder of `key` made this probe."""
-    expected = hmac.digest(key, probe[:_BODY_BYTES], "sha256")[:_MAC_BYTES]
-    return hmac.compare_digest(expected, probe[_BODY_BYTES:-_CRC_BYTES]) and probe.startswith(MAGIC)
-
-
 def header_of(probe: bytes) -> Header:
     """Return the header without verifying it."""
-    return Header._make(_HEADER.unpack_from(probe)[1:])
+    return Header._make(_FIELDS.unpack_from(probe))
 
 
 def stamps_of(probe: bytes) -> bytes:

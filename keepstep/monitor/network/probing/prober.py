@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from keepstep.monitor.network.messages import Endpoint, Plan, Report
-from keepstep.monitor.network.paths.tracer import Tracer
+from keepstep.monitor.network.paths.tracer import TRACE_MAGIC, Tracer
 from keepstep.monitor.network.probing.hardware import open_hardware_clock
 from keepstep.monitor.network.probing.receiver import Receiver
 from keepstep.monitor.network.probing.sender import Sender
@@ -30,7 +30,7 @@ _MAPPED_CLOCK_DRIFT = 1e-3
 
 
 class Prober:
-    """One host's prober. Call `turn` about every 20 ms. No method blocks.
+    """One host's prober. Call `turn` at least every 50 ms. No method blocks.
 
     Args:
         sockets: The result of `open_sockets`. They are closed by `close`.
@@ -150,6 +150,9 @@ class Prober:
         except OSError:
             return  # a pending ICMP error, or a datagram with a bad checksum
         if self._tracer.on_packet(flow, data, ancillary, address):
+            return
+        if data.startswith(TRACE_MAGIC):
+            self._rejected["trace"] += 1  # usually from a peer that got its plan first
             return
         if peer := self._receiver.receive(
             flow, data, address, self._timestamps.received_ns(ancillary), now_s

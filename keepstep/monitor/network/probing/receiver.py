@@ -26,7 +26,7 @@ class Receiver:
     """
 
     def __init__(self, key: bytes, incarnation: int, rejected: Counter[str]) -> None:
-        self._key, self._incarnation, self._rejected = key, incarnation, rejected
+        self._signer, self._incarnation, self._rejected = packets.Signer(key), incarnation, rejected
         self._open: dict[tuple[int, int, int], Arrivals] = {}  # by sender, collector and window
         self._closed: dict[int, int] = {}  # by collector, the last window that takes no more probes
         self._plan: Plan | None = None
@@ -45,14 +45,14 @@ class Receiver:
     def receive(
         self, flow: int, data: bytes, source: tuple[str, int], received_ns: int | None, now_s: float
     ) -> Endpoint | None:
-        """Keep or reject a datagram. Return its sender if it is a new probe from an enrolled peer."""
+        """Keep or reject a datagram. Return its sender if it starts a new pair from an enrolled peer."""
         if len(data) != packets.PROBE_BYTES:
             self._rejected["garbage"] += 1
             return None
         header, peer = packets.header_of(data), self._peers.get((source[0], source[1], flow))
         if not packets.is_intact(data):
             self._count_damaged(flow, header, peer, now_s)
-        elif not packets.is_authentic(self._key, data):
+        elif not self._signer.is_authentic(data):
             self._rejected["unauthenticated"] += 1
         elif header.target != self._incarnation or header.window <= self._closed.get(header.collector, -1):
             self._rejected["stale"] += 1
@@ -67,7 +67,8 @@ class Receiver:
             else:
                 arrivals.probes[header.pair, header.second] = (flow, received_ns)
                 arrivals.stamps.add(packets.stamps_of(data))
-                return peer if peer is not None and peer.incarnation == header.source else None
+                if not header.second and peer is not None and peer.incarnation == header.source:
+                    return peer
         return None
 
     def count_drops(self, count: int, now_s: float) -> None:

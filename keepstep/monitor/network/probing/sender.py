@@ -10,10 +10,11 @@ from dataclasses import dataclass, field
 
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Plan
 from keepstep.monitor.network.probing import packets
+from keepstep.monitor.network.probing.hardware import MAX_NIC_LATENCY_NS
 
 PAIRS_PER_S = 300
 # A prober that was not scheduled sends fewer probes instead of a burst that could fill a queue.
-MAX_BURST_PAIRS = 16
+MAX_BURST_PAIRS = 20
 # In windows: how long probing continues without a further plan.
 PLAN_LIFETIME = 1.25
 STAMP_TIMEOUT_S = 0.5
@@ -42,6 +43,7 @@ class _Target:
     flows: list[int] = field(default_factory=list)
     fresh: deque[bytes] = field(default_factory=lambda: deque(maxlen=256))
     by_flow: dict[int, bytes] = field(default_factory=dict)
+    transmitted_pair: int = 0  # the last one that got a timestamp
 
 
 @dataclass(slots=True)
@@ -49,13 +51,14 @@ class _Pair:
     """A pair that waits for its transmit timestamps. Lists have one entry per probe."""
 
     target: _Target
+    sent: list[int]  # the counts of its window
     flow: int
     number: int
     sent_s: float
     trailers: list[bytes]
     user_ns: list[int]
-    software_ns: list[int | None] = field(default_factory=lambda: [None, None])
-    hardware_ns: list[int | None] = field(default_factory=lambda: [None, None])
+    software_ns: list[int | None]
+    hardware_ns: list[int | None]
 
 
 class Sender:
@@ -68,8 +71,8 @@ class Sender:
     def __init__(
         self, key: bytes, incarnation: int, send: Send, rejected: Counter[str], *, hardware: bool = False
     ) -> None:
-        self._key, self._incarnation, self._send, self._rejected = key, incarnation, send, rejected
-        self._hardware = hardware
+        self._signer, self._incarnation = packets.Signer(key), incarnation
+        self._send, self._rejected, self._hardware = send, rejected, hardware
         self._random = random.Random(incarnation)
         self._window: Window | None = None
         self._targets: dict[Endpoint, _Target] = {}
@@ -109,6 +112,7 @@ class Sender:
         """Take a timestamp from the error queue. `packet` is the probe after its protocol headers."""
         if entry := self._by_trailer.get(packet[-packets.TRAILER_BYTES :]):
             pair, index = entry
+            pair.target.transmitted_pair = pair.number
             # Stacked devices may each take a timestamp. A later one could be from beyond this host.
             pair.software_ns[index] = pair.software_ns[index] or software_ns
             pair.hardware_ns[index] = pair.hardware_ns[index] or hardware_ns
@@ -121,13 +125,12 @@ class Sender:
             target.flows = self._random.sample(range(FLOWS_PER_PAIR), FLOWS_PER_PAIR)
         flow, peer = target.flows.pop(), target.endpoint
         # A record travels twice: soon on any flow, and on its own flow, which may be the only one that works.
-        stamps = [target.fresh.popleft() for _ in range(min(len(target.fresh), packets.STAMPS_PER_PROBE - 1))]
-        stamps.append(target.by_flow.pop(flow, b""))
+        stamps = [target.by_flow.pop(flow, b"")]
+        while target.fresh and len(stamps) < packets.STAMPS_PER_PROBE:
+            stamps.append(target.fresh.popleft())
         self._pairs += 1
         fields = (plan.collector, plan.window, self._incarnation, peer.incarnation, self._pairs, flow)
-        probes = [
-            packets.pack(self._key, packets.Header(*fields, second), stamps) for second in (False, True)
-        ]
+        probes = self._signer.pack_pair(fields, stamps)
         destination, user_ns = (peer.address, peer.ports[flow]), []
         for probe in probes:
             if (sent_ns := self._send(flow, probe, destination)) is None:
@@ -136,8 +139,10 @@ class Sender:
                 return
             target.sent[flow] += 1
             user_ns.append(sent_ns)
-        trailers = [probe[-packets.TRAILER_BYTES :] for probe in probes]
-        pair = _Pair(target, flow, self._pairs, now_s, trailers, user_ns)
+        trailers = [probes[0][-packets.TRAILER_BYTES :], probes[1][-packets.TRAILER_BYTES :]]
+        pair = _Pair(
+            target, target.sent, flow, self._pairs, now_s, trailers, user_ns, [None, None], [None, None]
+        )
         self._waiting.append(pair)
         self._by_trailer[trailers[0]], self._by_trailer[trailers[1]] = (pair, 0), (pair, 1)
 
@@ -154,24 +159,32 @@ class Sender:
                 continue
             for trailer in pair.trailers:
                 del self._by_trailer[trailer]
-            if times_ns := self._best_times(pair):
+            if (missing := pair.software_ns.count(None)) and pair.target.transmitted_pair >= pair.number:
+                # Other probes left for this peer, so the host's own queue dropped these after accepting them.
+                pair.sent[pair.flow] -= missing
+                self._rejected["unsent"] += missing
+            elif times_ns := self._best_times(pair):
                 record = packets.pack_stamp(pair.number, *times_ns)
                 pair.target.fresh.append(record)
                 pair.target.by_flow[pair.flow] = record
 
     def _best_times(self, pair: _Pair) -> list[int] | None:
         """Choose a pair's timestamps. User time includes scheduling delays, so it is the last resort."""
-        # The NIC takes its timestamp after the driver. An earlier one was mapped wrongly.
-        kernel_ns = [
-            max(software, hardware or software)
-            for software, hardware in zip(pair.software_ns, pair.hardware_ns, strict=True)
-            if software is not None
-        ]
+        (first_ns, second_ns), (first_nic_ns, second_nic_ns) = pair.software_ns, pair.hardware_ns
         self._without_hardware_stamp = 0 if any(pair.hardware_ns) else self._without_hardware_stamp + 1
-        self._without_kernel_stamp = 0 if kernel_ns else self._without_kernel_stamp + 1
+        self._without_kernel_stamp = 0 if first_ns or second_ns else self._without_kernel_stamp + 1
         if self._without_kernel_stamp > 2 * MAX_BURST_PAIRS:
             self.timestamps = "user"
             return pair.user_ns
         from_nic = self._hardware and self._without_hardware_stamp <= 2 * MAX_BURST_PAIRS
         self.timestamps = "hardware" if from_nic else "software"
-        return kernel_ns if len(kernel_ns) == 2 else None
+        if first_ns is None or second_ns is None:
+            return None
+        return [_refine(first_ns, first_nic_ns), _refine(second_ns, second_nic_ns)]
+
+
+def _refine(software_ns: int, hardware_ns: int | None) -> int:
+    """The NIC sees a packet shortly after the driver does. Any other time is from another NIC's clock."""
+    if hardware_ns is not None and 0 <= hardware_ns - software_ns <= MAX_NIC_LATENCY_NS:
+        return hardware_ns
+    return software_ns

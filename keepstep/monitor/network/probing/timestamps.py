@@ -7,7 +7,7 @@ import struct
 import time
 from collections.abc import Callable, Sequence
 
-from keepstep.monitor.network.probing.hardware import HardwareClock
+from keepstep.monitor.network.probing.hardware import MAX_NIC_LATENCY_NS, HardwareClock
 
 Clock = Callable[[int], int]
 Ancillary = Sequence[tuple[int, int, bytes]]
@@ -83,6 +83,6 @@ class Timestamps:
             return self.now_ns() if was_prompt else None
         self._unstamped = 0
         # The NIC sees a packet shortly before the kernel does. Any other time is from another NIC's clock.
-        if hardware_ns is not None and 0 <= software_ns - hardware_ns <= 1_000_000:
+        if hardware_ns is not None and 0 <= software_ns - hardware_ns <= MAX_NIC_LATENCY_NS:
             return hardware_ns
         return software_ns
