@@ -17,6 +17,7 @@ from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
 from keepstep.agent.diagnostics.redact import Redactor
+from keepstep.client.clocks import Corrector, with_corrected_times
 from keepstep.client.job import Job, RemoteJob, RequestFailed, fetch
 from keepstep.client.views.incident import format_incident
 from keepstep.errors import UsageError
@@ -29,6 +30,7 @@ NODE_TIMEOUT_S = 30.0
 def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> list[str]:
     """Write the archive and return the lines of a summary for the user. Raises UsageError if it cannot be written."""
     number = int(incident["number"])
+    incident = with_corrected_times(incident, run)
     collected = _Collector(run, incident)
     address = run.address()
     redactor = Redactor(*([address.token] if address else []))
@@ -45,6 +47,7 @@ def make_bundle(run: Job, incident: Mapping[str, Any], out: Path) -> list[str]:
         raise UsageError(f"cannot write {out}: {error.strerror or error}") from None
     lines = [f"{out}: incident {number}, diagnostics from {_format_nodes(collected.nodes)}"]
     lines += [f"  missing {node}: {why}" for node, why in collected.missing.items()]
+    lines += [f"  {note}" for note in collected.clock_notes]
     if left_out:
         lines.append(f"  {len(left_out)} files did not fit (listed in LEFT_OUT.txt)")
     return lines
@@ -56,6 +59,8 @@ class _Collector:
     def __init__(self, run: Job, incident: Mapping[str, Any]) -> None:
         self.nodes: list[str] = []
         self.missing: dict[str, str] = {}
+        self.clock_notes: list[str] = []
+        self._corrector = Corrector(run, self.clock_notes.append)
         self._run = run
         self._number = int(incident["number"])
         reports = (incident.get("gathered") or {}).get("nodes") or []
@@ -70,6 +75,8 @@ class _Collector:
         for node in self._node_names:
             try:
                 for name, data, modified_s in bundle.unpack_node(self._fetch_node(node)):
+                    if self._corrector and name.endswith("/collectives.json"):
+                        data = _with_corrected_calls(data, node, self._corrector)
                     yield f"{node}/{name}", data, modified_s
                 self.nodes.append(node)
             except (RequestFailed, OSError, tarfile.TarError, EOFError) as error:
@@ -106,6 +113,18 @@ class _Collector:
             if self._node_reports.get(node, {}).get("folder") is None:
                 raise
             raise RequestFailed(f"{error}; {self._location_hint(node)}") from None
+
+
+def _with_corrected_calls(data: bytes, node: str, corrector: Corrector) -> bytes:
+    """Add `corrected_entered_s` to each call of a flight recorder. A damaged file is left as it is."""
+    try:
+        groups = json.loads(data)
+        for group in groups:
+            for call in group["calls"]:
+                call["corrected_entered_s"] = corrector.correct_s(node, float(call["entered_s"]))
+    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
+        return data
+    return (json.dumps(groups, indent=1) + "\n").encode()
 
 
 def _format_nodes(nodes: list[str]) -> str:

@@ -12,9 +12,10 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from keepstep.agent.logs.reader import Line, Query, workers_with_logs
+from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RemoteJob, RequestFailed, Warn, status_of
 from keepstep.client.log_query import live_nodes, open_saved_tails, warn_failed_streams, warn_remote_logs
-from keepstep.client.logs import MergedLog, Stream, from_files, from_node
+from keepstep.client.logs import MergedLog, Stream, from_files, from_node, widened
 from keepstep.config.settings import SETTINGS_BY_KEY
 
 INTERVAL_S = 0.5
@@ -30,12 +31,16 @@ class LogFollower:
 
     def __init__(self, job: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
         self._job = job
-        self._query = query
+        self._corrector = Corrector(job, warn)
+        self._since_ns = query.since_ns
+        self._query = widened(query, self._corrector)
         self._show = show
         self._warn = warn
         self._nodes: dict[str, Stream] = {}
-        self._files = None if isinstance(job, RemoteJob) else Stream("", from_files(job.path, query))
-        self._merged = MergedLog([self._files] if self._files is not None else [])
+        self._files = None if isinstance(job, RemoteJob) else Stream("", from_files(job.path, self._query))
+        self._merged = MergedLog(
+            [self._files] if self._files is not None else [], self._corrector, self._since_ns
+        )
         self._missing: set[str] = set()  # nodes that failed in the last poll
         self._down_since_s: float | None = None
 
@@ -46,6 +51,7 @@ class LogFollower:
             live = status is not None and status["live"]
             if status is not None and live:
                 self._add_new_nodes(status)
+                self._corrector.refresh()
             if live or not self._nodes:  # reading through an unresponsive controller would block
                 for line in self._merged.lines():
                     self._show(line)
@@ -112,7 +118,7 @@ class LogFollower:
         last = Stream("", from_files(self._job.path, dataclasses.replace(self._query, whole=False)))
         last.cursors = self._merged.cursors()
         tails = [] if self._nodes else open_saved_tails(self._job, self._query, self._warn)
-        for line in MergedLog([last, *tails]).lines():
+        for line in MergedLog([last, *tails], self._corrector, self._since_ns).lines():
             self._show(line)
         if self._nodes:  # their lines were streamed already
             warn_remote_logs(self._job, self._query, self._warn, "possibly missing the last lines of")

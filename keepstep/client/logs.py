@@ -9,18 +9,22 @@ import dataclasses
 import heapq
 import json
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
 from keepstep.agent.logs.reader import Batch, Line, Query, read_batch, workers_with_logs
+from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RequestFailed, fetch
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
 from keepstep.ledger.store import LedgerReader
 
 REQUEST_TIMEOUT_S = 20.0
 MAX_RESPONSE_BYTES = 16 << 20
+MAX_HELD_BYTES = 64 << 20  # of lines that wait to be reordered, over all streams
+LINE_OVERHEAD_BYTES = 400
 
 Read = Callable[[dict[str, int]], Batch]
 
@@ -117,24 +121,41 @@ class MergedLog:
 
     Nodes that share a run directory return the same lines. Each worker's lines are therefore taken from one
     stream, and from another only if that one fails.
+
+    With a `corrector`, lines have corrected times and are ordered by them, and those before `since_ns` are
+    left out. The streams must then use the query from `widened`.
     """
 
-    def __init__(self, streams: list[Stream]) -> None:
+    def __init__(self, streams: list[Stream], corrector: Corrector | None = None, since_ns: int = 0) -> None:
         self._streams = list(streams)
+        self._corrector = corrector
+        self._since_ns = since_ns
         self._owners: dict[int, Stream] = {}  # by worker
+        self._draining: set[Stream] = set()  # streams with lines held back
 
     def add(self, stream: Stream) -> None:
         self._streams.append(stream)
 
     def lines(self) -> Iterator[Line]:
         """Yield the lines that are available now, in time order."""
-        merged = heapq.merge(*map(_with_stream, self._streams), key=lambda entry: entry[0].time_ns)
+        merged = heapq.merge(*map(self._entries, self._streams), key=lambda entry: entry[0].time_ns)
+        # Streams advance together, so one that takes over can only repeat lines of the current instant.
+        instant_ns = 0
+        offered: Counter[tuple[Stream, int]] = Counter()
+        shown: Counter[int] = Counter()
         for line, stream in merged:
+            if line.time_ns != instant_ns:
+                instant_ns = line.time_ns
+                offered.clear()
+                shown.clear()
+            offered[stream, line.worker] += 1
             owner = self._owners.get(line.worker)
-            if owner is None or owner.failed:
+            if owner is None or (owner.failed and owner not in self._draining):
                 owner = self._owners[line.worker] = stream
-            if owner is stream:
-                yield line
+            if owner is stream and offered[stream, line.worker] > shown[line.worker]:
+                shown[line.worker] += 1
+                if line.time_ns >= self._since_ns:
+                    yield line
 
     def cursors(self) -> dict[str, int]:
         """Return the position at which to resume each worker's files."""
@@ -145,7 +166,37 @@ class MergedLog:
                     found[name] = at
         return found
 
+    def _entries(self, stream: Stream) -> Iterator[tuple[Line, Stream]]:
+        self._draining.add(stream)
+        for line in self._corrected(stream, self._corrector) if self._corrector else stream.lines():
+            yield line, stream
+        self._draining.discard(stream)
 
-def _with_stream(stream: Stream) -> Iterator[tuple[Line, Stream]]:
-    for line in stream.lines():
-        yield line, stream
+    def _corrected(self, stream: Stream, corrector: Corrector) -> Iterator[Line]:
+        """Yield a stream's lines in corrected order.
+
+        A stream is sorted by raw time, and may mix nodes that share a run directory. Each line is held back
+        until no later one can be corrected to an earlier time.
+        """
+        held: list[tuple[int, int, Line]] = []
+        room = MAX_HELD_BYTES // len(self._streams)
+        newest_ns = forced_ns = 0
+        for number, line in enumerate(stream.lines()):
+            time_ns = corrector.correct(line.node, line.time_ns, (stream, line.worker, line.stream))
+            if time_ns < forced_ns:
+                corrector.warn_once("some lines are out of order: select fewer with --node or --rank")
+            heapq.heappush(held, (time_ns, number, dataclasses.replace(line, time_ns=time_ns)))
+            room -= len(line.text) + LINE_OVERHEAD_BYTES
+            newest_ns = max(newest_ns, line.time_ns)
+            while held and (held[0][0] <= newest_ns - corrector.timeline.most_ahead_ns or room < 0):
+                first = heapq.heappop(held)[2]
+                forced_ns = first.time_ns if room < 0 else forced_ns
+                room += len(first.text) + LINE_OVERHEAD_BYTES
+                yield first
+        for _, _, line in sorted(held):
+            yield line
+
+
+def widened(query: Query, corrector: Corrector) -> Query:
+    """Return the query for the raw times of all lines whose corrected time can match `query`."""
+    return dataclasses.replace(query, since_ns=max(0, query.since_ns - corrector.timeline.most_behind_ns))

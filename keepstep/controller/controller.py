@@ -131,6 +131,7 @@ class Controller:
     ) -> None:
         self.token = token
         self.spec = spec
+        self.run_dir = ledger.path.parent
         self.incidents = IncidentIndex()
         self.health = HealthMonitor(policy or Policy(), partial(machine.snapshot, 0), self._put)
         self._machine, self._ledger, self._log_line = machine, ledger, log_line
@@ -167,7 +168,7 @@ class Controller:
         self._writer = LedgerWriter(
             ledger, self.incidents, self._counters, self.replicator, log_line, self._ledger_failed
         )
-        self._log_collector = LogCollector(ledger.path.parent, self._ask_all, partial(machine.snapshot, 0))
+        self._log_collector = LogCollector(self.run_dir, self._ask_all, partial(machine.snapshot, 0))
         self._incident_collector = IncidentCollector(
             ask_all=self._ask_all, nodes=lambda: self.nodes, note=self.note, log_line=log_line
         )

@@ -140,7 +140,11 @@ class Fabric(Namespaces):
         )
 
     def limit(self, wire: Wire, mbit_s: float, queue_ms: float = 8.0) -> None:
-        """Limit a wire's rate. Packets that would wait longer than `queue_ms` are dropped."""
+        """Limit a wire's rate. Packets that would wait longer than `queue_ms` are dropped.
+
+        The queue is at the sending end. A prober does not see one on its own uplink, which precedes its
+        transmit timestamps.
+        """
         self._limited.add(wire)
         self._qdisc("replace", wire, f"tbf rate {mbit_s}mbit burst 16k latency {queue_ms}ms")
 

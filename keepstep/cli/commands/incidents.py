@@ -79,10 +79,12 @@ def show(
     Prints the recovery decision and its reason, a timeline, which ranks waited for which, and where the
     diagnostics are stored.
     """
+    from keepstep.client.clocks import with_corrected_times
     from keepstep.client.job import find_incident
     from keepstep.client.views.incident import format_incident
 
-    incident = find_incident(find_subcommand_job(ctx, run, join, token_file), number)
+    found = find_subcommand_job(ctx, run, join, token_file)
+    incident = with_corrected_times(find_incident(found, number), found)
     if trace is not None:
         from keepstep.tools.report.incident_trace import write_trace
 

@@ -38,10 +38,12 @@ def logs(
 
         LogFollower(found, query, lambda line: echo_script_output(format_line(line)), warn).run()
         return
-    from keepstep.client.logs import MergedLog
+    from keepstep.client.clocks import Corrector
+    from keepstep.client.logs import MergedLog, widened
 
-    streams = open_streams(found, query, warn)
-    for line in MergedLog(streams).lines():
+    corrector = Corrector(found, warn)
+    streams = open_streams(found, widened(query, corrector), warn)
+    for line in MergedLog(streams, corrector, since_ns).lines():
         echo_script_output(format_line(line))
     warn_failed_streams(streams, warn)
 

@@ -5,6 +5,7 @@ The output is plain text, used both on the terminal and as the summary of a bund
 
 from __future__ import annotations
 
+import datetime
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -227,13 +228,16 @@ def _rank_states(incident: Mapping[str, Any]) -> list[str]:
             doing += ", stopped"
         elif state["waited_s"]:
             doing += f", waited {state['waited_s']:.3f} s"
+            if "corrected_taken_s" in state:
+                since = datetime.datetime.fromtimestamp(state["corrected_taken_s"] - state["waited_s"])
+                doing += f" since {since.time().isoformat('milliseconds')}"
         where = f", in {state['at']}" if state.get("at") else ""
         lines.append(
             f"    rank {state['rank']:<4} worker {state['worker']:<4} on {state['node']}: {doing}{where}"
         )
     if len(states) > MAX_RANK_STATES:
         lines.append(f"    ... and {len(states) - MAX_RANK_STATES} more (--json lists them all)")
-    return lines
+    return lines + [f"    ({note})" for note in incident.get("clock_notes", ())]
 
 
 def _observations(evidence: Mapping[str, Any]) -> list[str]:

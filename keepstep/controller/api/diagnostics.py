@@ -1,7 +1,8 @@
-"""Read-only routes that fetch incident diagnostics and logs from the nodes."""
+"""Read-only routes that fetch incident diagnostics and logs from the nodes, and their clocks' history."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +12,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from keepstep.controller.agents.rpc import UnknownNodeError
+from keepstep.ledger.clocks import read_stored_history
 
 if TYPE_CHECKING:
     from keepstep.controller.controller import Controller
@@ -20,7 +22,7 @@ MAX_ABOUT_BYTES = 48 << 10
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """Return `/api/incidents/N/evidence/NODE` and `/api/nodes/NODE/logs?about=JSON`."""
+    """Return `/api/incidents/N/evidence/NODE`, `/api/nodes/NODE/logs?about=JSON` and `/api/clock-history`."""
 
     async def archive(request: Request) -> Response:
         number, node = request.path_params["number"], request.path_params["node"]
@@ -32,7 +34,15 @@ def routes(controller: Controller) -> list[BaseRoute]:
         about = _parse_query(request.query_params.get("about", "{}"))
         return await _fetch(controller, request.path_params["node"], "logs", about, "application/json")
 
+    async def clock_history(request: Request) -> Response:
+        try:
+            data = await asyncio.to_thread(read_stored_history, controller.run_dir)
+        except OSError as error:
+            raise HTTPException(503, f"cannot read the clock history: {error.strerror}") from None
+        return Response(data, media_type="application/json")
+
     return [
+        Route("/api/clock-history", clock_history),
         Route("/api/incidents/{number:int}/evidence/{node}", archive),
         Route("/api/nodes/{node}/logs", logs),
     ]

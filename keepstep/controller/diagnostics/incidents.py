@@ -284,7 +284,8 @@ def _body(
     workers.sort(key=lambda entry: (entry[1]["alive"], -float(entry[1]["waited_s"])))
     keys = ("rank", "worker", "alive", "ended", "step", "phase", "waited_s", "state", "at", "stacks_from")
     rank_states = [
-        {"node": node, **{k: worker[k] for k in keys}} for node, worker in workers[:MAX_RANKS_RECORDED]
+        {"node": node, "taken_s": summaries[node].get("taken_s"), **{k: worker[k] for k in keys}}
+        for node, worker in workers[:MAX_RANKS_RECORDED]
     ]
     return {
         "about": "evidence",

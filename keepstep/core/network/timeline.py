@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 from keepstep.core.network.clocks import ClockEstimate
@@ -159,8 +160,8 @@ class Timeline:
     def correct(self, host: str, host_ns: int, not_before_ns: int = 0) -> Corrected | None:
         """Return the reference's time when the host's clock showed `host_ns`, or None for an unknown host.
 
-        A clock that was set back shows some times twice. The result is then the first occurrence that does
-        not precede `not_before_ns`, and its error covers the others.
+        Near a step, and wherever a clock that was set back repeats itself, several times are possible. The
+        result is the earliest that does not precede `not_before_ns`, and its error covers the later ones.
         """
         runs = self._runs.get(host)
         if runs is None:
@@ -172,8 +173,10 @@ class Timeline:
         for run in possible:
             offset_ns, error_ns = run.offset_at(host_ns)
             found.append(Corrected(host_ns - offset_ns, error_ns))
-        first, *others = [one for one in found if one.ns >= not_before_ns] or found[-1:]
-        return Corrected(first.ns, max([first.error_ns, *(abs(one.ns - first.ns) for one in others)]))
+        first, *others = sorted(one for one in found if one.ns >= not_before_ns) or found[-1:]
+        return Corrected(
+            first.ns, max([first.error_ns, *(abs(one.ns - first.ns) + one.error_ns for one in others)])
+        )
 
 
 class _Run(NamedTuple):
@@ -220,7 +223,7 @@ def _is_valid(points: Sequence[Point]) -> bool:
     return (
         bool(points)
         and all(type(number) is int and abs(number) < 1 << 62 for point in points for number in point)
-        and all(b.step_within_ns or a.host_ns < b.host_ns for a, b in zip(points, points[1:], strict=False))
+        and all(b.step_within_ns or a.host_ns < b.host_ns for a, b in pairwise(points))
     )
 
 

@@ -12,6 +12,7 @@ import os
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from statistics import median_high
 from typing import Any
 
 from keepstep.client.views.incident import format_outcome, member_parts
@@ -70,6 +71,7 @@ def trace(incident: Mapping[str, Any]) -> dict[str, Any]:
             "reason": incident.get("reason", ""),
             "outcome": format_outcome(incident),
             "unix_time_of_0_s": incident["time_s"] - (incident["opened_s"] - origin_s),
+            **({"clocks": "; ".join(incident["clock_notes"])} if "clock_notes" in incident else {}),
         },
         "traceEvents": events,
     }
@@ -186,6 +188,9 @@ class _Rows:
         states = (incident.get("gathered") or {}).get("stands") or ()
         if len(incident.get("generations") or ()) != 1 or incident.get("cause") == "migration":
             return
+        # Corrected times tell how much earlier or later than the typical node each one captured them.
+        taken_s = {one["node"]: one["corrected_taken_s"] for one in states if "corrected_taken_s" in one}
+        typical_s = median_high(taken_s.values() or [0.0])
         for state in states:
             if state["alive"] and state["waited_s"] and state["rank"] not in gone:
                 facts = {
@@ -193,7 +198,8 @@ class _Rows:
                     "phase": str(state["phase"]).lower(),
                     "at": state.get("at", ""),
                 }
-                start_s = end_s - float(state["waited_s"])
+                later_s = state.get("corrected_taken_s", typical_s) - typical_s
+                start_s = end_s + later_s - float(state["waited_s"])
                 yield (
                     int(state["rank"]),
                     Span(name="waits for others", start_s=start_s, end_s=end_s, facts=facts),

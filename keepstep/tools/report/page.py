@@ -151,7 +151,7 @@ def notes(stats: RunStats) -> list[str]:
         )
     if stats.non_finite_steps:
         found.append(f"{counted(stats.non_finite_steps, 'step')} had a non-finite loss, which is not shown.")
-    return found
+    return found + [f"{note[0].upper()}{note[1:]}." for note in stats.clock_notes]
 
 
 def seconds(value: float) -> str:

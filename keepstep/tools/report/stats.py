@@ -53,6 +53,7 @@ class RunStats:
     startup_s: float | None = None
     lost_to_incidents_s: float = 0.0
     lost_otherwise_s: float = 0.0
+    clock_notes: Sequence[str] = ()
 
     @property
     def goodput(self) -> float | None:
