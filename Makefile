@@ -9,7 +9,7 @@ CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -20,11 +20,12 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda demo test test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
+.PHONY: help venv venv-cuda demo demo-network test test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
+	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    run the test suite"
 	@echo "make test-transparent  kill unmodified scripts and compare them with torchrun"
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
@@ -50,6 +51,9 @@ $(STAMP): constraints.txt pyproject.toml
 
 demo: venv
 	$(RUN)/keepstep demo --out build/demo
+
+demo-network: venv
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.integration.network.demo build/demo-network
 
 test: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent -m "not soak" -n 3 --durations=15

@@ -37,7 +37,9 @@ def resolve_network(settings: Mapping[str, Any]) -> NetworkOptions | None:
                 raise UsageError(f"--{key.replace('_', '-')} is set but --net-monitor is missing")
         return None
     path = settings["net_topology"]
-    return NetworkOptions(topology=None if path is None else _read_valid(path), window_s=settings["net_window"])
+    return NetworkOptions(
+        topology=None if path is None else _read_valid(path), window_s=settings["net_window"]
+    )
 
 
 def save_topology(text: str, folder: Path) -> Path:

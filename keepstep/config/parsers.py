@@ -48,7 +48,9 @@ def net_window(text: str) -> float:
     """Parse the length of the fleet monitor's window into seconds."""
     value_s = duration(text)
     if not MIN_NET_WINDOW_S <= value_s <= MAX_NET_WINDOW_S:
-        raise ValueError(f"must be between {MIN_NET_WINDOW_S:g}s and {MAX_NET_WINDOW_S:g}s, not {quoted(text)}")
+        raise ValueError(
+            f"must be between {MIN_NET_WINDOW_S:g}s and {MAX_NET_WINDOW_S:g}s, not {quoted(text)}"
+        )
     return value_s
 
 

@@ -6,6 +6,7 @@ from keepstep.config.addresses import is_address, is_loopback, is_wildcard, own_
 from keepstep.config.options import NodeOptions, RunOptions
 from keepstep.controller.api.server import bind
 from keepstep.errors import UsageError
+from keepstep.launcher.prober import prober_address
 
 
 def advertised(options: RunOptions, bound: str) -> str:
@@ -35,6 +36,7 @@ def check_ports_free(node: NodeOptions | None, advertise: str) -> None:
     """Raise UsageError if the agent cannot listen on its configured ports."""
     if node is None:
         return
+    prober_address(node, advertise)
     asked = [("--peer-port", advertise, node.peer_port)]
     if node.metrics is not None:
         asked.append(("--metrics-port", node.metrics.host, node.metrics.port))

@@ -46,7 +46,8 @@ from keepstep.launcher import failover
 from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.health_sources import build_source_runner
-from keepstep.launcher.policy_lint import policy_warnings
+from keepstep.launcher.policy_lint import network_warnings, policy_warnings
+from keepstep.launcher.prober import build_prober
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
@@ -57,6 +58,7 @@ from keepstep.wire.messages import JobSpec
 
 if TYPE_CHECKING:
     from keepstep.controller.webhook import Webhook
+    from keepstep.launcher.network_monitor import JobMonitor
 
 
 AGENT_END_TIMEOUT_S = 20.0
@@ -69,6 +71,8 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
     Raises UsageError only before anything has been started.
     """
     warnings = [*warnings, *policy_warnings(options.policy)]
+    if options.network is not None:
+        warnings += network_warnings(options.policy)
     run_dir = RunDirectory(options.run_dir)
     if options.reusable_name and (archive := _archive_finished_run(run_dir, options)) is not None:
         warnings = [*warnings, f"the previous run with this --rdzv-id was moved to {archive}"]
@@ -94,7 +98,12 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
         job = _Job(options, run_dir, ledger, (host, port), advertise, resumed)
         named = options.endpoint or options.bind
         name = None if is_wildcard(named.host) else named.host
-        app = build_app(job.controller, open_metrics=options.telemetry.open_metrics, beside=job.agent_address)
+        app = build_app(
+            job.controller,
+            open_metrics=options.telemetry.open_metrics,
+            beside=job.agent_address,
+            monitor=None if job.monitor is None else job.monitor.service,
+        )
         server = Server(app, sock, name=name, tls=options.trust.tls)
         try:
             with asyncio.Runner(loop_factory=batching_loop) as runner:
@@ -189,6 +198,16 @@ class _Job:
             succession=failover.failover_config(options, spec, self._entries, bound[1]),
         )
         self._webhook = self._make_webhook()
+        self.monitor = self._make_monitor()
+
+    def _make_monitor(self) -> JobMonitor | None:
+        network, node = self._options.network, self._options.node
+        if network is None:
+            return None
+        from keepstep.launcher.network_monitor import JobMonitor  # most jobs need not pay for the import
+
+        own_node = None if node is None else node.name or "node0"
+        return JobMonitor(self.controller, network, self._run_dir.path, own_node, self.terminal.log_line)
 
     def _make_webhook(self) -> Webhook | None:
         telemetry = self._options.telemetry
@@ -249,6 +268,8 @@ class _Job:
             contact_task = asyncio.create_task(
                 failover.contact_absent_nodes(self.controller, self._entries, server.url, options)
             )
+            if self.monitor is not None:
+                self.monitor.start()
             if self._webhook is not None:
                 self._webhook.start()
             try:
@@ -259,6 +280,8 @@ class _Job:
                 status_task.cancel()
                 heads_task.cancel()
                 contact_task.cancel()
+                if self.monitor is not None:
+                    await self.monitor.close()
                 if agent is not None:
                     await self._end_agent(agent)
                 if self._webhook is not None:
@@ -289,6 +312,9 @@ class _Job:
                     metrics=node.metrics,
                     health=build_source_runner(
                         node.sources, name, node.slots, self._run_dir.path, self.terminal.log_line
+                    ),
+                    prober=build_prober(
+                        node, name, self._advertise, self.controller.token, self.terminal.log_line
                     ),
                     run_dir=self._run_dir.path,
                     advertise=self._advertise,

@@ -26,6 +26,7 @@ from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.controller_host import ControllerHost, moved_to
 from keepstep.launcher.health_sources import build_source_runner
+from keepstep.launcher.prober import build_prober
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
 RETRY_S = 0.5
@@ -95,6 +96,7 @@ class _Node:
                 labels=node.labels,
                 metrics=node.metrics,
                 health=build_source_runner(node.sources, name, node.slots, run_dir, log_line),
+                prober=build_prober(node, name, advertise, node.trust.token, log_line),
                 run_dir=run_dir,
                 advertise=advertise,
                 peer_port=node.peer_port,

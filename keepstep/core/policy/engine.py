@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
-from keepstep.core.network.signals import is_shared
+from keepstep.core.network import signals as network
 from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
 
 HOUR_S = 3600.0
@@ -253,7 +253,7 @@ class PolicyEngine:
                 continue
             place: Place = (str(body["node"]), body["slot"])
             signal = body.get("signal", {})
-            if is_shared(signal.get("source", ""), signal.get("kind", "")):
+            if network.is_shared(signal.get("source", ""), signal.get("kind", "")):
                 place = (str(signal.get("device", "")), None)
             at_s = min(float(body["at_s"]), now_s)
             self.start_cooldown(rule, place, at_s, body["refused"] if body["uncured"] is None else "")
@@ -274,7 +274,9 @@ def insert_bounded(entries: dict[K, V], key: K, value: V) -> None:
 
 def _place_of(signal: SignalSeen) -> Place:
     """Return where a cooldown applies. A switch has its own, whichever node its signal is reported on."""
-    return (signal.device, None) if is_shared(signal.source, signal.kind) else (signal.node, signal.slot)
+    return (
+        (signal.device, None) if network.is_shared(signal.source, signal.kind) else (signal.node, signal.slot)
+    )
 
 
 def _is_gauge(signal: SignalSeen) -> bool:
@@ -289,8 +291,8 @@ def describe(signal: SignalSeen) -> str:
         what += f" {signal.value:g}" + ("" if signal.limit is None else f" (limit {signal.limit:g})")
     at = signal.device or (f"slot {signal.slot}" if signal.slot is not None else "")
     where = f"{at} of {signal.node}" if at else signal.node
-    if at and is_shared(signal.source, signal.kind):
-        where = at
+    if at and signal.source == network.SOURCE and signal.kind in network.KINDS:
+        where = at  # a link's name has both of its ends
     detail = f": {signal.detail}" if signal.detail else ""
     return f"{what} on {where}, seen by {signal.source}{detail}"
 

@@ -41,6 +41,7 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "state-transport": "tcp",
         "spare-node": "yes",
         "open-metrics": "yes",
+        "net-monitor": "yes",
         "no-transparent": "yes",
         "require-protection": "yes",
         "webhook": "https://example.org/hook",

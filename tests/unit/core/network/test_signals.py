@@ -34,7 +34,9 @@ def down(host: str) -> Link:
 
 def finding(component: Component, symptom: Symptom = "loss", value: float = 0.02, **more: Any) -> Finding:
     evidence = {"score": 50.0, "flows": 48, "bad_flows": 20, "probes": 2000, "lost": 40}
-    return Finding(component=component, symptom=symptom, value=value, **evidence, **{"hosts": (*LEAVES,), **more})
+    return Finding(
+        component=component, symptom=symptom, value=value, **evidence, **{"hosts": (*LEAVES,), **more}
+    )
 
 
 class MonitoredJob(Job):
@@ -170,7 +172,9 @@ def test_two_bad_hosts_do_not_count_on_the_same_spare() -> None:
 
 
 @pytest.mark.parametrize("unit", ["rank", "node"])
-@pytest.mark.parametrize("found", [finding(down("s0")), finding(Link(LEAF1, SPINE)), finding(up("s0"), "delay")])
+@pytest.mark.parametrize(
+    "found", [finding(down("s0")), finding(Link(LEAF1, SPINE)), finding(up("s0"), "delay")]
+)
 def test_recovery_and_migration_avoid_a_spare_behind_a_bad_link(found: Finding, unit: str) -> None:
     recovering, migrating = MonitoredJob(replace_unit=unit), MonitoredJob(replace_unit=unit)
     recovering.observe(found)
@@ -222,9 +226,12 @@ def test_a_dry_run_drains_nothing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("symptom", "meaning"), [("loss", Meaning.FAULT), ("delay", Meaning.UNCLEAR), ("congestion", Meaning.UNCLEAR)]
+    ("symptom", "meaning"),
+    [("loss", Meaning.FAULT), ("delay", Meaning.UNCLEAR), ("congestion", Meaning.UNCLEAR)],
 )
-def test_only_loss_counts_as_a_fault_whatever_the_hosts_are_called(symptom: Symptom, meaning: Meaning) -> None:
+def test_only_loss_counts_as_a_fault_whatever_the_hosts_are_called(
+    symptom: Symptom, meaning: Meaning
+) -> None:
     (signal,) = NetworkSignals().update([finding(up("n1"), symptom)], LEAVES)
     for name in ("maintenance-1", "broken-1"):
         assert meaning_of(signal_body(replace(signal, detail=name))) is meaning
