@@ -19,7 +19,17 @@ class Clos:
         prefix: The prefix length of the cables' subnets. With 0, the two ends have unrelated addresses.
     """
 
-    def __init__(self, leaves=4, spines=2, per_leaf=2, *, pods=1, cables=1, loopback="", prefix=31):
+    def __init__(
+        self,
+        leaves: int = 4,
+        spines: int = 2,
+        per_leaf: int = 2,
+        *,
+        pods: int = 1,
+        cables: int = 1,
+        loopback: str = "",
+        prefix: int = 31,
+    ) -> None:
         self.leaf_of = {f"h{n}": n // per_leaf for n in range(pods * leaves * per_leaf)}
         self.hosts = list(self.leaf_of)
         self._leaves, self._spines, self._cables = leaves, spines, cables
@@ -60,7 +70,7 @@ class Clos:
 
 
 def edited(traces: Traces, edit: Callable[[tuple[str, ...]], tuple[str, ...] | None]) -> Traces:
-    return {pair: [edit(hops) for hops in flows] for pair, flows in traces.items()}
+    return {pair: [hops and edit(hops) for hops in flows] for pair, flows in traces.items()}
 
 
 def reports(traces: Traces) -> Mapping[str, Report]:

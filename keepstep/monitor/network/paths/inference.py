@@ -62,7 +62,7 @@ class Switch:
     Attributes:
         gateways: Those of `addresses` that are a first hop.
         hosts: Hosts for which this is the nearest router.
-        several: Whether a host has several first hops here, which may be different switches.
+        several: Whether the traces also fit several switches in its place.
     """
 
     addresses: list[str] = field(default_factory=list)
@@ -152,7 +152,11 @@ class _Solver:
         self._follow_cables(shared)
         self._join_cable_ends()
         switches = self._switches()
-        senders = {address: switches.get(self._sets.root(node)) for address, node in self._upstream.items()}
+        doubtful = self._doubtful_tiers(switches)
+        for root in doubtful:
+            switches[root].several = True
+        roots = {address: self._sets.root(node) for address, node in self._upstream.items()}
+        senders = {address: switches.get(root) for address, root in roots.items() if root not in doubtful}
         upstream = {address: switch.addresses[0] for address, switch in senders.items() if switch}
         return Inference(list(switches.values()), upstream)
 
@@ -209,6 +213,19 @@ class _Solver:
             mate = by_number.get((version, number ^ mask))
             if mate and self._sets.root(self._upstream[mate]) == self._sets.root(address):
                 self._sets.join((mate, self._upstream[address]))
+
+    def _doubtful_tiers(self, switches: Mapping[str, Switch]) -> set[str]:
+        """Return the switches that seem to be the only way onward, over parallel cables.
+
+        A whole tier looks like that if the next routers answer from the interface by which the answer leaves,
+        as Linux does by default. Their addresses then say nothing about the cable that a packet came in on.
+        """
+        onward: defaultdict[str, list[str]] = defaultdict(list)
+        for address, sender in self._upstream.items():
+            root = self._sets.root(address)
+            if root in switches and not switches[root].hosts:
+                onward[self._sets.root(sender)].append(root)
+        return {roots[0] for roots in onward.values() if len(roots) > 1 and len(set(roots)) == 1}
 
     def _switches(self) -> dict[str, Switch]:
         switches: defaultdict[str, Switch] = defaultdict(Switch)

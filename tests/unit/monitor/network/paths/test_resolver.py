@@ -117,6 +117,17 @@ def test_anycast_gateway_does_not_merge_switches(loopback):
     assert_exact(resolved(traces), network, traces)
 
 
+def test_spines_are_a_group_if_leaves_answer_from_the_interface_of_the_way_back():
+    traces = Clos(spines=3).traces()
+    chooser = random.Random(1)
+    for flows in traces.values():
+        last = [hops[-1] for hops in flows]
+        flows[:] = [(*hops[:-1], chooser.choice(last)) for hops in flows]
+    _, up, down, _ = resolved(traces).path("h0", "h2", 0)
+    assert up.target.kind == "group"
+    assert (up.port, down.port) == (traces["h0", "h2"][0][1], "")
+
+
 def test_host_with_two_first_hops_is_attached_to_a_group():
     traces = Clos().traces()
     traces["h0", "h2"][0] = ("10.9.9.9", "", "")
