@@ -107,6 +107,7 @@ class ProberProcess:
                 kind, payload = await self._round_trip(plan)
         except TimeoutError:
             failure = f"no answer within {ANSWER_DEADLINE_S:g} s"
+            self._kill()
         except (asyncio.IncompleteReadError, ConnectionError):
             failure = await self._describe_exit()
         except OSError as error:
@@ -159,11 +160,20 @@ class ProberProcess:
             return
         assert child.stdin is not None
         child.stdin.close()
-        with suppress(ProcessLookupError):
-            child.kill()
-        with suppress(TimeoutError):
-            await asyncio.wait_for(child.communicate(), EXIT_DEADLINE_S)
+        # Killing a child that is exiting anyway makes asyncio log a warning about an unknown process.
+        for _ in range(2):
+            try:
+                await asyncio.wait_for(child.communicate(), EXIT_DEADLINE_S)
+            except TimeoutError:
+                self._kill()
+            else:
+                break
         self._child = None
+
+    def _kill(self) -> None:
+        if self._child is not None:
+            with suppress(ProcessLookupError):
+                self._child.kill()
 
     def _schedule_restart(self, failure: str) -> None:
         now_s = time.monotonic()
