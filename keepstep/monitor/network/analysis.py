@@ -25,6 +25,7 @@ from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.wire.framing import recv_frame, send_frame
 
 SAVE_INTERVAL_S = 10.0
+GC_THRESHOLD = 500_000  # a window allocates many objects, and few are in cycles
 # The machine counts as slow only if this many windows in a row took long.
 _SLOW_WINDOWS = 3
 
@@ -125,7 +126,7 @@ def main() -> None:
     # A scheduler signals every process of a job. The parent decides when this one stops.
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    gc.set_threshold(500_000)  # a window allocates many objects and no cycles
+    gc.set_threshold(GC_THRESHOLD)
     with socket.socket(fileno=sys.stdin.fileno()) as sock:
         serve(sock, **json.loads(sys.argv[1]))
 
