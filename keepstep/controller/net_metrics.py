@@ -82,7 +82,7 @@ class NetMetrics:
             "keepstep_net_probes", "Probes by outcome: received, lost or corrupt.", "outcome"
         )
         yield self._rejected.family(
-            "keepstep_net_rejected_packets", "Packets that probers dropped as invalid.", "reason"
+            "keepstep_net_rejected_packets", "Packets that probers dropped, by reason.", "reason"
         )
         current = summary if age_s <= max(MIN_STALE_S, STALE_WINDOWS * summary.window_s) else Summary()
         yield from _suspect_metrics(current)

@@ -95,7 +95,7 @@ def diagnose(
             Path(svg).write_text(diagnosis_svg(document), encoding="utf-8")
         except OSError as error:
             raise UsageError(f"cannot write {svg}: {error.strerror or error}") from None
-    _print(document, as_json, lambda width: diagnosis_parts(document))
+    _print(document, as_json, lambda width: diagnosis_parts(document, width))
     if svg is not None:
         echo(f"Wrote {svg}", err=as_json)
 

@@ -106,7 +106,9 @@ def test_warm_up_gives_no_verdict(net: Net, served: dict, command: str) -> None:
 def test_stale_data_is_labelled(net: Net, served: dict) -> None:
     served["diagnosis"]["state"] = "stale"
     out = net("diagnose")
-    assert "Stale: the monitor runs" in out and "at the last measurement" in out
+    assert "Stale: the monitor runs" in out and "No diagnosis" in out and "No suspect" not in out
+    served["diagnosis"]["measured_at"] = None  # the analysis failed
+    assert "Stale: the monitor runs" in net("diagnose")
 
 
 @pytest.mark.parametrize(("saved", "shown"), [("ended", "ended"), ("live", "stale")])

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from rich.console import RenderableType
-from rich.padding import Padding
 
 from keepstep.client.network import Document, Fabric
 from keepstep.client.views.console import Text
@@ -15,6 +15,7 @@ from keepstep.client.views.network.state import state_line
 from keepstep.client.views.network.suspects import details, headline
 from keepstep.client.views.network.svg import fabric_svg
 from keepstep.core.replicas.formatting import counted
+from keepstep.escaping import for_terminal
 
 MAX_FINDINGS = 20
 MAX_HOST_LINES = 10
@@ -27,7 +28,7 @@ _STATUSES = {
 }
 
 
-def diagnosis_parts(document: Document) -> Iterator[RenderableType]:
+def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
     """Yield the suspects with their evidence, and what was not measured. `document` must have `coverage`."""
     fabric = Fabric(document)
     if verdict := _verdict(document, fabric):
@@ -35,7 +36,8 @@ def diagnosis_parts(document: Document) -> Iterator[RenderableType]:
     for number, finding in enumerate(fabric.findings[:MAX_FINDINGS], 1):
         yield Text(f"{number}. {headline(finding)}", "bold red")
         for label, text in details(finding):
-            yield Padding(Text(f"{label}: {text}"), (0, 0, 0, 3), expand=False)
+            lines = textwrap.wrap(for_terminal(f"{label}: {text}"), max(width - 3, 1), break_on_hyphens=False)
+            yield from (Text(f"   {line}") for line in lines)
     if len(fabric.findings) > MAX_FINDINGS:
         yield Text(f"{len(fabric.findings) - MAX_FINDINGS:,} more are listed by --json.")
     for finding in fabric.unconfirmed[:MAX_FINDINGS]:
@@ -78,6 +80,8 @@ def _verdict(document: Document, fabric: Fabric) -> str:
         return f"{counted(len(fabric.findings), 'suspect')}{when}:"
     if document["measured_at"] is None:
         return ""
+    if document["state"] == "stale":
+        return "No diagnosis without current measurements."
     if seen["unreachable"]:
         return (
             f"Some hosts could not reach each other{when}, but no link or switch is confirmed as the cause."
