@@ -6,6 +6,8 @@ import argparse
 import sys
 import time
 
+from tests.model.election import worlds as election
+from tests.model.election.model import ElectionModel
 from tests.model.explore import Model as AnyModel
 from tests.model.explore import explore
 from tests.model.model import Model
@@ -32,8 +34,9 @@ def main(argv: list[str] | None = None) -> int:
     full = arguments.full or arguments.names
     worlds = {**QUICK, **(FULL if full else {})}
     transparent_worlds = {**transparent.QUICK, **(transparent.FULL if full else {})}
-    unknown = (
-        set(arguments.names) - set(worlds) - set(MUTANTS) - set(transparent_worlds) - set(transparent.MUTANTS)
+    election_worlds = {**election.QUICK, **(election.FULL if full else {})}
+    unknown = set(arguments.names).difference(
+        worlds, MUTANTS, transparent_worlds, transparent.MUTANTS, election_worlds, election.MUTANTS
     )
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
@@ -54,6 +57,12 @@ def main(argv: list[str] | None = None) -> int:
     for name, mutant in transparent.MUTANTS.items():
         if not arguments.names or name in arguments.names:
             wrong += report(f"without {name}", TransparentModel(mutant.world, mutant.rules), mutant.expected)
+    for name, world in election_worlds.items():
+        if not arguments.names or name in arguments.names:
+            wrong += report(name, ElectionModel(world), "")
+    for name, mutant in election.MUTANTS.items():
+        if not arguments.names or name in arguments.names:
+            wrong += report(f"without {name}", ElectionModel(mutant.world, mutant.rules), mutant.expected)
     return 1 if wrong else 0
 
 

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from keepstep.core.types import RecoveryPlan
 from keepstep.core.worker import machine as worker_module
 from keepstep.errors import InvariantError
 
 
 class Model(Protocol):
     """A transition system. Its states have a `key()`, and a violation found during a move in `bad`."""
-
-    decide: Callable[..., RecoveryPlan]
 
     def start(self) -> Any: ...
 
@@ -69,9 +66,9 @@ def replay(model: Model, trace: Sequence[str]) -> tuple[list[Any], str]:
 
 @contextmanager
 def _use_planner_of(model: Model) -> Iterator[None]:
-    """Make the workers use the model's cached recovery planner, since the same votes recur in many states."""
+    """Make the workers use the model's cached recovery planner, if it has one: the same votes recur often."""
     original = worker_module.compute_plan
-    worker_module.compute_plan = model.decide
+    worker_module.compute_plan = getattr(model, "decide", original)
     try:
         yield
     finally:

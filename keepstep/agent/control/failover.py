@@ -21,7 +21,7 @@ from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.peers.service import PeerService
-from keepstep.core.failover.election import Follower, FollowerState, majority
+from keepstep.core.failover.election import Follower, FollowerState
 from keepstep.core.failover.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -228,10 +228,7 @@ class RaftFollower:
             return False
         others = [self._settings["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
         votes = await asyncio.gather(*(self._request_vote(peer, ballot) for peer in others if peer))
-        promise = self._voter.promise
-        # This node may have accepted another leader in a later term while the votes were pending.
-        still_candidate = trial or (promise.term, promise.vote) == (ballot.term, ballot.seat)
-        return still_candidate and 1 + sum(votes) >= majority(seats)
+        return self._voter.has_won(ballot, seats, sum(votes))
 
     async def _request_vote(self, peer: str, ballot: RequestVote) -> bool:
         config = self._config

@@ -105,6 +105,12 @@ class Follower:
             self._bound_until_s = now_s + VOTE_HOLD_S
         return True
 
+    def has_won(self, ballot: RequestVote, seats: Collection[str], votes: int) -> bool:
+        """Return whether `votes` from the other `seats`, the voters when the ballot was sent, elect this node."""
+        # This node may have accepted another leader in a later term while the votes were pending.
+        still_candidate = ballot.trial or (self.promise.term, self.promise.vote) == (ballot.term, ballot.seat)
+        return still_candidate and 1 + votes >= majority(seats)
+
     def discard_copy(self) -> None:
         """Discard this copy, because the node is leaving or now runs the controller, whose ledger replaces
         it.
