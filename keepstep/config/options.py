@@ -63,6 +63,7 @@ class NodeOptions:
     metrics: MetricsAddress | None = None
     sources: SourceOptions = DEFAULT_SOURCES
     signal_grace_s: float = SIGNAL_GRACE_S
+    redundancy: Literal["auto", "mirror", "off"]
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
     net_address: str | None = None  # None: the advertised address
@@ -215,6 +216,7 @@ def resolve_run_options(
         drill_interval_s=settings["drill_interval"],
         timeouts=settings["timeouts"],
         state_transport=settings["state_transport"],
+        redundancy=settings["redundancy"],
         takeover_s=settings["takeover_timeout"],
         policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
         record_limit_bytes=settings["record_limit"],

@@ -355,6 +355,17 @@ SETTINGS = (
         format=lambda timeouts: ",".join(f"{name}={value}" for name, value in timeouts.items()) or None,
     ),
     Setting(
+        name="redundancy",
+        group=Group.RECOVERY,
+        commands=JOB_COMMANDS,
+        parse=parsers.one_of("auto", "mirror", "off"),
+        metavar="MODE",
+        default_text="auto",
+        description="Which ranks are mirrored into host memory: mirror (all), off, or auto (those whose state "
+        "has no replica on another node, if memory allows).",
+        failover=True,
+    ),
+    Setting(
         name="state-transport",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,

@@ -163,6 +163,9 @@ class Announce:
         keepers: Node -> its backup node, which stores the per-rank state of its members. A single-node job
             has none.
         ahead: The switch is planned, so workers enter the generation only when the commit barrier signals it.
+        second_keepers: Node -> its second backup node, where there is one.
+        mirrors: Rank -> the node whose agent holds its mirror. Other ranks are not mirrored.
+        mirrors_pending: Which ranks are mirrored will be decided once all have described their state.
     """
 
     generation: Generation
@@ -170,6 +173,9 @@ class Announce:
     peers: Mapping[str, str] = field(default_factory=dict)
     keepers: Mapping[str, str] = field(default_factory=dict)
     ahead: bool = False
+    second_keepers: Mapping[str, str] = field(default_factory=dict)
+    mirrors: Mapping[int, str] = field(default_factory=dict)
+    mirrors_pending: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -183,6 +183,32 @@ class BackupRegained:
     worker: int
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MirrorChanged:
+    """The condition of a rank's mirror changed.
+
+    Attributes:
+        node: The assigned node, to which the worker writes.
+        covered_on: The node whose mirror reaches the rank's last committed step, or empty if none does. It is
+            the previous node while a new mirror is being built.
+        failure: "unreachable" if `node` does not acknowledge in time, "refused" if it has too little memory, or
+            "unsupported" if the rank's state cannot be mirrored. `reason` has the details.
+        memory_bytes: The most that the mirror holds.
+        step_bytes: The traffic per step.
+        interval: The steps in which the whole state is refreshed. 1 is a full snapshot per step.
+    """
+
+    worker: int
+    rank: int
+    node: str
+    covered_on: str = ""
+    failure: Literal["", "unreachable", "refused", "unsupported"] = ""
+    reason: str = ""
+    memory_bytes: int = 0
+    step_bytes: int = 0
+    interval: int = 0
+
+
 # ---- worker failures -----------------------------------------------------------------------------
 
 
@@ -273,7 +299,8 @@ class StateReceived:
     """A replacement received and verified its state from the workers in `sources`.
 
     `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
-    a replica.
+    a replica. After a rebuild there are no sources: `mirror` is the node that held the state, and `replayed`
+    the number of updates that were applied to it.
     """
 
     worker: int
@@ -282,6 +309,8 @@ class StateReceived:
     bytes: int
     sources: tuple[int, ...]
     bit_exact: bool = True
+    mirror: str = ""
+    replayed: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -779,6 +808,7 @@ Event = (
     | NodeProgressed
     | BackupMissed
     | BackupRegained
+    | MirrorChanged
     | RecoveryPlanned
     | NodeRecoveryPlanned
     | StateReceived

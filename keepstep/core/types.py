@@ -101,6 +101,7 @@ class Vote:
         held_shard: The shard that it actually holds.
         step: Its committed steps, or None if it has no state.
         attempt: Its complete gradients, if it has not applied them yet.
+        mirrored: The lineages that its rank's mirror can reach. Empty if it has not looked the mirror up.
     """
 
     worker: int
@@ -111,6 +112,7 @@ class Vote:
     lineage: Lineage | None
     attempt: Attempt | None = None
     checkpoint: Checkpoint | None = None
+    mirrored: tuple[Lineage, ...] = ()
 
 
 class Course(enum.StrEnum):
@@ -119,6 +121,7 @@ class Course(enum.StrEnum):
     KEEP = "keep"  # retry the step from its own state record
     ROLL = "roll"  # apply its own complete gradients, then continue
     RECEIVE = "receive"  # take state from members of its replica set
+    REBUILD = "rebuild"  # no live replica holds its shard: replay its rank's mirror
     ROLLBACK = "rollback"  # no consistent live copy: load the named checkpoint
 
 

@@ -464,6 +464,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         transparent=not expects_init and not obstacle,
         not_transparent_because="" if expects_init else obstacle,
         require_protection=options.require_protection,
+        redundancy=options.redundancy,
         drill_interval_s=options.drill_interval_s,
         setup_timeout_s=options.timeouts.get("setup", RULES["setup"].minimum_s),
         **optional,
@@ -493,6 +494,7 @@ def _spec(options: RunOptions) -> JobSpec:
         drill_interval_s=options.drill_interval_s,
         timeouts=options.timeouts,
         state_transport=options.state_transport,
+        redundancy=options.redundancy,
         judged_above=value_thresholds(options.policy),
     )
 

@@ -6,12 +6,15 @@ The sender must track which generation each receiver has.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import TypeVar
 
 from keepstep.core.actions import Announce
 from keepstep.core.state.generations import changed_ranks
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.wire.messages import AnnounceChange
+
+_Key = TypeVar("_Key", int, str)
 
 
 def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
@@ -34,6 +37,11 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
         peers_gone=tuple(old.peers.keys() - new.peers.keys()),
         keepers=_different(old.keepers, new.keepers),
         keepers_gone=tuple(old.keepers.keys() - new.keepers.keys()),
+        second_keepers=_different(old.second_keepers, new.second_keepers),
+        second_keepers_gone=tuple(old.second_keepers.keys() - new.second_keepers.keys()),
+        mirrors=_different(old.mirrors, new.mirrors),
+        mirrors_gone=tuple(old.mirrors.keys() - new.mirrors.keys()),
+        mirrors_pending=new.mirrors_pending,
     )
 
 
@@ -62,12 +70,20 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         peers=_merged(old.peers, change.peers, change.peers_gone),
         keepers=_merged(old.keepers, change.keepers, change.keepers_gone),
         ahead=change.ahead,
+        second_keepers=_merged(old.second_keepers, change.second_keepers, change.second_keepers_gone),
+        mirrors=_merged(old.mirrors, change.mirrors, change.mirrors_gone),
+        mirrors_pending=change.mirrors_pending,
     )
 
 
-def _different(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+def _different(old: Mapping[_Key, str], new: Mapping[_Key, str]) -> dict[_Key, str]:
+    if old is new:
+        return {}
     return {key: value for key, value in new.items() if old.get(key) != value}
 
 
-def _merged(old: Mapping[str, str], new: Mapping[str, str], gone: tuple[str, ...]) -> dict[str, str]:
-    return {key: value for key, value in {**old, **new}.items() if key not in gone}
+def _merged(old: Mapping[_Key, str], new: Mapping[_Key, str], gone: tuple[_Key, ...]) -> dict[_Key, str]:
+    merged = {**old, **new}
+    for key in gone:
+        merged.pop(key, None)
+    return merged

@@ -25,6 +25,7 @@ RESENT_EVENTS = (
     events.MigrationSourceReady,
     events.MigrationSourceStopped,
     events.MigrationTargetReady,
+    events.MirrorChanged,
     events.ModeChosen,
     events.RecoveryInexact,
     events.RestoreFailed,
@@ -75,6 +76,7 @@ class Welcome:
         record_ack_s: How long the commit barrier waits for the backup node to acknowledge a state record.
         mode: With "observe", collective failures reach the script as they would without Keepstep.
         drill_interval_s: The time between drills in transparent mode. 0 turns them off.
+        redundancy: The job's `--redundancy`. `Announce.mirrors` says which ranks are mirrored.
     """
 
     job: str
@@ -89,6 +91,7 @@ class Welcome:
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
     mode: Literal["run", "observe"] = "run"
     drill_interval_s: float = 3600.0
+    redundancy: Literal["auto", "mirror", "off"] = "auto"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -288,6 +291,7 @@ class JobSpec:
         drill_interval_s: See `Welcome`.
         timeouts: Seconds by name, overriding the defaults in `keepstep.core.timeouts`.
         state_transport: How GPU state is copied between workers.
+        redundancy: See `Welcome`.
         hang_timeout_s: See `VitalsConfig`.
         fill_grace_s: The delay between SIGTERM and SIGKILL when a backfill job is preempted.
         tee: torchrun's `-t` value ("0" to "3", or per slot as in "0:1,1:3").
@@ -313,6 +317,7 @@ class JobSpec:
     drill_interval_s: float = 3600.0
     timeouts: Mapping[str, float] = field(default_factory=dict)
     state_transport: Literal["auto", "nccl", "tcp"] = "auto"
+    redundancy: Literal["auto", "mirror", "off"] = "auto"
     hang_timeout_s: float | None = None
     fill_grace_s: float = 5.0
     tee: str = "0"
@@ -341,7 +346,7 @@ class AgentWelcome:
 class AnnounceChange:
     """An Announce encoded as a delta against generation `base`.
 
-    `ranks` maps each changed rank to its worker. `peers` and `keepers` (backup nodes) hold new or changed
+    `ranks` maps each changed rank to its worker. The other mappings of `Announce` hold only new or changed
     entries, and `*_gone` the removed ones.
     """
 
@@ -357,6 +362,11 @@ class AnnounceChange:
     peers_gone: tuple[str, ...] = ()
     keepers: Mapping[str, str] = field(default_factory=dict)
     keepers_gone: tuple[str, ...] = ()
+    second_keepers: Mapping[str, str] = field(default_factory=dict)
+    second_keepers_gone: tuple[str, ...] = ()
+    mirrors: Mapping[int, str] = field(default_factory=dict)
+    mirrors_gone: tuple[int, ...] = ()
+    mirrors_pending: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

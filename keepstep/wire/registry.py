@@ -53,6 +53,7 @@ MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
         "Progressed": events.Progressed,
         "KeeperMissed": events.BackupMissed,
         "KeeperRegained": events.BackupRegained,
+        "MirrorChanged": events.MirrorChanged,
         "NodeProgressed": events.NodeProgressed,
         "VerdictReached": events.RecoveryPlanned,
         "StateReceived": events.StateReceived,

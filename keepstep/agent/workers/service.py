@@ -23,6 +23,7 @@ from keepstep.core.events import (
     MigrationSourceReady,
     MigrationSourceStopped,
     MigrationTargetReady,
+    MirrorChanged,
     ModeChosen,
     RecoveryPlanned,
     RestoreFailed,
@@ -55,6 +56,7 @@ _FORWARDED = (
     FingerprintTaken,
     BackupMissed,
     BackupRegained,
+    MirrorChanged,
     MigrationSourceReady,
     MigrationSourceStopped,
     MigrationTargetReady,
@@ -127,6 +129,7 @@ class WorkerService:
                 hang_timeout_s=spec.hang_timeout_s,
                 timeouts=spec.timeouts,
                 state_transport=spec.state_transport,
+                redundancy=spec.redundancy,
             )
         )
         if worker.prepare is not None and worker.before_init:

@@ -69,6 +69,7 @@ AGENT_EVENTS = (
     evt.NodeProgressed,
     evt.BackupMissed,
     evt.BackupRegained,
+    evt.MirrorChanged,
     LeaveAnnounced,
     MigrationSourceReady,
     MigrationSourceStopped,

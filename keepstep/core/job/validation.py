@@ -19,8 +19,8 @@ MAX_RANK_BYTES = 1 << 48  # per rank; more than a process can address
 MAX_SECONDS = 1e9
 # Upper bounds by field name.
 _SCALAR_LIMITS: dict[str, float] = {
-    **dict.fromkeys(("step", "published", "recomputed", "target"), MAX_STEPS),
-    **dict.fromkeys(("bytes", "free_bytes"), MAX_BYTES),
+    **dict.fromkeys(("step", "published", "recomputed", "target", "replayed", "interval"), MAX_STEPS),
+    **dict.fromkeys(("bytes", "free_bytes", "memory_bytes", "step_bytes"), MAX_BYTES),
     **dict.fromkeys(("connect_s", "vote_s", "transfer_s", "seconds"), MAX_SECONDS),
 }
 _PER_WORKER_LIMITS: dict[str, float] = {

@@ -47,6 +47,7 @@ class JobConfig:
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
         can_preempt: Machines can be preempted from a scheduler.
+        redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
         policy: The health policy.
     """
 
@@ -92,6 +93,7 @@ class JobConfig:
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
     can_preempt: bool = False
+    redundancy: str = "auto"
     policy: Policy = field(default_factory=Policy)
 
     def __post_init__(self) -> None:
@@ -136,5 +138,7 @@ class JobConfig:
                 raise ValueError(f"{name} must be a finite number of seconds, not {getattr(self, name)}")
         if self.replace_unit not in ("rank", "node"):
             raise ValueError(f"replace_unit must be rank or node, not {self.replace_unit!r}")
+        if self.redundancy not in ("auto", "mirror", "off"):
+            raise ValueError(f"redundancy must be auto, mirror or off, not {self.redundancy!r}")
         if self.wait_log_interval_s == 0:
             raise ValueError("wait_log_interval_s must be above 0")

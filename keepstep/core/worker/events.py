@@ -187,6 +187,13 @@ class ReceiveState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RebuildState:
+    """Replay the rank's mirror up to the plan's lineage. Send `CopyStarted` before and `CopyCompleted` after."""
+
+    recovery_plan: RecoveryPlan
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ServeState:
     """Serve state to these workers, starting at the step boundary."""
 
@@ -224,6 +231,7 @@ WorkerAction = (
     | ApplyUpdate
     | RedoStep
     | ReceiveState
+    | RebuildState
     | ServeState
     | LoadCheckpoint
     | Publish

@@ -20,10 +20,12 @@ Usage
   `BlockEnded`. After an interrupt, `GradientsCompleted` and `BarrierPassed` only count as safe points, because
   poisoned collectives return invalid results.
 - A recovery is `Connect` -> `Connected` -> CastVote -> `VotesCounted`, followed by one of: RedoStep;
-  ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState, then `CopyStarted` and `CopyCompleted`;
-  LoadCheckpoint, then `CheckpointLoaded`. After the last two, the worker continues from the start of step
-  `step_count`, with that step's state record. ServeState is returned as well if other workers need this one's
-  state. After a roll it is returned by `BlockEnded`, when the state has reached the target step.
+  ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState or RebuildState, then `CopyStarted` and
+  `CopyCompleted`; LoadCheckpoint, then `CheckpointLoaded`. After the last three, the worker continues from the
+  start of step `step_count`, with that step's state record. ServeState is returned as well if other workers
+  need this one's state. After a roll it is returned by `BlockEnded`, when the state has reached the target step.
+- A mirrored rank sends `GradientsCompleted` only after its mirror has acknowledged the step, or the wait has
+  timed out. If `needs_mirror`, the owner looks the rank's mirror up and sets `mirrored` before `Connected`.
 - The first generation is fresh and needs no vote: `Connect`, `Connected`, and the worker runs.
 """
 
@@ -54,6 +56,7 @@ from keepstep.core.worker.events import (
     PlanAnnounced,
     PlanDue,
     Publish,
+    RebuildState,
     ReceiveState,
     RedoStep,
     ReportFailure,
@@ -157,13 +160,14 @@ __all__ = ["WorkerMachine", "WorkerPhase"]
 class WorkerMachine(PlannedSwitch):
     """One worker's side of the protocol. `step(event)` returns the actions to execute.
 
-    The owner sets `shard`, `held_shard` and `checkpoint` no later than `Connected`, and only reads the other
-    attributes.
+    The owner sets `shard`, `held_shard`, `checkpoint` and `mirrored` no later than `Connected`, and only reads
+    the other attributes.
 
     Attributes:
         shard: The shard that the worker's rank needs.
         held_shard: The shard that it holds.
         checkpoint: The newest complete checkpoint that it can see.
+        mirrored: The lineages that its rank's mirror can reach. It is cleared for each generation.
         step_count: Committed steps, so k while step k is being computed.
         attempt: Complete gradients that have not been applied yet.
     """
@@ -174,6 +178,8 @@ class WorkerMachine(PlannedSwitch):
         self.shard: str = ""
         self.held_shard: str | None = None
         self.checkpoint: Checkpoint | None = None
+        self.mirrored: tuple[Lineage, ...] = ()
+        self._current = False  # no other worker can have advanced its rank beyond its state
         self.phase = WorkerPhase.PARKED
         self.generation: Generation | None = None
         self.next_generation: Generation | None = None  # announced, not entered yet
@@ -193,6 +199,18 @@ class WorkerMachine(PlannedSwitch):
     def masked(self) -> bool:
         """Whether interrupts are deferred: the update is being applied."""
         return self.phase in MASKED
+
+    @property
+    def needs_mirror(self) -> bool:
+        """Whether its vote should list the rank's mirror, because its own state is missing or may be old.
+
+        A migration target's copy is old if the source went on training, and the source's if the target did.
+        While both are members, one of them holds the current state.
+        """
+        generation = self.generation
+        if generation is None or generation.fresh or self._current:
+            return False
+        return generation.rank_of(self.worker) not in generation.donors.values()
 
     @property
     def next_lineage(self) -> Lineage:
@@ -338,6 +356,7 @@ class WorkerMachine(PlannedSwitch):
         assert new is not None
         self.generation, self._plan, self._due, self._awaited_plan = new, None, None, 0
         self.recovery_plan, self._votes, self._barrier_value, self._failed_masked = None, (), 0, False
+        self.mirrored, self._current = (), self._current and not self._is_donor()
         self.phase = WorkerPhase.CONNECT
         return [Connect(generation=new)]
 
@@ -357,7 +376,7 @@ class WorkerMachine(PlannedSwitch):
             return []
         if generation.fresh:
             self.has_state, self.step_count, self.lineage, self.attempt = True, 0, Lineage(), None
-            self.held_shard = self.shard
+            self.held_shard, self._current = self.shard, True
             self.phase = WorkerPhase.RUN
             return []
         self.phase = WorkerPhase.VOTE
@@ -375,6 +394,7 @@ class WorkerMachine(PlannedSwitch):
             lineage=self.lineage if self.has_state else None,
             attempt=self.attempt if self.has_state else None,
             checkpoint=self.checkpoint,
+            mirrored=self.mirrored if self.needs_mirror else (),
         )
 
     def _count_votes(self, event: VotesCounted) -> list[WorkerAction]:
@@ -384,7 +404,9 @@ class WorkerMachine(PlannedSwitch):
         if sorted(vote.worker for vote in event.votes) != sorted(self.generation.members):
             raise self._invariant_error(event, "the votes are not exactly those of the generation's members")
         self._votes, self.recovery_plan = event.votes, compute_plan(event.votes)
-        match self.recovery_plan.courses[self.worker]:
+        course = self.recovery_plan.courses[self.worker]
+        self._current = course in (Course.KEEP, Course.ROLL) and not self._is_donor()
+        match course:
             case Course.KEEP:
                 self.attempt = None
                 self.phase = self._training_phase()
@@ -400,6 +422,9 @@ class WorkerMachine(PlannedSwitch):
                 self.phase = WorkerPhase.RECEIVE
                 sources = sources_for(self._votes, self.recovery_plan.courses, self.worker)
                 return [ReceiveState(sources=sources, recovery_plan=self.recovery_plan)]
+            case Course.REBUILD:
+                self.phase = WorkerPhase.RECEIVE
+                return [RebuildState(recovery_plan=self.recovery_plan)]
             case Course.ROLLBACK:
                 self.phase = WorkerPhase.LOAD
                 return [LoadCheckpoint(recovery_plan=self.recovery_plan)]
@@ -424,6 +449,7 @@ class WorkerMachine(PlannedSwitch):
 
     def _hold(self) -> list[WorkerAction]:
         self.has_state, self.held_shard, self.attempt = True, self.shard, None
+        self._current = not self._is_donor()
         self.phase = self._training_phase()
         return []
 

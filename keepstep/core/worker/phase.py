@@ -17,7 +17,7 @@ class WorkerPhase(enum.StrEnum):
     WAIT = "wait"  # waiting at a safe point for a newer generation
     CONNECT = "connect"  # waiting for all members of its generation
     VOTE = "vote"  # waiting for the other members' votes
-    RECEIVE = "receive"  # receiving state
+    RECEIVE = "receive"  # receiving state from replicas, or rebuilding it from a mirror
     LOAD = "load"  # loading the checkpoint named in the recovery plan
     DONOR = "donor"  # serving state without training
     LEFT = "left"  # fenced or no longer needed; final

@@ -5,7 +5,8 @@ This is a pure function of the votes, so every member arrives at the same plan.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 
 from keepstep.core.replicas.formatting import numbers
 from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
@@ -21,18 +22,14 @@ def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
         raise ValueError("a recovery plan needs at least one vote")
     if len({vote.worker for vote in votes}) != len(votes):
         raise ValueError(f"a worker voted twice: {sorted(vote.worker for vote in votes)}")
-    for step in sorted(
-        {vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None}, reverse=True
-    ):
-        reference = newest_lineage(votes, step)
-        courses = {vote.worker: course_towards(vote, step, reference) for vote in votes}
-        if _every_shard_is_held(votes, courses):
+    for reference in candidate_lineages(votes):
+        if (courses := courses_towards(votes, reference)) is not None:
             return RecoveryPlan(
-                target=step,
+                target=reference.step,
                 lineage=reference,
                 courses=courses,
                 checkpoint=None,
-                reason=_explain_target(votes, step, courses),
+                reason=_explain_target(votes, reference.step, courses),
             )
     checkpoint = _newest_checkpoint(votes)
     return RecoveryPlan(
@@ -44,17 +41,57 @@ def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
     )
 
 
+def candidate_lineages(votes: Sequence[Vote]) -> Iterator[Lineage]:
+    """Yield the lineages that a plan may resume from, best first: by step, and then by generation.
+
+    A mirror also holds the gradients of a step that has not committed, and whose state record may have no
+    backup yet. So while a running rank is still at step t, that step is tried before a mirror's step t + 1.
+    """
+    live = {vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None}
+    mirrored = {lineage for vote in votes for lineage in vote.mirrored if lineage.step not in live}
+    running: set[int | None] = set()
+    if mirrored:  # a rank with two votes is being migrated, and one of its workers may lag
+        voters = Counter(vote.rank for vote in votes)
+        running = {v.step for v in votes if _has_valid_state(v) and not v.mirrored and voters[v.rank] == 1}
+    steps = live | {lineage.step for lineage in mirrored}
+    for step in sorted(
+        steps, key=lambda t: t - 1.5 if t not in live and t - 1 in running else t, reverse=True
+    ):
+        if step in live:
+            yield newest_lineage(votes, step)
+        else:
+            yield from sorted((one for one in mirrored if one.step == step), key=_newness, reverse=True)
+
+
+def courses_towards(votes: Sequence[Vote], reference: Lineage) -> dict[int, Course] | None:
+    """Return how each member reaches `reference`, or None if some rank cannot.
+
+    Live replicas are preferred to mirrors. If a shard has none, each of its ranks needs its own mirror.
+    """
+    courses = {vote.worker: course_towards(vote, reference.step, reference) for vote in votes}
+    held = {vote.shard for vote in votes if courses[vote.worker] in _HOLDING}
+    lacking = [vote for vote in votes if vote.shard not in held]
+    rebuilding = [v for v in lacking if any(one.digest == reference.digest for one in v.mirrored)]
+    if {vote.rank for vote in rebuilding} != {vote.rank for vote in lacking}:
+        return None
+    return courses | {vote.worker: Course.REBUILD for vote in rebuilding}
+
+
 def newest_lineage(votes: Sequence[Vote], step: int) -> Lineage:
     """Return the lineage at `step` whose newest attempt is from the latest generation."""
     candidates = [
         vote.lineage for vote in votes if _has_valid_state(vote) and vote.step == step and vote.lineage
     ]
-    # The digest only breaks ties, so that every member chooses the same one.
-    return max(candidates, key=lambda lineage: (lineage.newness(), lineage.digest))
+    return max(candidates, key=_newness)
+
+
+def _newness(lineage: Lineage) -> tuple[tuple[int, ...], str]:
+    """Return a sort key. The digest only breaks ties, so that every member chooses the same lineage."""
+    return lineage.newness(), lineage.digest
 
 
 def course_towards(vote: Vote, step: int, reference: Lineage) -> Course:
-    """Return how one member reaches `reference` at `step`."""
+    """Return how one member reaches `reference` at `step` without a mirror."""
     if not _has_valid_state(vote) or vote.lineage is None:
         return Course.RECEIVE
     if vote.step == step and vote.lineage.digest == reference.digest:
@@ -88,11 +125,6 @@ def _has_valid_state(vote: Vote) -> bool:
     return vote.step is not None and vote.lineage is not None and vote.held_shard == vote.shard
 
 
-def _every_shard_is_held(votes: Sequence[Vote], courses: Mapping[int, Course]) -> bool:
-    held = {vote.shard for vote in votes if courses[vote.worker] in _HOLDING}
-    return held == {vote.shard for vote in votes}
-
-
 def _newest_checkpoint(votes: Sequence[Vote]) -> Checkpoint | None:
     seen = [vote.checkpoint for vote in votes if vote.checkpoint is not None]
     return max(seen, key=lambda checkpoint: (checkpoint.step, checkpoint.lineage), default=None)
@@ -106,23 +138,26 @@ def _explain_target(votes: Sequence[Vote], step: int, courses: Mapping[int, Cour
             f"apply their gradients of step {step - 1}",
         ),
         Course.RECEIVE: ("receives state", "receive state"),
+        Course.REBUILD: ("rebuilds its state from its mirror", "rebuild their state from their mirrors"),
     }
     parts = []
     for course, (one, several) in words.items():
         ranks = sorted(vote.rank for vote in votes if courses[vote.worker] is course)
         if ranks:
             parts.append(f"{_ranks(ranks)} {one if len(ranks) == 1 else several}")
-    newest = max(vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None)
-    below = "" if newest == step else f" (step {newest} was voted for, but not every shard can reach it)"
+    newest = max((v.step for v in votes if _has_valid_state(v) and v.step is not None), default=step)
+    below = "" if newest <= step else f" (step {newest} was voted for, but not every shard can reach it)"
     return f"all shards reach {step} committed steps{below}: {'; '.join(parts)}"
 
 
 def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> str:
     held = {vote.shard for vote in votes if _has_valid_state(vote)}
-    lost = [vote for vote in votes if vote.shard not in held]
+    lost = [vote for vote in votes if vote.shard not in held and not vote.mirrored]
     if lost:
         ranks = _ranks(sorted({vote.rank for vote in lost}))
         why = f"no live copy of the state of {ranks} (shard {lost[0].shard or 'unnamed'})"
+    elif mirrored := sorted({vote.rank for vote in votes if vote.mirrored}):
+        why = f"there is no step that all live copies and the mirrors of {_ranks(mirrored)} can reach"
     else:
         why = "there is no step at which all shards have a live copy with the same lineage"
     where = "the start of the script" if checkpoint is None else f"the checkpoint of step {checkpoint.step}"
