@@ -54,7 +54,9 @@ def main(options: Options) -> None:
         first_s, window_s, parent_s = measure(size, 4)
         figures |= {f"analysis_{size}_s": window_s, f"analysis_{size}_first_s": first_s}
         rows.append((size, f"{first_s:.2f}", f"{window_s:.2f}", f"{parent_s:.3f}", choose_window_s(size)))
-    print(table(("hosts", "first window s", "later windows s", "summary in parent s", "default window s"), rows))
+    print(
+        table(("hosts", "first window s", "later windows s", "summary in parent s", "default window s"), rows)
+    )
     write_results(options, figures, packages=("numpy", "scipy"))
 
 

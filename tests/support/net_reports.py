@@ -78,7 +78,9 @@ class SimulatedFleet:
     def _endpoint(self, host: str) -> Endpoint:
         number = int(host[1:])
         address = f"10.0.{number // 250}.{number % 250 + 1}"
-        return Endpoint(host, self._random.getrandbits(63), address, tuple(range(5000, 5000 + FLOWS_PER_PAIR)))
+        return Endpoint(
+            host, self._random.getrandbits(63), address, tuple(range(5000, 5000 + FLOWS_PER_PAIR))
+        )
 
     def _outbound(self, host: str, peer: Endpoint) -> Outbound:
         first, last = (int(name[1:]) // self.hosts_per_leaf for name in (host, peer.host))
@@ -98,7 +100,9 @@ class SimulatedFleet:
         for step in range(5):  # convex, as a lower hull is
             true_ns = EPOCH_NS + window * WINDOW_NS + step * WINDOW_NS // 4
             skew_ns = self.error_ns(host, true_ns) - self.error_ns(peer.host, true_ns)
-            points.append((true_ns + self.error_ns(peer.host, true_ns), delay_ns + skew_ns + 5 * (step - 2) ** 2))
+            points.append(
+                (true_ns + self.error_ns(peer.host, true_ns), delay_ns + skew_ns + 5 * (step - 2) ** 2)
+            )
 
         def each(value):
             return (value,) * FLOWS_PER_PAIR

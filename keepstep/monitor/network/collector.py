@@ -171,13 +171,12 @@ class Collector:
     def warnings(self) -> list[str]:
         """Return the current problems with the monitor's own setup. A lasting problem keeps its text."""
         warnings = [*self._roster.warnings(), *self._resolver.warnings()]
-        for cells in self._inbound.values():
-            if cut := next((cell for cell in cells if cell.loss == 1.0), None):
-                warnings.append(
-                    f"no probes from {cut.source} reach {cut.target}: unless a link is down, allow UDP "
-                    "between all hosts' probe ports (--net-port) and check --net-address"
-                )
-                break
+        cells = (cell for inbound in self._inbound.values() for cell in inbound)
+        if cut := min(((cell.source, cell.target) for cell in cells if cell.loss == 1.0), default=None):
+            warnings.append(
+                f"no probes from {cut[0]} reach {cut[1]}: unless a link is down, allow UDP between all "
+                "hosts' probe ports (--net-port) and check --net-address"
+            )
         for name, host in self._roster.hosts.items():
             if host.status == "invalid":
                 warnings.append(f"ignoring the reports of {name}: {host.detail}")

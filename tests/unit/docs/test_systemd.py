@@ -21,7 +21,11 @@ GUIDE = ROOT / "docs" / "deployment" / "systemd.md"
 
 
 def test_each_daemon_has_a_unit() -> None:
-    assert [unit.name for unit in UNITS] == ["keepstep-agent@.service", "keepstep-controller@.service"]
+    assert [unit.name for unit in UNITS] == [
+        "keepstep-agent@.service",
+        "keepstep-controller@.service",
+        "keepstep-monitor.service",
+    ]
 
 
 @needs("systemd", shutil.which("systemd-analyze"), "no systemd-analyze here")
