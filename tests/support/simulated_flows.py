@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import pairwise
 
 import numpy as np
 
@@ -74,7 +75,7 @@ class SimulatedFabric:
                 for flow, spine in enumerate(self.random.integers(spines, size=FLOWS_PER_PAIR)):
                     across = [] if leaf[source] == leaf[target] else [f"spine{spine}", leaf[target]]
                     names = [source, leaf[source], *across, target]
-                    hops = list(zip(names, names[1:], strict=False))
+                    hops = list(pairwise(names))
                     for hop in hops:
                         if hop not in links:
                             links[hop] = link(*hop)
@@ -116,10 +117,13 @@ class SimulatedFabric:
         counts = [part.sum(axis=(1, 2)).tolist() for part in (sent, lost, corrupt, trials, trials & ~arrived)]
         ordered, samples = np.sort(delay.reshape(flows, -1)), arrived.sum(axis=(1, 2))
         delays = [
-            np.where(samples > 0, ordered[np.arange(flows), (samples * share).astype(int)], None).tolist()
+            [
+                ns if ns < np.inf else None
+                for ns in ordered[np.arange(flows), (samples * share).astype(int)].tolist()
+            ]
             for share in (0, 0.5, 0.9)
         ]
         return [
-            FlowWindow(*key, path, *values)
+            FlowWindow._make((*key, path, *values, 0, True))
             for key, path, *values in zip(self.keys, self.paths, *counts, *delays, strict=True)
         ]

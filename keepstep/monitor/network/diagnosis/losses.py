@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
@@ -19,9 +18,13 @@ from keepstep.monitor.network.diagnosis.table import Measurements
 MIN_RATE = 0.003
 # A queue can fill between the two probes of a pair. Up to this share of its drop rate may pass for idle loss.
 QUEUE_LEAK = 0.25
+# A saturated link has so few idle trials that one such event can fail several of them.
+MIN_IDLE_LOST_WHEN_BUSY = 6
 # Whole pairs are lost in an outage, as at a full queue. It needs this rate, and almost no queued probes.
 MIN_OUTAGE_RATE = 0.05
 MAX_QUEUED_PER_LOST = 0.05
+# Fewer queued probes than this are the noise of an idle network.
+MIN_QUEUED = 4
 # A window refutes a finding if it is this much more likely (in nats) with a healthy component.
 REFUTING_SCORE = 2.0
 BACKGROUND = Background(lowest=5e-5, highest=5e-3)
@@ -113,9 +116,11 @@ class Losses:
         return [float(values[rows].sum()) for values in self._counts]
 
     def _exceeds_queue_leak(self, column: int) -> bool:
-        """Return whether more idle trials failed than the drops of a queue on the same flows explain."""
+        """Return whether too many idle trials failed even if a queue dropped all the other lost probes."""
         sent, lost, _, trials, failures, _ = self._sums(column)
-        expected = QUEUE_LEAK * (lost / sent - failures / trials) * trials
+        if failures < min(MIN_IDLE_LOST_WHEN_BUSY, lost / 2):
+            return False
+        expected = QUEUE_LEAK * (lost - failures) / sent * trials
         if expected <= 0:
             return True
         return failures > expected and float(special.kl_div(failures, expected)) >= THRESHOLD
@@ -127,11 +132,12 @@ class Losses:
         queued = arrived - idle_trials  # every probe that does not queue makes its partner an idle trial
         if untimed > arrived / 2 or 2 * idle_lost >= lost:
             return None
-        no_queue = queued <= min(MAX_QUEUED_PER_LOST * lost, arrived / 2)
-        if no_queue and self._all.rate(column) >= MIN_OUTAGE_RATE:
+        if queued <= min(MAX_QUEUED_PER_LOST * lost, arrived / 2):
+            if self._all.rate(column) < MIN_OUTAGE_RATE:
+                return None
             # Flows that have never worked point to a firewall, which is no reason to drain a host.
             rows = self._routing.rows(column)
             blocked = self._counts.lost[rows] @ (1 - delivered[rows]) > lost / 2
             return None if blocked and is_host_link(self._routing.components[column]) else "loss"
-        idle_rate = idle_lost / idle_trials if idle_trials else -math.inf
-        return "congestion" if queued > 0 and 2 * idle_rate < lost / sent else None
+        idle_rate = idle_lost / max(idle_trials, 1)
+        return "congestion" if queued >= MIN_QUEUED and 2 * idle_rate < lost / sent else None

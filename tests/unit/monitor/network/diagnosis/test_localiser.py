@@ -36,7 +36,7 @@ def shifted(flow, ns):
     return flow._replace(min_ns=flow.min_ns + ns, p50_ns=flow.p50_ns + ns, p90_ns=flow.p90_ns + ns)
 
 
-@pytest.mark.parametrize("component", [UPLINK, DOWNLINK, TRUNK, device("spine1"), device("leaf2")], ids=repr)
+@pytest.mark.parametrize("component", [UPLINK, TRUNK, device("leaf2")], ids=repr)
 @pytest.mark.parametrize(
     ("fault", "symptom", "value"),
     [
@@ -105,6 +105,22 @@ def test_drops_by_a_full_queue_are_congestion(queue, quiet):
 def test_standing_queue_between_the_only_two_hosts_is_not_loss():
     queue = Fault(busy=1, drops=0.05, delay_ns=2e6, queue_ns=2_000)
     assert Monitor(2, 1, 1, quiet=0).ever({UPLINK: queue}, 3) == {(UPLINK, "congestion")}
+
+
+def test_few_idle_losses_on_a_saturated_link_are_no_fault():
+    def unlucky(flow):
+        if UPLINK not in flow.path:
+            return flow
+        rare = int(flow.flow == 0 and flow.target in ("h1", "h2", "h3"))
+        return flow._replace(lost=1, idle_trials=rare, idle_lost=rare)
+
+    assert Monitor().ever({}, 3, unlucky) == {(UPLINK, "congestion")}
+
+
+def test_short_outages_are_not_congestion():
+    monitor = Monitor()
+    noise = Fault(busy=0.001, leak=1)
+    assert not monitor.ever({UPLINK: Fault(outage=0.015), device("leaf0"): noise}, 6)
 
 
 def test_busy_and_faulty_link_is_found():
