@@ -48,7 +48,7 @@ def summarise(
             points.append((transmitted_ns, received_ns - transmitted_ns))
             outcomes.append((flow, (pair, not second) not in arrivals.probes))
 
-    hull = lower_envelope(peer.host, points)
+    hull = lower_envelope(points)
     line, slope = _line_under(hull, drift_ppb) if hull else (None, 0.0)
     excess: list[list[int]] = [[] for _ in range(FLOWS_PER_PAIR)]
     for (transmitted_ns, transit_ns), (flow, partner_lost) in zip(points, outcomes, strict=True):
@@ -77,11 +77,8 @@ def summarise(
     )
 
 
-def lower_envelope(peer: str, points: Iterable[Point]) -> list[Point]:
-    """Return the lower convex hull of the (transmit timestamp, transit) points from `peer`, in time order.
-
-    `peer` does not affect the result. It lets the clock benchmark record the raw points by wrapping this.
-    """
+def lower_envelope(points: Iterable[Point]) -> list[Point]:
+    """Return the lower convex hull of (transmit timestamp, transit) points, in time order."""
     hull: list[Point] = []
     for x, y in sorted(points):
         if hull and hull[-1][0] == x:

@@ -20,7 +20,7 @@ def inbound_of(transits_ns, drift_ppb=None):
 def test_the_envelope_is_the_lower_convex_hull():
     rng = random.Random(0)
     points = [(START_NS + rng.randrange(50), rng.randrange(1000)) for _ in range(300)]
-    hull = lower_envelope("a", points)
+    hull = lower_envelope(points)
     assert set(hull) <= set(points) and (hull[0][0], hull[-1][0]) == (min(points)[0], max(points)[0])
     for (x0, y0), (x1, y1) in pairwise(hull):
         assert x0 < x1 and all((y - y0) * (x1 - x0) >= (y1 - y0) * (x - x0) for x, y in points)
