@@ -22,6 +22,8 @@ def test_a_rank_migrates_away_from_a_lossy_uplink(tmp_path: Path) -> None:
         assert not outcome.problems(network), outcome
     saved = json.loads((tmp_path / "controller" / "run" / "net" / "diagnosis.json").read_text())
     assert saved["state"] == "ended"
+    history = json.loads((tmp_path / "controller" / "run" / "net" / "clock-history.json").read_text())
+    assert demo.VICTIM in history["hosts"]
 
 
 def test_saturating_traffic_causes_no_migration(tmp_path: Path) -> None:
