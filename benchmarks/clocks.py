@@ -4,10 +4,12 @@ All namespaces share one system clock, so the truth is exact. Each prober adds a
 ±30 ppm to its timestamps. An error is one host's estimated offset from the reference minus the true offset:
 
 - `*_p99_ns`: at the time that the estimate is for, which is the middle of its window.
-- `*_ntp_p99_ns`: the NTP-style estimate from the same probes, at the time of its best exchange.
+- `*_ntp_p99_ns`: the NTP-style estimate from the same probes on all 16 flows, at the time of its best exchange.
+- `*_ntp_one_flow_p99_ns`: the same from one flow, like an NTP client that keeps its source port.
 - `*_now_p99_ns`: extrapolated to the arrival of the next estimate, 2.5 windows later, when it is oldest.
 - `*_cold_p99_ns`: like the first, from a tracker that has not seen the fabric before the load.
 - `*_bound_share`, `*_now_bound_share`: the share of errors within the reported bound, of both trackers.
+- `*_delay_p50_ns`: the true one-way delay of the probes, which shows how much of the fabric a load fills.
 
 The loads run one after another, on the same probers. The fabric needs root, iproute2 and nftables. A larger
 fleet, whose clocks also wander, is simulated.
@@ -15,15 +17,13 @@ fleet, whose clocks also wander, is simulated.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
-import secrets
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -36,11 +36,9 @@ from benchmarks.support.common import ROOT, Options, start, table, write_results
 from benchmarks.support.ntp_baseline import Probe, ntp_estimate
 from keepstep.core.network.clocks import ClockEstimate
 from keepstep.monitor.network.clocks.tracker import ClockTracker
-from keepstep.monitor.network.encoding import decode_report, encode_plan
-from keepstep.monitor.network.mesh import choose_peers
-from keepstep.monitor.network.messages import REPORT_LAG, Plan, Report
-from keepstep.monitor.network.probing.process import ProberProcess
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, REPORT_LAG, Report
 from tests.support.fabric import Fabric, fabric
+from tests.support.fabric_probers import Probers, probers
 from tests.support.network import NetworkUnavailableError
 from tests.support.simulated_clocks import Fleet
 from tests.support.skewed_prober import Skew
@@ -77,61 +75,37 @@ LOADS: tuple[tuple[str, Callable[[Fabric], None], int, int], ...] = (
 )
 
 
-class Probers:
-    """One prober with a wrong clock on each host of a fabric."""
+class Truth:
+    """The errors that the probers add to their clocks, and the raw probes that they record."""
 
-    def __init__(self, network: Fabric, directory: Path) -> None:
+    def __init__(self, hosts: Collection[str], directory: Path) -> None:
         chance = random.Random(SEED)
         self.skews = {
             host: Skew(chance.randint(-5_000_000, 5_000_000), chance.uniform(-30e3, 30e3), time.time_ns())
-            for host in network.hosts
+            for host in hosts
         }
-        self.reports: dict[str, Report] = {}
-        self._taps = {host: directory / host for host in network.hosts}
-        self._window, self._due_s = 0, 0.0
-        tapped = (sys.executable, "-P", str(ROOT / "benchmarks/support/tapped_prober.py"))
-        token = secrets.token_hex()
-        self._processes = {
-            host: ProberProcess(
-                host,
-                address,
-                token,
-                log_line=print,
-                command=(
-                    *network.inside(host),
-                    *tapped,
-                    json.dumps(asdict(self.skews[host])),
-                    str(self._taps[host]),
-                ),
-            )
-            for host, address in network.hosts.items()
-        }
+        self._taps = {host: directory / host for host in hosts}
+        for path in self._taps.values():
+            path.touch()
 
-    async def step(self) -> dict[tuple[str, str], list[Probe]]:
-        """Wait for the next window and start it. Return the raw probes of `reports` by source and target."""
-        await asyncio.sleep(self._due_s - time.monotonic())
-        self._due_s = time.monotonic() + WINDOW_S * bool(self.reports)
-        peers = choose_peers(self.reports)
-
-        async def exchange(host: str) -> Report:
-            endpoints = tuple(self.reports[peer].endpoint for peer in peers.get(host, ()))
-            plan = Plan(collector=1, window=self._window, window_s=WINDOW_S, peers=endpoints)
-            self._taps[host].write_text("")
-            return decode_report(await self._processes[host].exchange(encode_plan(plan)))
-
-        reports = await asyncio.gather(*map(exchange, self._processes))
-        self.reports = dict(zip(self._processes, reports, strict=True))
-        self._window += 1
+    def commands(self) -> dict[str, list[str]]:
+        script = str(ROOT / "benchmarks/support/tapped_prober.py")
         return {
-            (source, target): probes
-            for target, path in self._taps.items()
-            for source, probes in map(json.loads, path.read_text().splitlines())
+            host: [sys.executable, "-P", script, json.dumps(asdict(skew)), str(self._taps[host])]
+            for host, skew in self.skews.items()
         }
 
-    async def close(self) -> None:
-        await asyncio.gather(*(process.close() for process in self._processes.values()))
+    def take_probes(self) -> dict[tuple[str, str], list[Probe]]:
+        """Return the probes of the latest reports by source and target."""
+        probes = {}
+        for target, path in self._taps.items():
+            probes |= {
+                (source, target): found for source, found in map(json.loads, path.read_text().splitlines())
+            }
+            path.write_text("")
+        return probes
 
-    def true_offset_ns(self, host: str, reference_ns: int) -> int:
+    def offset_ns(self, host: str, reference_ns: int) -> int:
         """Return the host's clock minus the reference's when the latter shows `reference_ns`."""
         true_ns = reference_ns
         for _ in range(3):
@@ -142,31 +116,38 @@ class Probers:
 class Scores:
     """The errors under one load."""
 
-    def __init__(self, probers: Probers, tracker: ClockTracker) -> None:
-        self._probers = probers
+    def __init__(self, truth: Truth, tracker: ClockTracker) -> None:
+        self._truth = truth
         self._trackers = {"": tracker, "cold_": ClockTracker(REFERENCE)}
         self._samples: defaultdict[str, list[float]] = defaultdict(list)
 
-    def add_window(self, probes: Mapping[tuple[str, str], Sequence[Probe]]) -> None:
+    def add_window(
+        self, reports: Mapping[str, Report], probes: Mapping[tuple[str, str], Sequence[Probe]]
+    ) -> None:
         for tracker in self._trackers.values():
-            tracker.update(self._probers.reports)
-        for host in self._probers.skews.keys() - {REFERENCE}:
+            tracker.update(reports)
+        for host in self._truth.skews.keys() - {REFERENCE}:
             for prefix, tracker in self._trackers.items():
                 estimate = tracker.estimates().get(host) if tracker.reference == REFERENCE else None
                 self._samples["missing"].append(estimate is None)
                 if estimate is not None:
                     self._add_estimate(prefix, host, estimate)
-            if (forward := probes.get((REFERENCE, host))) and (reverse := probes.get((host, REFERENCE))):
-                at_ns, offset_ns = ntp_estimate(forward, reverse)
-                self._samples["ntp_"].append(abs(offset_ns - self._probers.true_offset_ns(host, at_ns)))
+            for name, flows in ("ntp_", FLOWS_PER_PAIR), ("ntp_one_flow_", 1):
+                forward, reverse = (
+                    [probe for probe in probes.get(direction, ()) if probe[2] < flows]
+                    for direction in ((REFERENCE, host), (host, REFERENCE))
+                )
+                if forward and reverse:
+                    at_ns, offset_ns = ntp_estimate(forward, reverse)
+                    self._samples[name].append(abs(offset_ns - self._truth.offset_ns(host, at_ns)))
         for (source, target), points in probes.items():
-            for sent_ns, transit_ns in points:
-                offsets_ns = [self._probers.skews[host].error_ns(sent_ns) for host in (source, target)]
+            for sent_ns, transit_ns, _ in points:
+                offsets_ns = [self._truth.skews[host].error_ns(sent_ns) for host in (source, target)]
                 self._samples["delay_"].append(transit_ns + offsets_ns[0] - offsets_ns[1])
 
     def figures(self) -> dict[str, float]:
         figures = {"estimates": float(len(self._samples[""]))}
-        for name in ("", "ntp_", "now_", "cold_", "bound_", "delay_"):
+        for name in ("", "ntp_", "ntp_one_flow_", "now_", "cold_", "bound_", "delay_"):
             for percent in (50, 99):
                 figures[f"{name}p{percent}_ns"] = _percentile(self._samples[name], percent)
         for name in ("bound", "now_bound", "missing"):
@@ -176,39 +157,38 @@ class Scores:
     def _add_estimate(self, prefix: str, host: str, estimate: ClockEstimate) -> None:
         self._samples[f"{prefix}bound_"].append(estimate.bound_ns)
         for name, at_ns in ("", estimate.at_ns), ("now_", estimate.at_ns + OLDEST_NS):
-            error_ns = abs(estimate.offset_at(at_ns) - self._probers.true_offset_ns(host, at_ns))
+            error_ns = abs(estimate.offset_at(at_ns) - self._truth.offset_ns(host, at_ns))
             self._samples[prefix + name].append(error_ns)
             self._samples[f"{name}bound"].append(error_ns <= estimate.bound_at(at_ns))
 
 
-async def measure(network: Fabric, probers: Probers, quick: bool) -> dict[str, float]:
+def measure(network: Fabric, running: Probers, truth: Truth, quick: bool) -> dict[str, float]:
     """Run all loads. A window is scored under the load that it ran with, `REPORT_LAG` steps later."""
     tracker = ClockTracker(REFERENCE)
-    scores = {name: Scores(probers, tracker) for name, *_ in LOADS}
+    scores = {name: Scores(truth, tracker) for name, *_ in LOADS}
     schedule = [(name, load, number) for name, load, *windows in LOADS for number in range(windows[quick])]
-    await probers.step()  # starts the probers
-    began_s, before = time.monotonic(), probers.reports
+    running.step()  # starts the probers
     for step in range(len(schedule) + REPORT_LAG):
-        probes = await probers.step()
+        reports, probes = running.step(), truth.take_probes()
+        if step == 0:
+            began_s, before = time.monotonic(), reports
         if step < len(schedule):
             _, load, number = schedule[step]
             if number % CONNECTION_WINDOWS == 0:
                 network.heal()
                 load(network)
         if step >= REPORT_LAG:
-            scores[schedule[step - REPORT_LAG][0]].add_window(probes)
-    cpu_s = max(report.cpu_s - before[host].cpu_s for host, report in probers.reports.items())
+            scores[schedule[step - REPORT_LAG][0]].add_window(reports, probes)
+    cpu_s = max(report.cpu_s - before[host].cpu_s for host, report in reports.items())
     figures = {f"{name}_{key}": value for name in scores for key, value in scores[name].figures().items()}
     return figures | {"prober_cpu_share": cpu_s / (time.monotonic() - began_s)}
 
 
-async def on_fabric(quick: bool) -> dict[str, float]:
+def on_fabric(quick: bool) -> dict[str, float]:
     with fabric(4, parallel=2) as network, tempfile.TemporaryDirectory(prefix="keepstep-clocks-") as name:
-        probers = Probers(network, Path(name))
-        try:
-            return await measure(network, probers, quick)
-        finally:
-            await probers.close()
+        truth = Truth(network.hosts, Path(name))
+        with probers(network, window_s=WINDOW_S, commands=truth.commands()) as running:
+            return measure(network, running, truth, quick)
 
 
 def simulate(hosts: int, windows: int) -> list[tuple[float, ...]]:
@@ -261,7 +241,7 @@ def main(options: Options) -> None:
         figures["sim1024_update_s"] = max(row[5] for row in simulate(1024, 3))
         print(f"1,024 simulated hosts: {figures['sim1024_update_s']:.2f} s of CPU time per window")
     try:
-        figures |= asyncio.run(on_fabric(options.quick))
+        figures |= on_fabric(options.quick)
     except NetworkUnavailableError as error:
         print(f"The fabric was not measured: {error}")
     else:

@@ -7,25 +7,31 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterable
+from collections.abc import Mapping
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
 
-from keepstep.monitor.network.probing import child, statistics
+from keepstep.monitor.network.messages import Endpoint, Inbound
+from keepstep.monitor.network.probing import child, receiver
+from keepstep.monitor.network.probing.statistics import Arrivals, summarise
 from tests.support.skewed_prober import Skew
 
 
 def main(skew: str, path: str) -> int:
-    lower_envelope = statistics.lower_envelope
-
-    def record(peer: str, points: Iterable[statistics.Point]) -> list[statistics.Point]:
-        points = list(points)
+    def record(
+        peer: Endpoint, arrivals: Arrivals, sent_ns: Mapping[int, tuple[int, int]], drift_ppb: float | None
+    ) -> Inbound:
+        probes = [
+            (sent_ns[pair][second], received_ns - sent_ns[pair][second], flow)
+            for (pair, second), (flow, received_ns) in arrivals.probes.items()
+            if received_ns is not None and pair in sent_ns
+        ]
         with open(path, "a") as file:
-            file.write(json.dumps([peer, points]) + "\n")
-        return lower_envelope(peer, points)
+            file.write(json.dumps([peer.host, probes]) + "\n")
+        return summarise(peer, arrivals, sent_ns, drift_ppb)
 
-    statistics.lower_envelope = record
+    receiver.summarise = record
     return child.main(clock=Skew(**json.loads(skew)))
 
 

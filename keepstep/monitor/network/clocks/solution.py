@@ -60,7 +60,9 @@ def _simultaneous_readings(
         return fits.base_ns[pair] + round(offsets.lines.value[pair])
 
     centres_ns = [fits.centre_ns[pair] for pair in np.flatnonzero(graph.first == root)]
-    centres_ns += [fits.centre_ns[pair] + offset_ns(pair) for pair in np.flatnonzero(graph.second == root)]
+    centres_ns += [
+        fits.centre_ns[pair] + offset_ns(pair) for pair in np.flatnonzero(graph.second == root).tolist()
+    ]
     readings_ns = {root: sorted(centres_ns)[len(centres_ns) // 2]}
     for host, pair in graph.tree(root, offsets.error_ns):
         first_ns = fits.centre_ns[pair]

@@ -123,7 +123,7 @@ class ClockTracker:
             chosen = self._preferred
         elif chosen is None or self._reference_missed > HOLD_WINDOWS:
             components = graph.components()
-            chosen = hosts[np.argmax(components == np.bincount(components).argmax())]
+            chosen = hosts[int(np.argmax(components == np.bincount(components).argmax()))]
         if chosen != self._reference:
             self._reference, self._reference_missed = chosen, 0
             self._estimates.clear()
@@ -148,13 +148,15 @@ def _pair_envelopes(reports: Mapping[str, Report]) -> dict[Pair, tuple[Envelope,
 
 
 def _refine_drift(estimate: ClockEstimate, previous: ClockEstimate | None) -> ClockEstimate:
-    """Take the drift from two successive offsets, which is more precise, unless the rate has changed."""
+    """Take the median of this window's drift, the previous drift and the slope between the two offsets.
+
+    A window in which few probes escape the queues gives a poor drift, although its offset is usually good.
+    """
     drift_ppb, change_ppb = estimate.drift_ppb, 0.0
     if previous is not None and estimate.at_ns > previous.at_ns:
         between_ppb = (estimate.offset_ns - previous.offset_ns) / (estimate.at_ns - previous.at_ns) * 1e9
         change_ppb = abs(between_ppb - drift_ppb)
-        if change_ppb <= WANDER_PPB:
-            drift_ppb = between_ppb
+        drift_ppb = sorted((drift_ppb, previous.drift_ppb, between_ppb))[1]
     return replace(
         estimate, drift_ppb=drift_ppb, drift_bound_ppb=estimate.drift_bound_ppb + change_ppb + WANDER_PPB
     )

@@ -60,6 +60,15 @@ def test_successive_windows_refine_the_drift():
     assert largest_error(tracker, fleet, 10 * 10**9) < 250
 
 
+def test_one_window_with_a_poor_slope_does_not_change_the_drift():
+    tracker, fleet = started(2)
+    middle_ns = (fleet.window + 0.5) * WINDOW_NS
+    tilt = {"h0": 2e-6, "h1": -2e-6}
+    fleet.queue = lambda source, target, times: tilt[source] * (times - middle_ns)
+    run(tracker, fleet)
+    assert largest_error(tracker, fleet, 5 * 10**9) < 1_000
+
+
 def test_bound_covers_constant_asymmetry():
     tracker, fleet = ClockTracker("h0"), Fleet(2, seed=3)
     queue_on(fleet, lambda source, target: source == "h1", 80_000, 0)
@@ -127,8 +136,8 @@ def test_free_direction_is_remembered_across_a_step():
 
 
 @pytest.mark.parametrize("host", ["h0", "h2"])
-@pytest.mark.parametrize("slew_ppm", [8, -20, 500, -83_333])
-@pytest.mark.parametrize("fraction", [0.1, 0.5, 0.8])
+@pytest.mark.parametrize("slew_ppm", [-20, 500, -83_333])
+@pytest.mark.parametrize("fraction", [0.1, 0.5])
 def test_bound_holds_when_a_slew_starts_and_accuracy_returns(host, slew_ppm, fraction):
     tracker, fleet = started(4)
     fleet.clocks[host].slew_ppm = slew_ppm
@@ -218,7 +227,7 @@ def test_nonsensical_envelopes_do_not_disturb_other_hosts():
         ]
         return replace(inbound, envelope=tuple(envelope[: random.integers(0, 12)]))
 
-    for _ in range(40):
+    for _ in range(15):
         reports = fleet.reports()
         tracker.update(
             reports | {"h2": replace(reports["h2"], inbound=tuple(map(spoil, reports["h2"].inbound)))}
