@@ -14,7 +14,10 @@ import pytest
 
 from keepstep.cli.main import run
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.monitor.network.collector import Collector
+from keepstep.monitor.network.documents import to_json, with_header
 from tests.support.net_documents import documents, finding, link, save
+from tests.support.net_reports import SimulatedFleet
 
 COMMANDS = ("clocks", "matrix", "diagnose")
 TOKEN = "a-token-that-is-long-enough-for-the-client"
@@ -176,6 +179,8 @@ def test_diagnose_shows_evidence_and_alternatives_and_writes_the_svg(net: Net, s
 
 def test_no_suspect_is_claimed_only_with_probes_on_known_paths(net: Net, served: dict) -> None:
     assert "No suspect on the probed paths." in net("diagnose")
+    served["diagnosis"]["hosts"][3]["status"] = "silent"
+    assert "paths, but no report from 1 host." in net("diagnose")
     served["diagnosis"]["links"] = []
     assert "No diagnosis: no path is known" in net("diagnose")
     served["matrix"]["pairs"][0]["lost"] = 150
@@ -206,3 +211,16 @@ def test_damaged_file_gets_one_line(net: Net, old: str, new: str, problem: str) 
     file = save(Path("run"), documents()) / "net" / "matrix.json"
     file.write_text(file.read_text().replace(old, new))
     assert f"{file}: {problem}" in net("matrix", "--run", "run", code=2)
+
+
+def test_views_read_the_real_collectors_documents_from_the_first_window(net: Net, served: dict) -> None:
+    collector, fleet = Collector(), SimulatedFleet(6, lost={"h1": 1})
+    for windows in (0, 1, 11):
+        fleet.run(collector, windows)
+        state = "starting" if collector.summary().measured_at is None else "live"
+        for name in served:
+            served[name] = json.loads(
+                with_header(to_json(collector.document(name)), state, collector.summary())
+            )
+        out = net("clocks") + net("matrix", "--measure", "loss") + net("diagnose", "--svg", "out.svg")
+    assert "ppm" in out and "Worst pairs by loss" in out and "1. link h1 -> " in out

@@ -67,7 +67,7 @@ def diagnosis_svg(document: Document) -> str:
         fabric.devices,
         fabric.links,
         fabric.findings,
-        silent=[host["host"] for host in document["hosts"] if host["status"] in ("silent", "invalid")],
+        silent=_silent_hosts(document),
         caption=[*filter(None, caption), *_gaps(document)],
     )
 
@@ -90,7 +90,13 @@ def _verdict(document: Document, fabric: Fabric) -> str:
         return "No diagnosis: the last window has no usable probes."
     if not fabric.links:
         return "No diagnosis: no path is known yet."
-    return f"No {'confirmed ' * bool(fabric.unconfirmed)}suspect on the probed paths{when}."
+    silent = len(_silent_hosts(document))
+    gap = f", but no report from {counted(silent, 'host')}" if silent else ""
+    return f"No {'confirmed ' * bool(fabric.unconfirmed)}suspect on the probed paths{when}{gap}."
+
+
+def _silent_hosts(document: Document) -> list[str]:
+    return [host["host"] for host in document["hosts"] if host["status"] in ("silent", "invalid")]
 
 
 def _gaps(document: Document) -> Iterator[str]:
