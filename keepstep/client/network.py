@@ -78,8 +78,11 @@ def network_document(job: Job, name: str) -> Document:
         silence = str(error)
     assert isinstance(job, RunDirectory)
     file = _saved_file(job, name)
-    if not file.parent.exists():
-        raise UsageError(f"{job} has no network measurements, because the fleet monitor was off: {TURN_ON}")
+    if not file.exists():
+        raise UsageError(
+            f"{job} has no network measurements: its fleet monitor was off, or stopped before it saved any; "
+            f"to turn it on, {TURN_ON}"
+        )
     document = _parse(read_text(file, limit_bytes=MAX_RESPONSE_BYTES), name, str(file))
     state = "ended" if document["state"] == "ended" else "stale"
     return document | {"state": state, "run_dir": str(job), "live": False, "silence": silence}

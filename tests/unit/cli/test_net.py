@@ -90,7 +90,7 @@ def test_monitor_that_is_off_names_the_flag(net: Net, served: dict, command: str
     assert "is off: start the job with --net-monitor" in net(command, code=2)
     Path("finished").mkdir()
     Path("finished/ledger.sqlite").touch()
-    assert "was off: start the job with --net-monitor" in net(command, "--run", "finished", "--json", code=2)
+    assert "on, start the job with --net-monitor" in net(command, "--run", "finished", "--json", code=2)
 
 
 def test_empty_folder_names_both_ways_to_start(net: Net) -> None:
