@@ -139,5 +139,5 @@ class Losses:
             rows = self._routing.rows(column)
             blocked = self._counts.lost[rows] @ (1 - delivered[rows]) > lost / 2
             return None if blocked and is_host_link(self._routing.components[column]) else "loss"
-        idle_rate = idle_lost / max(idle_trials, 1)
-        return "congestion" if queued >= MIN_QUEUED and 2 * idle_rate < lost / sent else None
+        also_when_idle = idle_lost >= MIN_IDLE_LOST_WHEN_BUSY and 2 * idle_lost / idle_trials >= lost / sent
+        return None if also_when_idle or queued < MIN_QUEUED else "congestion"
