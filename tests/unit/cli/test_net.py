@@ -224,3 +224,9 @@ def test_views_read_the_real_collectors_documents_from_the_first_window(net: Net
             )
         out = net("clocks") + net("matrix", "--measure", "loss") + net("diagnose", "--svg", "out.svg")
     assert "ppm" in out and "Worst pairs by loss" in out and "1. link h1 -> " in out
+
+
+def test_monitor_that_outlived_its_hosts_gives_no_verdict(net: Net) -> None:
+    by_name = documents(state="ended")
+    del by_name["diagnosis"]["hosts"][1:]
+    assert "No diagnosis: fewer than two hosts" in net("diagnose", "--run", str(save(Path("run"), by_name)))

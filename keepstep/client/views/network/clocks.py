@@ -47,5 +47,9 @@ def _row(host: Mapping[str, Any], reference: str | None) -> tuple[str, ...]:
         figures = ("reference", "", "")
     else:
         # One unit and full precision: an offset of milliseconds is known to a microsecond.
-        figures = (f"{offset_ns / 1e3:+z,.2f} us", duration(host["bound_ns"]), f"{drift_ppb / 1e3:+z,.2f} ppm")
+        figures = (
+            f"{offset_ns / 1e3:+z,.2f} us",
+            duration(host["bound_ns"]),
+            f"{drift_ppb / 1e3:+z,.2f} ppm",
+        )
     return (host["host"], *figures, str(host["clock_steps"]), host["timestamps"] or MISSING)

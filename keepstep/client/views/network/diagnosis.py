@@ -82,6 +82,9 @@ def _verdict(document: Document, fabric: Fabric) -> str:
         return ""
     if document["state"] == "stale":
         return "No diagnosis without current measurements."
+    if sum(host["status"] in ("ok", "overflowed") for host in document["hosts"]) < 2:
+        # Findings expire without probes, so there may have been some at the last measurement.
+        return "No diagnosis: fewer than two hosts were reporting in the last window."
     if seen["unreachable"]:
         return (
             f"Some hosts could not reach each other{when}, but no link or switch is confirmed as the cause."
