@@ -49,7 +49,8 @@ def measure(size: int, windows: int) -> tuple[float, float, float]:
 
 def main(options: Options) -> None:
     gc.set_threshold(GC_THRESHOLD)
-    figures, rows = {}, []
+    figures: dict[str, float] = {}
+    rows = []
     for size in (128,) if options.quick else (128, 1024):
         first_s, window_s, parent_s = measure(size, 4)
         figures |= {f"analysis_{size}_s": window_s, f"analysis_{size}_first_s": first_s}

@@ -7,7 +7,7 @@ import random
 import secrets
 
 from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import WebSocketException
+from websockets.exceptions import ConnectionClosed, WebSocketException
 
 from keepstep.client.connect import NotReachable, probe_controller
 from keepstep.config.addresses import Endpoint
@@ -54,6 +54,10 @@ class Member:
             while True:
                 try:
                     await self._serve(prober)
+                except ConnectionClosed:
+                    await self._back_off("the connection was lost")
+                except ConnectionRefusedError:
+                    await self._back_off("Connection refused")
                 except (OSError, WebSocketException, WireError) as error:
                     await self._back_off(in_short(error) or "no response")
         finally:

@@ -90,7 +90,7 @@ async def start_analysis(options: Mapping[str, object]) -> AsyncIterator[Analysi
     with ours, theirs, tempfile.TemporaryFile() as stderr:
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-P", "-m", "keepstep.monitor.network.analysis", json.dumps(options)),
-            stdin=theirs,
+            stdin=theirs.fileno(),
             stdout=stderr,
             stderr=stderr,
             env={**os.environ, **_ONE_THREAD, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},

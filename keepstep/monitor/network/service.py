@@ -9,7 +9,6 @@ from pathlib import Path
 
 from keepstep.core.network.findings import Finding
 from keepstep.core.network.summary import Summary
-from keepstep.errors import in_short
 from keepstep.monitor.network.analysis_process import Analysis, start_analysis
 from keepstep.monitor.network.documents import EMPTY, State, component_name, to_json, with_header
 from keepstep.monitor.network.windows import DEFAULT_WINDOW_S
@@ -64,6 +63,7 @@ class CollectorService:
         self._documents: Mapping[str, bytes] = {name: to_json(body) for name, body in EMPTY.items()}
         self._fresh_until_s = 0.0
         self._failed = False
+        self._callback_error = ""
         self._windows = 0
         self._exchanges: dict[str, asyncio.Task[bytes | str]] = {}
         self._warnings: set[str] = set()
@@ -91,6 +91,9 @@ class CollectorService:
                 if backoff_s == FIRST_BACKOFF_S:
                     self._log_line(f"network monitor: restarting the analysis: {_reason(error)}", "warning")
                 self._failed, self._fresh_until_s, self._findings = True, 0.0, {}
+                # Nothing will clear the last findings, so they are withdrawn.
+                diagnosis = {**EMPTY["diagnosis"], "warnings": [f"the analysis failed: {_reason(error)}"]}
+                self._documents = {**self._documents, "diagnosis": to_json(diagnosis)}
                 self._notify(Summary())
             await asyncio.sleep(backoff_s)
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
@@ -162,7 +165,9 @@ class CollectorService:
         try:
             self._on_window(summary)
         except Exception as error:  # the documents remain useful
-            self._log_line(f"network monitor: cannot apply the results: {_reason(error)}", "warning")
+            if (reason := _reason(error)) != self._callback_error:
+                self._log_line(f"network monitor: cannot apply the results: {reason}", "warning")
+            self._callback_error = reason
 
     def _log_changes(self, findings: Iterable[Finding]) -> None:
         current = {_subject(finding): finding for finding in findings}
@@ -177,7 +182,7 @@ class CollectorService:
 
 
 def _reason(error: Exception) -> str:
-    return (in_short(error) or type(error).__name__)[:_MAX_DETAIL_CHARS]
+    return (str(error) or type(error).__name__)[:_MAX_DETAIL_CHARS]
 
 
 def _subject(finding: Finding) -> str:

@@ -1,4 +1,4 @@
-"""`keepstep monitor` on loopback, with real processes."""
+"""`keepstep monitor` on loopback, with real processes that do not run as root."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from keepstep.config.addresses import parse_join
 from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire.auth import read_token
 from tests.support.certificates import Authority
+from tests.support.users import as_user, give_to_user
 
 TOKEN = "t" * 32
 
@@ -32,20 +34,22 @@ def until(condition):
 
 
 @pytest.fixture(autouse=True)
-def _directory(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    write_private(tmp_path / "token", TOKEN)
+def folder():
+    """Work in a directory that another user can reach, unlike pytest's own."""
+    with tempfile.TemporaryDirectory() as name, contextlib.chdir(name):
+        write_private(Path("token"), TOKEN)
+        yield Path(name)
 
 
 @pytest.mark.timeout(300)
-def test_hosts_join_leave_and_reconnect_to_a_restarted_collector(tmp_path, capfd):
-    tls = Authority(tmp_path / "ca").issue("host")
+def test_hosts_join_leave_and_reconnect_to_a_restarted_collector(folder, capfd):
+    tls = Authority(folder / "ca").issue("host")
     shared = ["--token-file", "token", "--tls-cert", tls.cert, "--tls-key", tls.key, "--tls-ca", tls.ca]
     collecting = ["--log-dir", "keepstep-runs/fleet", "--net-window", "0.5"]
 
     def start(name, *arguments):
         command = [sys.executable, "-m", "keepstep", "monitor", "--node", name, *shared, *arguments]
-        process = stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log))
+        process = stack.enter_context(subprocess.Popen(as_user(command), stdout=log, stderr=log))
         stack.callback(process.kill)
         return process
 
@@ -64,7 +68,8 @@ def test_hosts_join_leave_and_reconnect_to_a_restarted_collector(tmp_path, capfd
     def measured():
         return [pair for pair in json.loads(get("/api/net/matrix")[1])["pairs"] if pair["p50_ns"] is not None]
 
-    run_dir = RunDirectory(tmp_path / "keepstep-runs" / "fleet")
+    give_to_user(folder)
+    run_dir = RunDirectory(folder / "keepstep-runs" / "fleet")
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(Path("log").open("a"))
         collector = start("a", *collecting)

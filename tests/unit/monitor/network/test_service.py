@@ -101,7 +101,8 @@ def test_killed_analysis_is_reported_once_and_restarted(monkeypatch):
             await until(lambda: harness.document()["state"] == "live")
             analysis_processes()[0].kill()
             await until(lambda: Summary() in harness.summaries)
-            assert harness.document()["state"] != "live"
+            assert harness.document()["state"] == "stale"
+            assert "the analysis failed" in harness.document()["warnings"][0]
             await until(lambda: harness.document()["state"] == "live")
         assert harness.logged("restarting the analysis") == 1
 
