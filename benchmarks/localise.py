@@ -19,6 +19,7 @@ is the only finding that is confirmed between the fault and the end of its repai
 from __future__ import annotations
 
 import math
+import os
 import random
 import sys
 import tempfile
@@ -29,6 +30,8 @@ from statistics import median
 from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+if __name__ == "__main__":
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"  # as in the monitor's analysis process
 
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.voting import USUAL_SHARE, ranking

@@ -18,7 +18,9 @@ from keepstep.monitor.network.diagnosis.table import Measurements
 MIN_RATE = 0.003
 # A queue can fill between the two probes of a pair. Up to this share of its drop rate may pass for idle loss.
 QUEUE_LEAK = 0.25
-# A saturated link has so few idle trials that one such event can fail several of them.
+# If fewer probes than this share seem idle, they may only be the fastest in a queue that drops early (RED).
+MIN_IDLE_SHARE = 0.25
+# If most losses are not idle, fewer idle ones than this may come from a single burst.
 MIN_IDLE_LOST_WHEN_BUSY = 6
 # Whole pairs are lost in an outage, as at a full queue. It needs this rate, and almost no queued probes.
 MIN_OUTAGE_RATE = 0.05
@@ -117,7 +119,9 @@ class Losses:
 
     def _exceeds_queue_leak(self, column: int) -> bool:
         """Return whether too many idle trials failed even if a queue dropped all the other lost probes."""
-        sent, lost, _, trials, failures, _ = self._sums(column)
+        sent, lost, corrupt, trials, failures, _ = self._sums(column)
+        if trials < MIN_IDLE_SHARE * (sent - lost - corrupt):
+            return False
         if failures < min(MIN_IDLE_LOST_WHEN_BUSY, lost / 2):
             return False
         expected = QUEUE_LEAK * (lost - failures) / sent * trials
@@ -132,6 +136,8 @@ class Losses:
         queued = arrived - idle_trials  # every probe that does not queue makes its partner an idle trial
         if untimed > arrived / 2 or 2 * idle_lost >= lost:
             return None
+        if queued >= MIN_QUEUED and idle_trials < MIN_IDLE_SHARE * arrived:
+            return "congestion"
         if queued <= min(MAX_QUEUED_PER_LOST * lost, arrived / 2):
             if self._all.rate(column) < MIN_OUTAGE_RATE:
                 return None

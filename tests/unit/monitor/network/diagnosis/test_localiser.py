@@ -93,10 +93,11 @@ def test_links_with_the_same_flows_are_alternatives(loss):
         Fault(busy=0.3, drops=0.2),
         Fault(busy=0.5, drops=0.3, leak=0.05),
         Fault(busy=0.03, drops=0.8),
+        Fault(busy=1, drops=0.3, queue_ns=200_000),
         Fault(busy=1, drops=0.05, delay_ns=80_000, queue_ns=2_000),
         Fault(busy=1, drops=0.97, delay_ns=5e6, queue_ns=2_000),
     ],
-    ids=["bursts", "fills within a pair", "microbursts", "standing", "overload"],
+    ids=["bursts", "fills within a pair", "microbursts", "early drops", "standing", "overload"],
 )
 def test_drops_by_a_full_queue_are_congestion(queue, quiet):
     assert Monitor(quiet=quiet).ever({UPLINK: queue}, TWO_BLOCKS) == {(UPLINK, "congestion")}
