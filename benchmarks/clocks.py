@@ -97,7 +97,7 @@ class Truth:
 
     def take_probes(self) -> dict[tuple[str, str], list[Probe]]:
         """Return the probes of the latest reports by source and target."""
-        probes = {}
+        probes: dict[tuple[str, str], list[Probe]] = {}
         for target, path in self._taps.items():
             probes |= {
                 (source, target): found for source, found in map(json.loads, path.read_text().splitlines())
