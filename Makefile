@@ -9,7 +9,7 @@ CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)

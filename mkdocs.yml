@@ -59,6 +59,7 @@ nav:
       - guides/inspection.md
       - guides/migration.md
       - guides/health-policy.md
+      - guides/network.md
       - guides/backfill.md
       - guides/cost-estimates.md
   - Deployment:
@@ -76,6 +77,7 @@ nav:
       - reference/settings.md
       - reference/input.md
       - reference/traces.md
+      - reference/topology.md
       - reference/output.md
       - reference/timeouts.md
       - reference/exit-codes.md
@@ -105,6 +107,12 @@ nav:
           - design/transparent/loaders.md
           - design/transparent/sandbox.md
           - design/transparent/verification.md
+      - Fleet monitor:
+          - design/network/probes.md
+          - design/network/collector.md
+          - design/network/clocks.md
+          - design/network/paths.md
+          - design/network/localisation.md
   - Benchmarks:
       - benchmarks/results.md
       - benchmarks/comparison.md

@@ -77,6 +77,20 @@ BUDGETS = (
     # scaling.py
     Budget("simulate_ratio", maximum=12.0),
     Budget("report_ratio", maximum=12.0),
+    # clocks.py
+    Budget("idle_p99_ns", maximum=1000.0),
+    Budget("tcp_p99_ns", maximum=1000.0),
+    Budget("tcp_ntp_p99_ns", minimum=5.0, of="tcp_p99_ns"),
+    Budget("prober_cpu_share", maximum=0.05),
+    # localise.py
+    Budget("precision_100k", minimum=0.97),
+    Budget("recall_100k", minimum=0.9),
+    Budget("false_alarm_rate", maximum=0.01),
+    Budget("solve_1024_s", maximum=2.0),
+    *(
+        Budget(f"{fault}_named", minimum=0.95, of="fabric_trials")
+        for fault in ("lossy_link", "congested_link", "bad_switch")
+    ),
     # peers.py
     Budget("failed_runs", maximum=0.0),
     Budget("finish_ratio_keepstep", maximum=FINISH_RATIO),
@@ -96,6 +110,8 @@ REQUIRED_FIGURES = {
     "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
     "scaling": ("simulate_ratio", "report_ratio"),
+    "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),
+    "localise": ("precision_100k", "recall_100k", "false_alarm_rate", "solve_1024_s", "fabric_trials"),
     "peers": tuple(
         key
         for system in ("keepstep", "keepstep_transparent", "torchrun", "torchft", "torchft_shrinking", "nvrx")

@@ -108,6 +108,37 @@ TABLES = {
         "`keepstep guarantee report`: CPU time, and with ten times the ledger": "{report_s:.1f} s, {report_10x_s:.1f} s",
         "`keepstep guarantee report`: ratio": "{report_ratio:.1f}",
     },
+    "clocks": {
+        **{
+            f"{load}: p99 error; NTP-style; extrapolated to the next estimate": (
+                f"{{{key}_p99_ns:,.0f}} ns; {{{key}_ntp_p99_ns:,.0f}} ns; {{{key}_now_p99_ns:,.0f}} ns"
+            )
+            for key, load in (
+                ("idle", "Idle"),
+                ("tcp", "TCP saturation"),
+                ("downlink", "Every path to one host queued"),
+                ("flood", "Every path between the leaves queued"),
+            )
+        },
+        "p99 error if the monitor starts under the load: TCP, one host, between the leaves": "{tcp_cold_p99_ns:,.0f} ns, {downlink_cold_p99_ns:,.0f} ns, {flood_cold_p99_ns:,.0f} ns",
+        "Errors within the reported bound, for the four loads": "{idle_bound_share:.1%}, {tcp_bound_share:.1%}, {downlink_bound_share:.1%}, {flood_bound_share:.1%}",
+        "Share of a core for the busiest prober": "{prober_cpu_share:.1%}",
+        "256 simulated hosts: p99 error in the first window, and in the worst of the next nine": "{sim256_first_p99_ns:,.0f} ns, {sim256_p99_ns:,.0f} ns",
+    },
+    "localise": {
+        "Precision and recall": "{precision_100k:.3f}, {recall_100k:.3f}",
+        "007-style voting, with its usual threshold": "{voting_precision_100k:.3f}, {voting_recall_100k:.3f}",
+        "007-style voting, with the best threshold in hindsight": "{tuned_voting_precision_100k:.3f}, {tuned_voting_recall_100k:.3f}",
+        "Windows with a false alarm at a background loss of 0.01%: equal, log-normal": "{false_alarm_rate:.1%}, {uneven_false_alarm_rate:.1%} of {quiet_decisions:.0f}",
+        "Slowest solution for 1,024 hosts": "{solve_1024_s:.2f} s",
+        "Named on the fabric: lossy link, congested link, bad switch": "{lossy_link_named:.0f}, {congested_link_named:.0f}, {bad_switch_named:.0f} of {fabric_trials:.0f} each",
+        "Windows until then (medians)": "{lossy_link_median_windows:.0f}, {congested_link_median_windows:.0f}, {bad_switch_median_windows:.0f}",
+        "Wrong findings on the fabric, in total": "{fabric_wrong_findings:.0f}",
+    },
+    "collector": {
+        "CPU time per window: 128 hosts, 1,024 hosts": "{analysis_128_s:.2f} s, {analysis_1024_s:.2f} s",
+        "The same for the first window": "{analysis_128_first_s:.2f} s, {analysis_1024_first_s:.2f} s",
+    },
     "cuda_path": {
         **{
             f"{counted} per step; {model}": f"{{{layout}_{name}_per_step:.0f}} ({{{layout}_{name}_max:.0f}})"
@@ -164,6 +195,16 @@ HEADLINES = (
         "transparent",
         "Transparent mode with Hugging Face Trainer and distilgpt2: step time and recovery, relative to torchrun",
         "{step_ratio:.2f}; {recovery_speedup:.1f} times as fast",
+    ),
+    (
+        "clocks",
+        "Clock error on an emulated fabric under TCP saturation (p99)",
+        "{tcp_p99_ns:,.0f} ns; NTP-style {tcp_ntp_p99_ns:,.0f} ns",
+    ),
+    (
+        "localise",
+        "Finding lossy links among 128 simulated hosts",
+        "precision {precision_100k:.2f}, recall {recall_100k:.2f}",
     ),
     (
         "peers",
