@@ -110,8 +110,9 @@ TABLES = {
     },
     "clocks": {
         **{
-            f"{load}: p99 error; NTP-style; extrapolated to the next estimate": (
-                f"{{{key}_p99_ns:,.0f}} ns; {{{key}_ntp_p99_ns:,.0f}} ns; {{{key}_now_p99_ns:,.0f}} ns"
+            f"{load}: p99 error; extrapolated 5 s; NTP-style on 16 flows; on one flow": (
+                f"{{{key}_p99_ns:,.0f}} ns; {{{key}_now_p99_ns:,.0f}} ns; "
+                f"{{{key}_ntp_p99_ns:,.0f}} ns; {{{key}_ntp_one_flow_p99_ns:,.0f}} ns"
             )
             for key, load in (
                 ("idle", "Idle"),
@@ -127,6 +128,7 @@ TABLES = {
     },
     "localise": {
         "Precision and recall": "{precision_100k:.3f}, {recall_100k:.3f}",
+        "The same at a background loss of 0.01% only": "{precision_100k_background_1e4:.3f}, {recall_100k_background_1e4:.3f}",
         "007-style voting, with its usual threshold": "{voting_precision_100k:.3f}, {voting_recall_100k:.3f}",
         "007-style voting, with the best threshold in hindsight": "{tuned_voting_precision_100k:.3f}, {tuned_voting_recall_100k:.3f}",
         "Windows with a false alarm at a background loss of 0.01%: equal, log-normal": "{false_alarm_rate:.1%}, {uneven_false_alarm_rate:.1%} of {quiet_decisions:.0f}",
@@ -199,7 +201,7 @@ HEADLINES = (
     (
         "clocks",
         "Clock error on an emulated fabric under TCP saturation (p99)",
-        "{tcp_p99_ns:,.0f} ns; NTP-style {tcp_ntp_p99_ns:,.0f} ns",
+        "{tcp_p99_ns:,.0f} ns",
     ),
     (
         "localise",
