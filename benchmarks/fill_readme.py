@@ -128,7 +128,7 @@ TABLES = {
     },
     "localise": {
         "Precision and recall": "{precision_100k:.3f}, {recall_100k:.3f}",
-        "The same at a background loss of 0.01% only": "{precision_100k_background_1e4:.3f}, {recall_100k_background_1e4:.3f}",
+        "The same at a background loss of 0.01% only": "{precision_100k_background_1e-4:.3f}, {recall_100k_background_1e-4:.3f}",
         "007-style voting, with its usual threshold": "{voting_precision_100k:.3f}, {voting_recall_100k:.3f}",
         "007-style voting, with the best threshold in hindsight": "{tuned_voting_precision_100k:.3f}, {tuned_voting_recall_100k:.3f}",
         "Windows with a false alarm at a background loss of 0.01%: equal, log-normal": "{false_alarm_rate:.1%}, {uneven_false_alarm_rate:.1%} of {quiet_decisions:.0f}",
