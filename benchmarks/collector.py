@@ -49,12 +49,15 @@ def measure(size: int, windows: int) -> tuple[float, float, float]:
 
 def main(options: Options) -> None:
     gc.set_threshold(GC_THRESHOLD)
-    figures, rows = {}, []
+    figures: dict[str, float] = {}
+    rows = []
     for size in (128,) if options.quick else (128, 1024):
         first_s, window_s, parent_s = measure(size, 4)
         figures |= {f"analysis_{size}_s": window_s, f"analysis_{size}_first_s": first_s}
         rows.append((size, f"{first_s:.2f}", f"{window_s:.2f}", f"{parent_s:.3f}", choose_window_s(size)))
-    print(table(("hosts", "first window s", "later windows s", "summary in parent s", "default window s"), rows))
+    print(
+        table(("hosts", "first window s", "later windows s", "summary in parent s", "default window s"), rows)
+    )
     write_results(options, figures, packages=("numpy", "scipy"))
 
 
