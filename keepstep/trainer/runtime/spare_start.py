@@ -20,6 +20,7 @@ from typing import Any, NoReturn
 from keepstep.core.actions import Announce, Prepare, Release
 from keepstep.core.events import WorkerIdle
 from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
 from keepstep.trainer.runtime import local_rank, script_runner
@@ -56,11 +57,13 @@ class RankWaiter:
     """A temporary control connection. The agent repeats the assignment on the one that the session opens later.
 
     `on_message` receives the messages that do not concern the wait. `migrating` tells afterwards whether the
-    rank's worker is still running.
+    rank's worker is still running, and `generation` and `welcome` are what the agent has sent.
     """
 
     def __init__(self, on_message: Callable[[Any], None] = lambda message: None) -> None:
         self.migrating = False
+        self.generation: Generation | None = None
+        self.welcome: Welcome | None = None
         self._on_message = on_message
         self._sending = threading.Lock()
         self._agent: socket.socket | None = None
@@ -97,8 +100,8 @@ class RankWaiter:
         with _connection(self._identity) as agent:
             while (frame := framing.recv_frame(agent)) is not None:
                 match codec.decode(frame):
-                    case Welcome(orphan_timeout_s=timeout_s):
-                        self._welcomed, self._orphan_timeout_s = True, timeout_s
+                    case Welcome(orphan_timeout_s=timeout_s) as welcome:
+                        self.welcome, self._welcomed, self._orphan_timeout_s = welcome, True, timeout_s
                         idle = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
                         framing.send_frame(agent, codec.encode(idle))
                         agent.settimeout(None)
@@ -106,6 +109,7 @@ class RankWaiter:
                         if self._last_sent is not None:
                             self.send(self._last_sent)
                     case Announce(generation=generation) if worker in generation.members:
+                        self.generation = generation
                         return generation.rank_of(worker)
                     case Prepare(rank=rank):
                         self.migrating = True

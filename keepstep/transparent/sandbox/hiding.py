@@ -57,6 +57,8 @@ class Hiding:
         born_ns = kernel.birth_time_ns(self._real(path)) or _oldest_change_ns(self._real(path))
         if born_ns < started_ns or path_key(path) in self.history.preceding:
             return None
+        if self.history.was_staged(born_ns, found.st_mtime_ns):
+            return None
         return None if self._is_exempt(path) or paths.within(self._start_directory, path) else born_ns
 
     def hides(self, path: str, found: os.stat_result, *, listed: bool = False) -> bool:

@@ -23,6 +23,7 @@ from keepstep.transparent.sandbox.patches import Patches
 MAX_SCANNED_ENTRIES = 2000
 _MAX_ENTRIES_PER_DIRECTORY = 200
 _MAX_RECORDED_PATHS = 100
+_MAX_PAUSES = 256
 _CLOCK_REALTIME_COARSE = 5  # the clock of file timestamps
 _START_TIME_FIELD = 19  # of /proc/PID/stat, counted after the command name
 
@@ -38,6 +39,7 @@ class History:
         directories: Those that the rank created, or made sure of, before that commit point.
         host: Its `host_identity`.
         written: The files that it had open for writing at that commit point.
+        pauses: From when until when the job was not running, before it resumed from a checkpoint.
     """
 
     started_ns: int
@@ -46,18 +48,30 @@ class History:
     directories: tuple[str, ...] = ()
     host: str = ""
     written: tuple[str, ...] = ()
+    pauses: tuple[tuple[int, int], ...] = ()
 
     def encode(self) -> bytes:
         fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
-        return json.dumps([*fields, self.written], separators=(",", ":")).encode()
+        return json.dumps([*fields, self.written, self.pauses], separators=(",", ":")).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> History:
         """Raises ValueError."""
-        started_ns, first_commit_ns, preceding, directories, host, written = json.loads(data)
-        return cls(
-            started_ns, first_commit_ns, frozenset(preceding), tuple(directories), host, tuple(written)
-        )
+        started_ns, first_commit_ns, preceding, directories, host, written, pauses = json.loads(data)
+        paths = (frozenset(preceding), tuple(directories), host, tuple(written))
+        return cls(started_ns, first_commit_ns, *paths, tuple((start, end) for start, end in pauses))
+
+    def resumed(self, ended_ns: int) -> History:
+        """Return the history for a job that continues from a checkpoint. The earlier one ran until `ended_ns`."""
+        pause = (ended_ns, max(ended_ns, _agent_start_ns()))
+        # Without a host, the directories are created again: even on this one, they may have been cleaned up.
+        return dataclasses.replace(self, host="", pauses=(*self.pauses, pause)[-_MAX_PAUSES:])
+
+    def was_staged(self, born_ns: int, modified_ns: int) -> bool:
+        """Whether a file was put here for a later job: during a pause, or as a copy of one older than the job."""
+        if not self.pauses:
+            return False
+        return modified_ns < self.started_ns or any(start < born_ns < end for start, end in self.pauses)
 
     def publish(self) -> None:
         """Leave a copy for this node's spares, which need it before they have a rank."""
@@ -76,7 +90,7 @@ class History:
             with open(path, "rb") as file:
                 return cls.decode(file.read())
         except (OSError, ValueError):
-            return cls(kernel.birth_time_ns(os.path.dirname(path)) or _process_start_ns())
+            return cls(_agent_start_ns())
 
 
 class Recorder:
@@ -130,6 +144,11 @@ def _open_for_writing() -> Iterator[str]:
 def _published_path() -> str | None:
     segment = os.environ.get("KEEPSTEP_PAGE")
     return os.path.join(os.path.dirname(segment), "sandbox-history") if segment else None
+
+
+def _agent_start_ns() -> int:
+    path = _published_path()
+    return (path and kernel.birth_time_ns(os.path.dirname(path))) or _process_start_ns()
 
 
 def _process_start_ns() -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from torch import Tensor
 
@@ -34,6 +34,16 @@ class _Condition(threading.Event):
 
     def is_set(self) -> bool:
         return self._holds()
+
+
+class PieceSource(Protocol):
+    """Where a restore gets its tensors: a `Connection`, or a checkpoint."""
+
+    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]: ...
+
+    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int: ...
+
+    def notify(self, key: str, number: int) -> None: ...
 
 
 class Connection:

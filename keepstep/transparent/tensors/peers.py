@@ -103,8 +103,14 @@ class Peers:
 
     def adopt(self, store: AgentStore) -> None:
         if not self._sets and store.check([_SETS]):
-            self._encoded = store.get(_SETS)
-            self._sets = json.loads(self._encoded)
+            self.load(store.get(_SETS))
+
+    def export(self) -> bytes:
+        """Return the sets for `load`. Empty while they are unknown."""
+        return self._encoded
+
+    def load(self, encoded: bytes) -> None:
+        self._encoded, self._sets = encoded, json.loads(encoded or b"[]")
 
     # ---- comparison with the next replica -------------------------------------------------------
 

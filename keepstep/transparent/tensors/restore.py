@@ -16,7 +16,7 @@ from keepstep.trainer.rank_state import rng
 from keepstep.transfer import Manifest
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
-from keepstep.transparent.tensors.download import Connection
+from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD, Update, is_same_state
 from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values
@@ -131,7 +131,7 @@ class Restore:
 
     def copy_from(
         self,
-        connection: Connection,
+        connection: PieceSource,
         key: str,
         limit_s: float,
         alive: Mapping[int, Optimizer],

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 import torch
@@ -25,9 +26,9 @@ from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
-from keepstep.transparent.tensors.download import Connection, verify
+from keepstep.transparent.tensors.download import Connection, PieceSource, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
-from keepstep.transparent.tensors.holdings import Holdings, Update, used_generators
+from keepstep.transparent.tensors.holdings import Holdings, Offering, Update, used_generators
 from keepstep.transparent.tensors.layout import Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
@@ -307,6 +308,12 @@ class TensorState:
         """Return what `offer` would serve, for `receive_from`. The buffers may be the script's live memory."""
         return self._source.export()
 
+    @contextlib.contextmanager
+    def offering(self) -> Iterator[Offering | None]:
+        """Yield what `offer` would serve, to be copied within the block. Any thread."""
+        with self._holdings.lock, self._holdings.order.reading():
+            yield self._holdings.offering()
+
     # ---- as a replacement -----------------------------------------------------------------------
 
     def begin_restore(self, record: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
@@ -347,7 +354,7 @@ class TensorState:
         for source in sources[:MAX_SOURCES]:
             address = store.get_within(f"serve/{source}", timeout_s(session, "offer")).decode()
             try:
-                copied = self._copy(address, key, confirm=True)
+                copied = self._copy(self._connect(address), key, confirm=True)
             except TransferCancelledError:
                 raise
             except (RestoreError, TransferError) as error:
@@ -366,14 +373,21 @@ class TensorState:
     def receive_from(self, addresses: Sequence[str], key: str) -> TransferResult:
         """Like `receive`, from a server that offers a result of `export` under `key`."""
         started_s = time.monotonic()
-        copied = self._copy(addresses[0], key, confirm=False)
+        copied = self._copy(self._connect(addresses[0]), key, confirm=False)
         return TransferResult(copied.size_bytes, time.monotonic() - started_s, (), not copied.inexact)
 
-    def _copy(self, address: str, key: str, *, confirm: bool) -> Copied:
+    def receive_stored(self, source: PieceSource) -> list[str]:
+        """Like `receive`, from a stored `offering`. Returns why the result may be inexact."""
+        return self._copy(source, "", confirm=False).inexact
+
+    def _connect(self, address: str) -> Connection:
+        connection = Connection(self._session, address, self._session.copying.is_set)
+        connection.on_chunk = self._on_chunk
+        return connection
+
+    def _copy(self, connection: PieceSource, key: str, *, confirm: bool) -> Copied:
         session, restore, holdings = self._session, self._restore, self._holdings
         assert restore is not None
-        connection = Connection(session, address, session.copying.is_set)
-        connection.on_chunk = self._on_chunk
         alive, limit_s = self._adopt_optimizers(restore), timeout_s(session, "offer")
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
