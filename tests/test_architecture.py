@@ -29,7 +29,13 @@ def test_no_import_cycles(graph):
 
 @pytest.mark.parametrize(
     ("package", "allowed"),
-    [("core", set()), ("wire", set()), ("transfer", {"torch"}), ("trainer", {"torch", "numpy"})],
+    [
+        ("core", set()),
+        ("wire", set()),
+        ("transfer", {"torch"}),
+        ("checkpoint", {"torch"}),
+        ("trainer", {"torch", "numpy"}),
+    ],
 )
 def test_training_process_depends_only_on_torch(graph, package, allowed):
     imported = {

@@ -1,0 +1,63 @@
+"""Write a part of a checkpoint on a thread while training continues."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.checkpoint.manifest import CheckpointError
+from keepstep.checkpoint.writer import Part, write_part
+
+Done = Callable[[int, str], None]  # receives the bytes written and the error, which is empty on success
+
+
+def describe_error(error: BaseException) -> str:
+    """Return one line that says why a save failed."""
+    if isinstance(error, OSError) and error.strerror:
+        return f"{error.strerror}: {error.filename}" if error.filename else error.strerror
+    text = str(error).partition("\n")[0]
+    return text if isinstance(error, CheckpointError) else f"{type(error).__name__}: {text}"
+
+
+class BackgroundWriter:
+    """Runs one write at a time, so that at most one copy of the state waits in host memory."""
+
+    def __init__(self) -> None:
+        self._thread: threading.Thread | None = None
+        self._writing = False
+
+    @property
+    def busy(self) -> bool:
+        """Whether a write is running. It is false by the time that the write's `done` is called."""
+        return self._writing
+
+    def start(self, path: Path, part: Part, done: Done) -> None:
+        """Start to write `part`. `done` is called exactly once, also if the write cannot start."""
+        if self._writing:
+            done(0, "the previous checkpoint is still being written")
+            return
+        # A daemon, because a write to an unresponsive file system must not keep the process alive.
+        thread = threading.Thread(target=self._run, args=(path, [part], done), name="checkpoint", daemon=True)
+        self._writing = True
+        try:
+            thread.start()
+        except RuntimeError as error:
+            self._writing = False
+            done(0, describe_error(error))
+        else:
+            self._thread = thread
+
+    def wait(self, timeout_s: float) -> bool:
+        """Wait until the write has ended and reported. Returns False after `timeout_s`."""
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+        return self._thread is None or not self._thread.is_alive()
+
+    def _run(self, path: Path, parts: list[Part], done: Done) -> None:
+        try:
+            result = write_part(path, parts.pop()), ""  # popped, so that the copy is freed before the report
+        except Exception as error:
+            result = 0, describe_error(error)
+        self._writing = False
+        done(*result)

@@ -1,0 +1,101 @@
+"""The names of a checkpoint's files, and durable ways to create and delete them."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+from pathlib import Path
+
+MANIFEST = "manifest.json"
+DRAFT = "manifest.draft"  # written by the last rank, and turned into the manifest by the commit
+SUMS = "SHA256SUMS"
+DCP_METADATA = ".metadata"
+DCP_METADATA_CLAIM = ".metadata.claim"
+
+_OWN_FILE = re.compile(
+    r"(manifest\.(json|draft)|SHA256SUMS|\.metadata(\.claim)?|rank-\d+\.(json|state)|[0-9a-f]{32}\.distcp)"
+    r"((\.[0-9a-f]{8})?\.tmp)?"
+)
+
+
+def index_file(rank: int) -> str:
+    """Return the name of the JSON file that lists a rank's tensors."""
+    return f"rank-{rank}.json"
+
+
+def state_file(rank: int) -> str:
+    """Return the name of the file with a rank's state other than tensors."""
+    return f"rank-{rank}.state"
+
+
+def is_own_file(name: str) -> bool:
+    """Return whether Keepstep writes files of this name into a checkpoint."""
+    return _OWN_FILE.fullmatch(name) is not None
+
+
+def _marker(path: Path) -> Path:
+    # The marker includes the directory's name, so a copy or a renamed checkpoint belongs to the user.
+    return path / f".keepstep-{path.name}"
+
+
+def is_own_directory(path: Path) -> bool:
+    """Return whether Keepstep created this directory under this name. It deletes no others."""
+    return not os.path.islink(path) and os.path.lexists(_marker(path))
+
+
+def create(path: Path) -> None:
+    """Create a checkpoint's directory, unless another rank has. Raises OSError."""
+    path.mkdir(parents=True, exist_ok=True)
+    names = os.listdir(path)
+    if MANIFEST in names or (names and not is_own_directory(path)):
+        raise FileExistsError(errno.EEXIST, "The directory is in use", str(path))
+    _marker(path).touch()
+
+
+def remove(path: Path) -> None:
+    """Delete Keepstep's files from a checkpoint, and the directory if nothing else is in it. Raises OSError."""
+    if not is_own_directory(path):
+        return
+    with contextlib.suppress(FileNotFoundError):  # another agent has removed the directory
+        if os.path.lexists(path / MANIFEST):
+            (path / MANIFEST).unlink(missing_ok=True)
+            sync(path)  # after a crash, the rest must not look complete
+        for name in filter(is_own_file, os.listdir(path)):
+            (path / name).unlink(missing_ok=True)
+        _marker(path).unlink(missing_ok=True)
+        try:
+            path.rmdir()
+        except OSError:
+            # A rank is still writing, or NFS keeps a deleted file that is open: leave it to the next cleanup.
+            if any(is_own_file(name) or name.startswith(".nfs") for name in os.listdir(path)):
+                _marker(path).touch()
+
+
+def write_atomically(path: Path, data: bytes) -> None:
+    """Write a file that is either complete or absent after a crash. The caller syncs the directory."""
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
+    try:
+        with open(temporary, "xb") as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+        temporary.replace(path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def sync(path: Path) -> None:
+    """Flush a file, or a directory's entries, to the disk. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):  # some file systems cannot sync a directory
+            raise
+    finally:
+        os.close(descriptor)

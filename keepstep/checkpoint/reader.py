@@ -1,0 +1,113 @@
+"""Read one rank's part of a checkpoint. Each file is verified before it is decoded.
+
+PyTorch's `.metadata` file is a pickle, and is never opened here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from keepstep.checkpoint import layout
+from keepstep.checkpoint.manifest import (
+    CheckpointError,
+    DamagedError,
+    IncompatibleError,
+    read_manifest,
+    read_verified,
+)
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from keepstep.checkpoint.data_files import Range
+
+
+class PartReader:
+    """The part of `rank` in the checkpoint at `path`. It holds one data file in memory at a time.
+
+    Attributes:
+        specs: The dtype name and local shape of each tensor.
+
+    Raises:
+        DamagedError: From any method, if a file is missing or corrupt.
+        IncompatibleError: If the checkpoint has a newer format, another world size or another mode.
+    """
+
+    def __init__(self, path: Path, rank: int, *, world_size: int, mode: str) -> None:
+        self.path = path
+        self._rank = rank
+        self.manifest = manifest = read_manifest(path)
+        self.step, self.lineage = manifest.step, manifest.lineage
+        if manifest.world_size != world_size:
+            raise IncompatibleError(
+                f"{path} was saved by {manifest.world_size} ranks, but this job has {world_size}. Run with "
+                f"{manifest.world_size} ranks to resume. {self.how_to_load}"
+            )
+        if manifest.mode != mode:
+            raise IncompatibleError(
+                f"{path} was saved in {manifest.mode} mode, but this job runs in {mode} mode. {self.how_to_load}"
+            )
+        self._cached: tuple[str, bytes, list[Range]] | None = None
+        self._state: bytes | None = None
+        with self._decoding(layout.index_file(rank)):
+            index = json.loads(read_verified(path, layout.index_file(rank), manifest.files))
+            self.info: dict[str, Any] = index["info"]
+            self._blobs: dict[str, Range] = index["blobs"]
+            self._tensors: dict[str, dict[str, Any]] = index["tensors"]
+            self.specs: dict[str, tuple[str, tuple[int, ...]]] = {
+                name: (entry["dtype"], tuple(entry["shape"])) for name, entry in self._tensors.items()
+            }
+
+    @property
+    def how_to_load(self) -> str:
+        """Advice for a job that cannot resume from this checkpoint."""
+        return (
+            "To start a new run from its weights, use another --checkpoint-dir and load them in the script with "
+            f"torch.distributed.checkpoint.load(state_dict, checkpoint_id={str(self.path)!r})."
+        )
+
+    def blob(self, name: str) -> bytes:
+        """Return one of the part's blobs."""
+        file = layout.state_file(self._rank)
+        with self._decoding(file):
+            if self._state is None:
+                self._state = read_verified(self.path, file, self.manifest.files)
+            offset, length = self._blobs[name]
+            return self._state[offset : offset + length]
+
+    def tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """Yield every tensor with its name, reading each file once."""
+        for name in sorted(self._tensors, key=lambda name: self._tensors[name]["file"]):
+            yield name, self.tensor(name)
+        self._cached = None
+
+    def tensor(self, name: str) -> Tensor:
+        """Return a tensor in contiguous host memory. Raises KeyError if the part has none of this name."""
+        from keepstep.checkpoint import data_files  # transparent mode reads blobs before torch is imported
+
+        entry = self._tensors[name]
+        file = entry["file"]
+        with self._decoding(file):
+            if self._cached is None or self._cached[0] != file:
+                self._cached = None
+                data = read_verified(self.path, file, self.manifest.files)
+                self._cached = (file, data, data_files.table_of(data))
+            _, data, table = self._cached
+            tensor = data_files.decode_tensor(data, table[entry["item"]])
+            if (str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape)) != self.specs[name]:
+                raise ValueError(f"{name} has another shape or dtype than the index states")
+        return tensor
+
+    @contextlib.contextmanager
+    def _decoding(self, file: str) -> Iterator[None]:
+        try:
+            yield
+        except CheckpointError:
+            raise
+        except (ValueError, LookupError, TypeError, AttributeError, struct.error) as error:
+            raise DamagedError(f"{self.path / file} is malformed: {type(error).__name__}: {error}") from None

@@ -1,0 +1,144 @@
+"""Write one rank's part of a checkpoint. Ranks coordinate only through the file system."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from keepstep.checkpoint import data_files, layout
+from keepstep.checkpoint.completion import complete_if_last
+from keepstep.checkpoint.pieces import Piece, on_host
+
+FILE_BYTES = 256 << 20  # a data file is larger only if it holds a single tensor
+
+Buffer = bytes | bytearray | memoryview
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Everything that one rank needs to resume.
+
+    Attributes:
+        blobs: State other than tensors, by name. A sequence of buffers is concatenated.
+        info: JSON values that describe the part.
+    """
+
+    rank: int
+    world_size: int
+    step: int
+    lineage: str
+    mode: str
+    pieces: Sequence[Piece]
+    blobs: Mapping[str, Buffer | Sequence[Buffer]] = dataclasses.field(default_factory=dict)
+    info: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+
+
+def write_part(path: Path, part: Part) -> int:
+    """Write a part durably into the checkpoint at `path`, and return the number of bytes written.
+
+    Data that another rank has claimed is not written again. The checkpoint is complete once this function has
+    returned for every rank, and visible once `keepstep.ledger.checkpoints.commit` has written its manifest.
+
+    Raises:
+        OSError: If a write fails. This part's files are deleted to free their space.
+        CheckpointError: If the ranks' parts do not fit together.
+    """
+    layout.create(path)
+    writer = _PartWriter(path, part)
+    try:
+        size_bytes = writer.write()
+    except BaseException:
+        for file in writer.created:
+            with contextlib.suppress(OSError):
+                file.unlink()
+        raise
+    complete_if_last(path, part.world_size)
+    return size_bytes
+
+
+class _PartWriter:
+    def __init__(self, path: Path, part: Part) -> None:
+        self._path = path
+        self._part = part
+        self.created: list[Path] = []
+        self._written: dict[str, dict[str, Any]] = {}
+
+    def write(self) -> int:
+        part = self._part
+        blobs = self._write_blobs()
+        batches = _batches(part.pieces)
+        tensors: dict[str, dict[str, Any]] = {}
+        for at in range(len(batches)):  # replicas start at different files, which spreads the work
+            tensors |= self._write_batch(batches[(at + part.rank) % len(batches)])
+        index = {
+            "rank": part.rank,
+            "world_size": part.world_size,
+            "step": part.step,
+            "lineage": part.lineage,
+            "mode": part.mode,
+            "info": dict(part.info),
+            "blobs": blobs,
+            "tensors": {piece.name: tensors[piece.name] for piece in part.pieces},
+            "written": self._written,
+        }
+        data = json.dumps(index, separators=(",", ":")).encode()
+        layout.write_atomically(self._path / layout.index_file(part.rank), data)
+        layout.sync(self._path)
+        return len(data) + sum(file["bytes"] for file in self._written.values())
+
+    def _write_blobs(self) -> dict[str, data_files.Range]:
+        path, ranges = self._path / layout.state_file(self._part.rank), {}
+        # Private, because a transparent-mode snapshot may include the script's credentials.
+        with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
+            self.created.append(path)
+            stream = data_files.ChecksumStream(file)
+            for name, blob in self._part.blobs.items():
+                start = stream.tell()
+                for buffer in [blob] if isinstance(blob, Buffer) else blob:
+                    stream.write(buffer)
+                ranges[name] = (start, stream.tell() - start)
+            self._written[path.name] = dataclasses.asdict(stream.finish())
+        return ranges
+
+    def _write_batch(self, pieces: Sequence[Piece]) -> dict[str, dict[str, Any]]:
+        """Write one data file unless another rank has claimed it. Returns the pieces' index entries."""
+        tensors = [on_host(piece.tensor) for piece in pieces]
+        digests = [data_files.content_digest(tensor) for tensor in tensors]
+        path = self._path / data_files.file_name(digests)
+        with contextlib.suppress(FileExistsError), open(path, "xb") as file:
+            self.created.append(path)
+            checksum, ranges = data_files.write_tensors(file, tensors)
+            self._written[path.name] = dataclasses.asdict(checksum) | {"ranges": ranges}
+        return {
+            piece.name: {
+                "file": path.name,
+                "item": item,
+                "digest": digest,
+                "dtype": str(piece.tensor.dtype).removeprefix("torch."),
+                "shape": tuple(piece.tensor.shape),
+                "paths": piece.paths,
+                "position": piece.position and dataclasses.asdict(piece.position),
+            }
+            for item, (piece, digest) in enumerate(zip(pieces, digests, strict=True))
+        }
+
+
+def _batches(pieces: Iterable[Piece]) -> list[list[Piece]]:
+    """Split pieces into files, in the same way on all replicas. Shards never share a file with whole tensors."""
+    batches: list[list[Piece]] = []
+    current: dict[tuple[str, bool], tuple[list[Piece], int]] = {}
+    for piece in sorted(pieces, key=lambda piece: piece.name):
+        key = (piece.group, piece.position is not None and piece.position.size != piece.tensor.shape)
+        batch, size_bytes = current.get(key, ([], 0))
+        if not batch or size_bytes + piece.tensor.nbytes > FILE_BYTES:
+            batch, size_bytes = [], 0
+            batches.append(batch)
+        batch.append(piece)
+        current[key] = (batch, size_bytes + piece.tensor.nbytes)
+    return batches
