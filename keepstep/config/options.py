@@ -30,12 +30,14 @@ from keepstep.config.settings import (
 )
 from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_telemetry
 from keepstep.config.torchrun_flags import exported, ranks_filter
+from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.policy.rules import Policy
 from keepstep.core.replicas.formatting import counted
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
 LOOPBACK = "127.0.0.1"
+_CHECKPOINT_DETAILS = ("checkpoint_every", "checkpoint_keep", "checkpoint_timeout")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,6 +131,7 @@ class RunOptions:
     signals: tuple[signal.Signals, ...]
     failover_settings: Mapping[str, str]  # inherited by a replacement controller
     env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
+    checkpoints: CheckpointSpec | None = None
     rank_inferred: bool = False  # --node-rank was not given
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
 
@@ -185,6 +188,12 @@ def resolve_run_options(
     run_dir = settings["log_dir"] or directory / (environ.get("PET_LOG_DIR") or DEFAULT_PARENT) / job
     if node is not None and node_rank > 0 and (named or settings["log_dir"] is not None):
         node = replace(node, run_dir=run_dir)
+    checkpoints = _checkpoints(settings, given, directory)
+    inherited = {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
+    if checkpoints is None:
+        inherited |= dict.fromkeys(_CHECKPOINT_DETAILS)
+    else:
+        inherited["checkpoint_dir"] = checkpoints.directory
     return RunOptions(
         script=script,
         args=args,
@@ -228,9 +237,7 @@ def resolve_run_options(
         telemetry=resolve_telemetry(settings, environ),
         node=node,
         network=resolve_network(settings) if node_rank == 0 else None,  # only node 0 needs the topology file
-        failover_settings=failover_settings(
-            {**settings, "shutdown_timeout": _grace_s(settings, SIGNAL_GRACE_S)}
-        ),
+        failover_settings=failover_settings(inherited),
         signals=settings["signals_to_handle"],
         env=exported(
             given,
@@ -239,8 +246,29 @@ def resolve_run_options(
             signals=settings["signals_to_handle"],
             controller_port=bind.port,
         ),
+        checkpoints=checkpoints,
         rank_inferred=settings["node_rank"] is None,
         reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
+    )
+
+
+def _checkpoints(
+    settings: Mapping[str, Any], given: Mapping[str, str | None], directory: Path
+) -> CheckpointSpec | None:
+    if settings["checkpoint_dir"] is None:
+        for key in _CHECKPOINT_DETAILS:
+            if given.get(key) is not None:
+                raise UsageError(f"--{key.replace('_', '-')} is set but --checkpoint-dir is missing")
+        return None
+    if settings["mode"] == "observe":
+        raise UsageError("--checkpoint-dir cannot be used with --mode observe, which never changes a job")
+    return CheckpointSpec(
+        directory=str(directory / settings["checkpoint_dir"]),
+        run=secrets.token_hex(3),
+        every_s=settings["checkpoint_every"].seconds,
+        every_steps=settings["checkpoint_every"].steps,
+        keep=settings["checkpoint_keep"],
+        timeout_s=settings["checkpoint_timeout"],
     )
 
 

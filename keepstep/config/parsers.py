@@ -9,6 +9,7 @@ import os
 import re
 import signal
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -42,6 +43,41 @@ def duration(text: str) -> float:
     if value_s >= MAX_DURATION_S:
         raise ValueError(f"must be less than {MAX_DURATION_S:,.0f} seconds, not {quoted(text)}")
     return value_s
+
+
+def positive_duration(text: str) -> float:
+    """Parse a duration above 0 into seconds."""
+    if (value_s := duration(text)) <= 0:
+        raise ValueError(f"must be above 0, not {quoted(text)}")
+    return value_s
+
+
+@dataclass(frozen=True, slots=True)
+class Interval:
+    """An interval in seconds or in steps. If both are 0, it is chosen automatically."""
+
+    seconds: float = 0.0
+    steps: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.steps}steps" if self.steps else f"{self.seconds:f}s" if self.seconds else "auto"
+
+
+def checkpoint_interval(text: str) -> Interval:
+    """Parse a duration, a step count such as 500steps, or auto."""
+    word = text.strip().lower()
+    try:
+        if word == "auto":
+            return Interval()
+        if word.endswith(("step", "steps")):
+            return Interval(steps=integer(1, 10**12)(word.rpartition("step")[0]))
+        if not word.isdecimal():  # a bare number could mean steps or seconds
+            return Interval(seconds=positive_duration(text))
+    except ValueError:
+        pass
+    raise ValueError(
+        f"must be a duration such as 30min, a step count such as 500steps, or auto, not {quoted(text)}"
+    )
 
 
 def net_window(text: str) -> float:

@@ -38,6 +38,7 @@ class Group(Enum):
     JOB = "General"
     SPARES = "Spares"
     RECOVERY = "Recovery"
+    CHECKPOINTS = "Checkpoints"
     CLUSTER = "Cluster"
     SECURITY = "Security"
     LOGGING = "Logging"
@@ -405,6 +406,47 @@ SETTINGS = (
         metavar="DURATION",
         default_text="0.2s",
         description="How long the commit barrier waits for the backup node to acknowledge per-rank state.",
+        failover=True,
+    ),
+    Setting(
+        name="checkpoint-dir",
+        group=Group.CHECKPOINTS,
+        commands=JOB_COMMANDS,
+        parse=parsers.folder,
+        metavar="DIR",
+        unset="no checkpoints",
+        description="Save checkpoints in this directory, which all nodes share, and resume from the newest one.",
+        failover=True,
+    ),
+    Setting(
+        name="checkpoint-every",
+        group=Group.CHECKPOINTS,
+        commands=JOB_COMMANDS,
+        parse=parsers.checkpoint_interval,
+        metavar="INTERVAL",
+        default_text="30min",
+        description="Interval between checkpoints: a duration, a step count such as 500steps, or auto (from the "
+        "measured cost of a save and the failure rate).",
+        failover=True,
+    ),
+    Setting(
+        name="checkpoint-keep",
+        group=Group.CHECKPOINTS,
+        commands=JOB_COMMANDS,
+        parse=parsers.integer(1),
+        metavar="N",
+        default_text="3",
+        description="Number of checkpoints to keep.",
+        failover=True,
+    ),
+    Setting(
+        name="checkpoint-timeout",
+        group=Group.CHECKPOINTS,
+        commands=JOB_COMMANDS,
+        parse=parsers.positive_duration,
+        metavar="DURATION",
+        default_text="10min",
+        description="Time limit of one save, including the one that precedes a stop.",
         failover=True,
     ),
     Setting(

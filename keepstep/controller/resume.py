@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.core.actions import Persist
+from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
@@ -101,6 +102,7 @@ def open_run(
         if token is None:
             token = _token(run_dir)
         merged = replace(spec, job=stored.job, working_dir=stored.working_dir, env=stored.env)
+        merged = replace(merged, checkpoints=_resumed_checkpoints(run_dir, stored, spec))
         return ResumedRun(ledger=ledger, entries=entries, spec=merged, token=token, host=host, port=port)
     except BaseException:
         ledger.close()
@@ -137,6 +139,20 @@ def _compare(run_dir: RunDirectory, stored: JobSpec, spec: JobSpec, job: str | N
             f"{run_dir.path} holds a different, unfinished job: its {name} is {before!r}, not {now!r}. "
             "Choose another --log-dir, or start the controller with the original arguments"
         )
+
+
+def _resumed_checkpoints(run_dir: RunDirectory, stored: JobSpec, spec: JobSpec) -> CheckpointSpec | None:
+    """Return the checkpoint settings. Running workers keep the directory and the names that they were given."""
+    old, new = stored.checkpoints, spec.checkpoints
+    if old is None and new is None:
+        return None
+    if old is None or new is None or old.directory != new.directory:
+        before = "no --checkpoint-dir" if old is None else f"--checkpoint-dir {old.directory}"
+        raise UsageError(
+            f"{run_dir.path} holds an unfinished job that was started with {before}. Choose another --log-dir, "
+            "or start the controller with the original arguments"
+        )
+    return replace(new, run=old.run)
 
 
 def _token(run_dir: RunDirectory) -> str:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import KeepPerRank
 from keepstep.core.types import Generation
 
@@ -235,6 +236,84 @@ class KillWorker:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SaveCheckpoint:
+    """Tell a rank to signal a save in the commit barrier. It replies with `CheckpointStarted`.
+
+    Attributes:
+        token: Identifies the request, which may be repeated.
+        multiple_of: Wait for a step count that is a multiple of this.
+        stop: All ranks stop training at the saved step.
+    """
+
+    worker: int
+    token: int
+    multiple_of: int = 1
+    stop: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RescueCheckpoint:
+    """Tell a survivor to give up training, and to write the parts of `ranks` into checkpoint `name`.
+
+    The first request has no name, and is answered by `CheckpointOffered`.
+    """
+
+    worker: int
+    name: str = ""
+    ranks: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DeliverSignal:
+    """Tell a worker that no save is pending any more, so that a stop signal takes effect."""
+
+    worker: int
+    signal: str = "SIGTERM"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FindCheckpoints:
+    """Tell an agent to delete incomplete checkpoints and list the others. It replies with `CheckpointsFound`."""
+
+    node: str
+    token: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CommitCheckpoint:
+    """Tell an agent to write a checkpoint's manifest and delete old ones. It replies with `CheckpointCommitted`."""
+
+    node: str
+    name: str
+    step: int
+    lineage: str
+    mode: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiscardCheckpoint:
+    """Tell an agent to delete the files of a failed save, unless it was committed after all."""
+
+    node: str
+    name: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecordProgress:
+    """Tell an agent to store the job's progress in the checkpoint directory."""
+
+    node: str
+    progress: TrainingProgress
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StayForCheckpoint:
+    """Tell an agent that the job is saving before it stops, so that it waits instead of leaving."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Log:
     """Write a line to the console and the log. `level` is "info", "warning" or "error"."""
 
@@ -272,10 +351,34 @@ Action = (
     | Release
     | SetProtected
     | KillWorker
+    | SaveCheckpoint
+    | RescueCheckpoint
+    | DeliverSignal
+    | FindCheckpoints
+    | CommitCheckpoint
+    | DiscardCheckpoint
+    | RecordProgress
+    | StayForCheckpoint
     | Log
     | EndJob
 )
 
 # Actions that the agent only forwards to the worker.
-FOR_ONE_WORKER = (CheckSpare, StartDrill, KeepPerRank, ServeMigration, Prepare)
+FOR_ONE_WORKER = (
+    CheckSpare,
+    StartDrill,
+    KeepPerRank,
+    ServeMigration,
+    Prepare,
+    SaveCheckpoint,
+    RescueCheckpoint,
+    DeliverSignal,
+)
+FOR_CHECKPOINT_SERVICE = (
+    FindCheckpoints,
+    CommitCheckpoint,
+    DiscardCheckpoint,
+    RecordProgress,
+    StayForCheckpoint,
+)
 FOR_BACKFILL_JOBS = (StartBackfill, StopBackfill)

@@ -64,6 +64,8 @@ class Generation:
         planned: It belongs to a migration, and is entered through the commit barrier instead of an interrupt.
         fresh: All ranks start from the top of the script (the first start, or a restart).
         store: The node whose agent hosts this generation's rendezvous store.
+        checkpoint: The checkpoint that the members of a fresh generation load; empty to start at step 0.
+        start_step: The committed steps with which the last fresh generation began.
     """
 
     number: int
@@ -72,6 +74,8 @@ class Generation:
     planned: bool = False
     fresh: bool = False
     store: str = ""
+    checkpoint: str = ""
+    start_step: int = 0
 
     @property
     def members(self) -> tuple[int, ...]:

@@ -184,7 +184,7 @@ class _Job:
             draw=lambda: draw_table(self._view), progress=lambda: progress_line(self._view)
         )
         spec = _spec(options) if resumed is None else resumed.spec
-        config = replace(_machine_config(options), job=spec.job)
+        config = replace(_machine_config(options), job=spec.job, checkpoints=spec.checkpoints)
         self._mode = _expected_mode(config)
         self._entries = () if resumed is None else resumed.entries
         self.controller = Controller(
@@ -467,6 +467,7 @@ def _machine_config(options: RunOptions) -> JobConfig:
         redundancy=options.redundancy,
         drill_interval_s=options.drill_interval_s,
         setup_timeout_s=options.timeouts.get("setup", RULES["setup"].minimum_s),
+        checkpoints=options.checkpoints,
         **optional,
     )
 
@@ -495,6 +496,7 @@ def _spec(options: RunOptions) -> JobSpec:
         timeouts=options.timeouts,
         state_transport=options.state_transport,
         redundancy=options.redundancy,
+        checkpoints=options.checkpoints,
         judged_above=value_thresholds(options.policy),
     )
 

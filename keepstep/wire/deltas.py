@@ -22,7 +22,7 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
     restart.
     """
     before, after = old.generation, new.generation
-    if after.fresh or len(before.ranks) != len(after.ranks):
+    if after.fresh or after.start_step != before.start_step or len(before.ranks) != len(after.ranks):
         return None
     return AnnounceChange(
         base=before.number,
@@ -63,6 +63,7 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         donors=change.donors,
         planned=change.planned,
         store=change.store,
+        start_step=old.generation.start_step,
     )
     return Announce(
         generation=generation,

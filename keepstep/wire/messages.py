@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 from keepstep.core import events
+from keepstep.core.checkpoints.types import CheckpointSpec
 
 PROTOCOL_VERSION = 13
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
@@ -19,6 +20,11 @@ NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage
 # agent to controller. Receivers must tolerate duplicates.
 RESENT_EVENTS = (
     events.CensusTaken,
+    events.CheckpointOffered,
+    events.CheckpointRejected,
+    events.CheckpointRestored,
+    events.CheckpointStarted,
+    events.CheckpointWritten,
     events.DrillFinished,
     events.FailureReported,
     events.FingerprintTaken,
@@ -34,6 +40,7 @@ RESENT_EVENTS = (
     events.ScriptFailed,
     events.SelfCheckFailed,
     events.SelfCheckPassed,
+    events.SignalDeferred,
     events.SpareChecked,
     events.StateDescribed,
     events.StateReceived,
@@ -92,6 +99,7 @@ class Welcome:
     mode: Literal["run", "observe"] = "run"
     drill_interval_s: float = 3600.0
     redundancy: Literal["auto", "mirror", "off"] = "auto"
+    checkpoints: CheckpointSpec | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -326,6 +334,7 @@ class JobSpec:
     preload: str = ""
     env: Mapping[str, str] = field(default_factory=dict)
     judged_above: Mapping[str, float] = field(default_factory=dict)
+    checkpoints: CheckpointSpec | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

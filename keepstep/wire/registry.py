@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from keepstep.core import actions, events, types
+from keepstep.core.checkpoints import types as checkpoints
 from keepstep.core.failover import messages as failover
 from keepstep.wire import messages
 
@@ -96,6 +97,26 @@ MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
         "KillWorker": actions.KillWorker,
         "Say": actions.Log,
         "EndJob": actions.EndJob,
+        "CheckpointSpec": checkpoints.CheckpointSpec,
+        "StoredCheckpoint": checkpoints.StoredCheckpoint,
+        "TrainingProgress": checkpoints.TrainingProgress,
+        "CheckpointStarted": events.CheckpointStarted,
+        "CheckpointWritten": events.CheckpointWritten,
+        "CheckpointOffered": events.CheckpointOffered,
+        "CheckpointRestored": events.CheckpointRestored,
+        "CheckpointRejected": events.CheckpointRejected,
+        "CheckpointCommitted": events.CheckpointCommitted,
+        "CheckpointsFound": events.CheckpointsFound,
+        "SignalDeferred": events.SignalDeferred,
+        "NodeSignalled": events.NodeSignalled,
+        "SaveCheckpoint": actions.SaveCheckpoint,
+        "RescueCheckpoint": actions.RescueCheckpoint,
+        "DeliverSignal": actions.DeliverSignal,
+        "FindCheckpoints": actions.FindCheckpoints,
+        "CommitCheckpoint": actions.CommitCheckpoint,
+        "DiscardCheckpoint": actions.DiscardCheckpoint,
+        "RecordProgress": actions.RecordProgress,
+        "StayForCheckpoint": actions.StayForCheckpoint,
         "KeepEntries": failover.AppendEntries,
         "EntriesKept": failover.AppendEntriesReply,
         "Ballot": failover.RequestVote,

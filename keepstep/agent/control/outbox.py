@@ -17,6 +17,7 @@ from collections import OrderedDict
 from dataclasses import replace
 
 from keepstep.core.events import (
+    CheckpointRejected,
     Event,
     FailureReported,
     FingerprintTaken,
@@ -146,7 +147,7 @@ _GENERATION_EVENTS = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
 
 
 # Events that still matter after a worker has exited, and how many of them to keep.
-_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected, RestoreFailed)
+_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected, RestoreFailed, CheckpointRejected)
 _MAX_EXIT_REASONS = 64
 
 

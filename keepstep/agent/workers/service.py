@@ -12,10 +12,12 @@ from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import WorkerPool
 from keepstep.agent.workers.server import Link
 from keepstep.core.events import (
+    CHECKPOINT_REPORTS,
     REPLICA_EVENTS,
     BackupMissed,
     BackupRegained,
     CensusTaken,
+    CheckpointRejected,
     DrillFinished,
     Event,
     FailureReported,
@@ -66,6 +68,7 @@ _FORWARDED = (
     SpareChecked,
     WorkerFinished,
     *REPLICA_EVENTS,
+    *CHECKPOINT_REPORTS,
 )
 
 
@@ -129,6 +132,7 @@ class WorkerService:
                 hang_timeout_s=spec.hang_timeout_s,
                 timeouts=spec.timeouts,
                 state_transport=spec.state_transport,
+                checkpoints=spec.checkpoints,
                 redundancy=spec.redundancy,
             )
         )
@@ -154,7 +158,7 @@ class WorkerService:
                     link.worker, message.rank
                 ):  # else it is a late message from a fenced worker
                     self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
-            case ScriptFailed() | ScriptEnded() | UsageRejected() | RestoreFailed():
+            case ScriptFailed() | ScriptEnded() | UsageRejected() | RestoreFailed() | CheckpointRejected():
                 self._send(message)
                 link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason
             case _ if isinstance(message, _FORWARDED):

@@ -96,6 +96,10 @@ AGENT_EVENTS = (
     evt.WorkerFinished,
     evt.ReachabilityChanged,
     evt.ProbeAnswered,
+    *evt.CHECKPOINT_REPORTS,
+    evt.CheckpointCommitted,
+    evt.CheckpointsFound,
+    evt.NodeSignalled,
 )
 
 

@@ -10,15 +10,28 @@ from itertools import compress, count
 from operator import ne
 from typing import Any
 
+from keepstep.core.checkpoints.types import StoredCheckpoint
 from keepstep.core.types import Generation
 
 # Only one or two of tens of thousands of ranks change, so compare whole chunks before single ranks.
 CHUNK_RANKS = 256
 
 
-def fresh_generation(generations: Sequence[Generation], workers: Sequence[int], store: str) -> Generation:
+def fresh_generation(
+    generations: Sequence[Generation],
+    workers: Sequence[int],
+    store: str,
+    checkpoint: StoredCheckpoint | None = None,
+) -> Generation:
     """Return a generation in which `workers`, in rank order, start from the top of the script."""
-    return Generation(number=len(generations), ranks=tuple(workers), fresh=True, store=store)
+    return Generation(
+        number=len(generations),
+        ranks=tuple(workers),
+        fresh=True,
+        store=store,
+        checkpoint=checkpoint.name if checkpoint else "",
+        start_step=checkpoint.step if checkpoint else 0,
+    )
 
 
 def ranks_of(workers: Collection[int], ranks: Sequence[int]) -> list[int]:
@@ -68,14 +81,23 @@ def replacement_generation(
             ranks[rank] = waiting.pop(0)
         else:
             raise ValueError(f"no spare for rank {rank}")
-    return Generation(number=newest.number + 1, ranks=tuple(ranks), donors=donors, store=store)
+    return Generation(
+        number=newest.number + 1, ranks=tuple(ranks), donors=donors, store=store, start_step=newest.start_step
+    )
 
 
 def planned_generation(newest: Generation, targets: Mapping[int, int], store: str) -> Generation:
     """Return a migration's generation. `targets` maps ranks to new workers, and the old ones become donors."""
     ranks = tuple(targets.get(rank, worker) for rank, worker in enumerate(newest.ranks))
     donors = {newest.ranks[rank]: rank for rank in sorted(targets)}
-    return Generation(number=newest.number + 1, ranks=ranks, donors=donors, planned=True, store=store)
+    return Generation(
+        number=newest.number + 1,
+        ranks=ranks,
+        donors=donors,
+        planned=True,
+        store=store,
+        start_step=newest.start_step,
+    )
 
 
 def generation_to_body(generation: Generation) -> dict[str, Any]:
@@ -87,6 +109,8 @@ def generation_to_body(generation: Generation) -> dict[str, Any]:
         "planned": generation.planned,
         "fresh": generation.fresh,
         "store": generation.store,
+        **({"checkpoint": generation.checkpoint} if generation.checkpoint else {}),
+        **({"start_step": generation.start_step} if generation.start_step else {}),
     }
 
 
@@ -99,4 +123,6 @@ def generation_from_body(body: Mapping[str, Any]) -> Generation:
         planned=bool(body["planned"]),
         fresh=bool(body["fresh"]),
         store=str(body["store"]),
+        checkpoint=str(body.get("checkpoint", "")),
+        start_step=int(body.get("start_step", 0)),
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.policy.rules import Policy
 
@@ -49,6 +50,8 @@ class JobConfig:
         can_preempt: Machines can be preempted from a scheduler.
         redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
         policy: The health policy.
+        checkpoints: None if the job saves no checkpoints.
+        signal_gather_s: How long a stop signal to some ranks waits for the others to receive one too.
     """
 
     world_size: int
@@ -95,6 +98,8 @@ class JobConfig:
     can_preempt: bool = False
     redundancy: str = "auto"
     policy: Policy = field(default_factory=Policy)
+    checkpoints: CheckpointSpec | None = None
+    signal_gather_s: float = 2.0
 
     def __post_init__(self) -> None:
         at_least = {

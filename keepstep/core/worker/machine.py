@@ -497,6 +497,7 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (None, PlanAnnounced): _M._on_plan_announced,
     (None, PlanDue): _M._on_plan_due,
     (_P.PARKED, StateAdopted): _M._adopt_state,
+    (_P.RUN, StateAdopted): _M._adopt_state,  # a member of a fresh generation has loaded the checkpoint
     (_P.PARKED, CopyStarted): _M._drop_adopted,
     (None, StateAdopted): _M._ignore,  # superseded by a generation announced meanwhile
     # in a poisoned step, any event only means that the thread has reached a safe point

@@ -53,6 +53,7 @@ from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
 from keepstep.trainer.rank_state.backup_client import BackupClient
 from keepstep.trainer.runtime.agent_client import AgentClient, Identity
+from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
 from keepstep.trainer.runtime.error_classifier import shorten_error
 from keepstep.trainer.runtime.error_origin import caller_location
@@ -139,6 +140,9 @@ class Session:
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
         self.job_protected = True  # as the controller last reported
+        self.checkpoints = CheckpointControl(
+            self, self.link.welcome.checkpoints, self.link.send, self.groups.poison
+        )
 
     def _connect_to_agent(self) -> AgentClient:
         return AgentClient(self.identity, self._on_message, self._orphaned)
@@ -149,6 +153,7 @@ class Session:
 
     def start(self) -> None:
         """Start receiving messages from the agent."""
+        self.checkpoints.start()
         self.link.start()
 
     # ---- properties -----------------------------------------------------------------------------
@@ -312,13 +317,15 @@ class Session:
     def next_action(self) -> WorkerAction:
         """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
         repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
-        with self.lock:
-            while True:
+        while True:
+            self.checkpoints.serve_rescue()
+            with self.lock:
                 if self.released:
                     raise Released
                 if self.todo:
                     return self.todo.popleft()
-                self.lock.wait(1.0)
+                if not self.checkpoints.rescue_due:
+                    self.lock.wait(1.0)
                 if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
                     # Repeat the failure report, which may have been lost in a controller failure.
                     repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S

@@ -1,0 +1,31 @@
+"""Carry a save request in the commit barrier, so that all ranks save the same step.
+
+The barrier reduces one number with `max`: 0, or a number above the generation's. A planned switch has the highest
+priority, because a migration target is waiting for it. A request that it hides is signaled again.
+"""
+
+from __future__ import annotations
+
+import enum
+
+
+class Request(enum.IntEnum):
+    """What the ranks do once this step is committed."""
+
+    NONE = 0
+    SAVE = 1
+    SAVE_AND_STOP = 2
+
+
+def encode(generation: int, planned: int, request: Request) -> int:
+    """Return a rank's contribution. `planned` is the planned generation that it signals, or 0."""
+    if planned:
+        return planned + Request.SAVE_AND_STOP
+    return generation + request if request else 0
+
+
+def decode(generation: int, reduced: int) -> tuple[int, Request]:
+    """Return the planned generation and the request in the barrier's result."""
+    if reduced > generation + Request.SAVE_AND_STOP:
+        return reduced - Request.SAVE_AND_STOP, Request.NONE
+    return 0, Request(reduced - generation) if reduced else Request.NONE

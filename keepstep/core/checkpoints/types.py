@@ -1,0 +1,58 @@
+"""Value types about checkpoints, shared by the controller, agents and workers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointSpec:
+    """A job's checkpoint settings.
+
+    Attributes:
+        directory: An absolute path that the nodes of all ranks share. The controller never opens it.
+        run: A random tag of this launch, which keeps its checkpoints' names apart from those of earlier ones.
+        every_s: The interval between saves. If it and `every_steps` are 0, the interval is chosen automatically.
+        every_steps: Save at multiples of this step count instead.
+        timeout_s: The time limit of one save.
+    """
+
+    directory: str
+    run: str = "0"
+    every_s: float = 1800.0
+    every_steps: int = 0
+    keep: int = 3
+    timeout_s: float = 600.0
+
+    def name(self, step: int, generation: int, *, rescue: bool = False) -> str:
+        """Return the name of a checkpoint's directory. Every rank derives the same one."""
+        return f"step-{step:09d}-{self.run}-g{generation}{'r' if rescue else ''}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoredCheckpoint:
+    """A committed checkpoint. `problem` says why its manifest cannot be used, and the numbers are then 0."""
+
+    name: str
+    step: int
+    world_size: int
+    mode: str
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingProgress:
+    """How far the job has come. It is stored beside the checkpoints, because the next run may have no ledger.
+
+    Attributes:
+        step: The committed steps.
+        state: "running" (also after a power cut), "ended" or "finished".
+        trained_s: The training time of all runs in this directory.
+        losses: How often they lost all state without a last save.
+    """
+
+    job: str = ""
+    step: int = 0
+    state: str = "running"
+    trained_s: float = 0.0
+    losses: int = 0
