@@ -65,7 +65,6 @@ class NodeOptions:
     metrics: MetricsAddress | None = None
     sources: SourceOptions = DEFAULT_SOURCES
     signal_grace_s: float = SIGNAL_GRACE_S
-    redundancy: Literal["auto", "mirror", "off"]
     signals: tuple[signal.Signals, ...] = DEFAULT_SIGNALS
     numa_binding: str | None = None
     net_address: str | None = None  # None: the advertised address
@@ -128,6 +127,7 @@ class RunOptions:
     drill_interval_s: float
     timeouts: Mapping[str, float]
     state_transport: Literal["auto", "nccl", "tcp"]
+    redundancy: Literal["auto", "mirror", "off"]
     signals: tuple[signal.Signals, ...]
     failover_settings: Mapping[str, str]  # inherited by a replacement controller
     env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker

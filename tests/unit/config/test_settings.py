@@ -51,6 +51,9 @@ def test_every_setting_can_come_from_each_source(tmp_path: Path, setting) -> Non
         "signals-to-handle": "SIGTERM,usr1",
         "numa-binding": "node",
         "preload": "torch",
+        "redundancy": "off",
+        "checkpoint-every": "5steps",
+        "checkpoint-keep": "4",
     }.get(setting.name, "3")
     values = [
         resolved(tmp_path, {setting.key: text})[setting.key],
