@@ -7,7 +7,9 @@ Two independent signs are required. Any of these pairs is enough:
   which the kernel accepts even if the agent is starved or stopped.
 - Its agent stays silent or disconnected for `agent_wait_s`, and no step is published in that time.
 
-A node is not declared lost while steps are being published, because every step needs all ranks.
+A node is not declared lost while steps are being published, because every step needs all ranks. Failure
+reports do not count against a node that holds the last copy of a shard: they may only mean that its agent, which
+can host the store, is restarting.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from keepstep.core.events import (
     ProbeAnswered,
 )
 from keepstep.core.job.observe_mode import observe_node
+from keepstep.core.recovery.copies import holds_last_copy, survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import UNDATED, Link, NodeState, ProbeRound, domain_of, shared_levels
 from keepstep.exit_codes import EXIT_PEER_LOST
@@ -201,10 +204,7 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
     config = state.config
     if node.link is Link.DISCONNECTED:
         seen_s = _unexplained_s(state)
-        blamed = (
-            seen_s is not None and _loss_is_actionable(state, node) and _reported_from_other_node(state, node)
-        )
-        if seen_s is not None and blamed and now_s >= max(node.since_s, seen_s) + grace_s:
+        if seen_s is not None and now_s >= max(node.since_s, seen_s) + grace_s and _is_blamed(state, node):
             return f"its agent disconnected and {_describe_report(state)}"
         if (stalled_s := _stalled_until_s(state, node)) is not None and now_s >= stalled_s:
             return (
@@ -234,17 +234,19 @@ def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float)
     return f"it sent no heartbeat for {now_s - node.since_s:.1f} s, and {probers} cannot reach it either"
 
 
+def _is_blamed(state: JobState, node: NodeState) -> bool:
+    """Return whether an unexplained failure report is evidence enough against a disconnected node."""
+    if not _loss_is_actionable(state, node) or not _reported_from_other_node(state, node):
+        return False
+    return state.config.observe or not holds_last_copy(state, node.name)
+
+
 def is_dispensable(state: JobState, node: NodeState) -> bool:
-    """Return whether other nodes can run this node's ranks and hold replicas of their state."""
+    """Return whether other nodes can run this node's ranks and hold replicas or mirrors of their state."""
     if not _loss_is_actionable(state, node):
         return False
-    others = state.peer_directory.connected_nodes.keys() - {node.name}
     ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node.name))
-    return all(
-        any(state.node_of_rank(replica) in others for replica in state.replicas_of(rank))
-        for rank in ranks
-        if rank is not None
-    )
+    return all(survives_without_nodes(state, rank, (node.name,)) for rank in ranks if rank is not None)
 
 
 def declare_lost(state: JobState, node: NodeState, reason: str, now_s: float) -> None:
@@ -302,6 +304,8 @@ def _stalled_until_s(state: JobState, node: NodeState) -> float | None:
     """
     incident = state.incident
     if incident is None or incident.announced_s is None or state.gone() or not _replaceable(state, node):
+        return None
+    if holds_last_copy(state, node.name):
         return None
     return max(node.since_s, incident.announced_s) + state.config.node_stalled_s
 

@@ -1,13 +1,16 @@
 """Send the newest generation to agents: when it is created, when one joins, and when the set of nodes
 changes.
 
-An announcement also carries agent addresses and backup nodes. It is only repeated to all agents if those have
-changed, and changes are batched, because thousands of agents may rejoin a new controller at once.
+An announcement also carries agent addresses, backup nodes and mirror nodes. It is only repeated to all agents if
+those have changed, and changes are batched, because thousands of agents may rejoin a new controller at once.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
+from keepstep.core.recovery.mirrors import decision_pending, update_mirrors
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
@@ -48,6 +51,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
         state.incident.decide(generation, replacements, now_s)
         state.persist("incident_phase", state.incident.body())
     state.log(f"generation {generation.number}: {reason}")
+    update_mirrors(state, now_s)
     announce(state, reason)
     for line in placement.colocation_warnings(state, [*replacements] if not generation.fresh else ()):
         state.log(f"{line}: losing that node would lose every copy", "warning")
@@ -64,12 +68,16 @@ def announce(state: JobState, reason: str) -> None:
 def build_announcement(state: JobState, reason: str) -> Announce:
     """Build the announcement of the newest generation and the current nodes."""
     assert state.newest is not None
+    keepers, second_keepers = placement.backup_nodes(state)
     return Announce(
         generation=state.newest,
         reason=reason,
         peers=state.peer_directory.peers(),
-        keepers=placement.backup_nodes(state),
+        keepers=keepers,
         ahead=state.moves.pending,
+        second_keepers=second_keepers,
+        mirrors=state.mirrors.assigned(),
+        mirrors_pending=decision_pending(state),
     )
 
 
@@ -79,6 +87,7 @@ def update_joined_agent(state: JobState, node: str, now_s: float) -> None:
         state.actions.append(SetProtected(protected=state.broadcast.protected, node=node))
     if not _has_generation_to_send(state):
         return
+    update_mirrors(state, now_s)
     assert state.newest is not None
     broadcast = state.broadcast
     found = build_announcement(
@@ -95,19 +104,27 @@ def update_joined_agent(state: JobState, node: str, now_s: float) -> None:
 
 
 def schedule_broadcast(state: JobState, now_s: float) -> None:
-    """Schedule a broadcast after a node loss. Even if no rank died, other nodes may need a new backup node."""
+    """Schedule a broadcast of new backup or mirror nodes, which may be needed even if no rank died."""
     soon_s = now_s + INTERVAL_S if state.gone() else now_s  # a new generation would include it
     state.broadcast.due_s = max(soon_s, state.broadcast.next_s)
 
 
 def broadcast_changes(state: JobState, now_s: float) -> None:
     """Broadcast pending changes if they are due."""
-    broadcast = state.broadcast
+    broadcast, known = state.broadcast, state.broadcast.known
+    if _has_generation_to_send(state) and not (state.stopping or state.ending):
+        update_mirrors(state, now_s)
+        changed = known is not None and _mirrors_of(known) != (
+            state.mirrors.assigned(),
+            decision_pending(state),
+        )
+        if changed and broadcast.due_s is None:
+            schedule_broadcast(state, now_s)
     if broadcast.due_s is None or now_s < broadcast.due_s:
         return
     broadcast.due_s = None
     if _has_generation_to_send(state) and broadcast.known is not None:
-        found = build_announcement(state, "the set of nodes or backup nodes changed")
+        found = build_announcement(state, "the set of nodes, backup nodes or mirror nodes changed")
         if not _same_contents(broadcast.known, found):
             broadcast.next_s = now_s + INTERVAL_S
             announce(state, found.reason)
@@ -120,5 +137,11 @@ def _has_generation_to_send(state: JobState) -> bool:
 def _same_contents(one: Announce, other: Announce) -> bool:
     """Return whether two announcements carry the same information."""
     return (one.generation.number, one.ahead) == (other.generation.number, other.ahead) and (
-        one.peers == other.peers and one.keepers == other.keepers
+        (one.peers, one.keepers, one.second_keepers, _mirrors_of(one))
+        == (other.peers, other.keepers, other.second_keepers, _mirrors_of(other))
     )
+
+
+def _mirrors_of(announcement: Announce) -> tuple[Mapping[int, str], bool]:
+    """Return the mirror fields as a tuple, which compares an unchanged mapping by identity."""
+    return announcement.mirrors, announcement.mirrors_pending

@@ -43,6 +43,7 @@ from keepstep.core.events import (
     MigrationSourceReady,
     MigrationSourceStopped,
     MigrationTargetReady,
+    MirrorChanged,
     ModeChosen,
     NetworkRated,
     NodeProgressed,
@@ -91,13 +92,14 @@ from keepstep.core.job.snapshot import snapshot
 from keepstep.core.policy.actions import evaluate_deferred_signals, signal_seen
 from keepstep.core.process_status import describe_status
 from keepstep.core.recovery.backups import backup_missed, backup_regained
+from keepstep.core.recovery.mirrors import mirror_changed, update_mirrors
 from keepstep.core.recovery.protection import STARTUP, fingerprint_taken, self_check_failed, self_check_passed
 from keepstep.core.recovery.restoring import awaits_replacement, restore_failed
 from keepstep.core.recovery.rules import advance, next_deadline_s
 from keepstep.core.recovery.verification import census_taken, drill_finished
 from keepstep.core.recovery.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.replicas.divergence import handle_replica_event
-from keepstep.core.replicas.rules import replicas, state_described
+from keepstep.core.replicas.rules import log_replicas, replicas, state_described
 from keepstep.core.scheduling.backfill import backfill_ended
 from keepstep.core.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
 from keepstep.core.scheduling.preemption import (
@@ -202,6 +204,8 @@ class JobMachine:
                 backup_missed(state, event)
             case BackupRegained():
                 backup_regained(state, event)
+            case MirrorChanged():
+                mirror_changed(state, event, now_s)
             case RecoveryPlanned():
                 recovery_planned(state, as_batch(event), now_s)
             case StateReceived():
@@ -217,6 +221,8 @@ class JobMachine:
                 fingerprint_taken(state, event)
             case StateDescribed():
                 if state_described(state, event):
+                    update_mirrors(state, now_s)
+                    log_replicas(state)
                     state_size_learned(state, now_s)
             case _ if isinstance(event, ReplicaEvent):
                 handle_replica_event(state, event, now_s)

@@ -76,6 +76,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, 0, False
         state.replicas = ReplicaTable(state.config.world_size)
+        state.forget_shards()
         state.divergence = ""
         state.verification = state.verification.after_restart()
 
@@ -151,6 +152,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             state.members.quarantined.add((str(body["node"]), int(body["slot"])))
         case "state":
             state.replicas = ReplicaTable.load(body)
+        case "mirrors":
+            state.mirrors.restore(body)
         case "setup_over":
             state.setup_over, state.published = True, state.setup_steps
 

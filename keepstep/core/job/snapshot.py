@@ -83,6 +83,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "reason": state.over.reason if state.over else "",
         "ledger_lost": state.ledger_lost,
         "unkept_ranks": ranks_without_backup(state),
+        "mirrors": _mirrors(state),
         "observe": state.config.observe,
         "protection_mode": members.launch.mode or None,
         "verification": _verification(state),
@@ -91,6 +92,20 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
             "reason": protection_status.reason,
             "ranks": list(protection_status.ranks),
         },
+    }
+
+
+def _mirrors(state: JobState) -> dict[str, Any]:
+    """Return the mirrors' coverage. `reason` is that of the first uncovered rank."""
+    mirrors = state.mirrors
+    uncovered = sorted(mirrors.uncovered)
+    return {
+        "redundancy": state.config.redundancy,
+        "covered": len(mirrors.by_rank) - len(uncovered),
+        "uncovered_ranks": uncovered,
+        "reason": mirrors.by_rank[uncovered[0]].reason if uncovered else "",
+        "memory_bytes": sum(one.memory_bytes for one in mirrors.by_rank.values() if one.node),
+        "step_bytes": sum(one.step_bytes for one in mirrors.by_rank.values() if one.node),
     }
 
 

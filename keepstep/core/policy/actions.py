@@ -13,6 +13,7 @@ from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
 from keepstep.core.network import signals as network
 from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
 from keepstep.core.policy.rules import PolicyAction
+from keepstep.core.recovery.copies import survives_without_workers
 from keepstep.core.recovery.protection import unprotected
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import member_lost
@@ -187,12 +188,10 @@ def _rebuild_rejection(state: JobState, decision: Decision) -> str:
     room += sum(node != excluded_node for node, _ in state.free_slots())
     if room < len(lost) + len(state.gone()):
         return "there is neither a spare nor a free slot to rebuild it on"
+    killed = {state.newest.ranks[rank] for rank in lost}
     for rank in lost:
-        shard = state.shards.get(rank)
-        if shard is not None and not any(
-            one == shard and replica not in lost for replica, one in state.shards.items()
-        ):
-            return f"rank {rank} has no live replica to rebuild from"
+        if rank in state.shards and not survives_without_workers(state, rank, killed):
+            return f"rank {rank} has no live replica to rebuild from, and no complete mirror"
     return ""
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from keepstep.core.actions import SetProtected
+from keepstep.core.recovery.mirrors import decision_pending
 from keepstep.core.recovery.restart_budget import may_start_worker
 from keepstep.core.state.job_state import JobState
 
@@ -24,18 +25,30 @@ def _is_protected(state: JobState) -> bool:
         return False
     if any(failing and worker in state.member_ranks for worker, failing in state.self_checks.items()):
         return False
-    return every_shard_has_replica(state) and can_get_replacement(state)
+    return every_shard_has_copy(state, complete=True) and can_get_replacement(state)
 
 
-def every_shard_has_replica(state: JobState) -> bool:
-    """Return True until all ranks have described their state. Cached, because this runs after every event."""
-    broadcast = state.broadcast
+def every_shard_has_copy(state: JobState, *, complete: bool) -> bool:
+    """Return whether each rank has a replica or a mirror, which must cover it if `complete`.
+
+    It is True until all ranks have described their state. This runs after every event, so it does not scan them.
+    """
+    broadcast, mirrors = state.broadcast, state.mirrors
     if len(state.shards) < state.config.world_size:
-        broadcast.replicated = None
+        broadcast.unreplicated = None
         return True
-    if broadcast.replicated is None:
-        broadcast.replicated = min(Counter(state.shards.values()).values()) > 1
-    return broadcast.replicated
+    if broadcast.unreplicated is None:
+        copies = Counter(state.shards.values())
+        broadcast.unreplicated = frozenset(rank for rank, shard in state.shards.items() if copies[shard] == 1)
+    if not broadcast.unreplicated or decision_pending(state):
+        return True
+    if not mirrors.assigned():
+        return False
+    if complete:
+        return broadcast.unreplicated.isdisjoint(mirrors.uncovered)
+    return (
+        len(mirrors.assigned()) == len(mirrors.by_rank) or broadcast.unreplicated <= mirrors.assigned().keys()
+    )
 
 
 def can_get_replacement(state: JobState) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.core.recovery.protection import protection
-from keepstep.core.recovery.protection_status import can_get_replacement, every_shard_has_replica
+from keepstep.core.recovery.protection_status import can_get_replacement, every_shard_has_copy
 from keepstep.core.state.job_state import JobState
 from keepstep.exit_codes import EXIT_UNPROTECTED
 
@@ -32,8 +32,8 @@ def _why_unprotected(state: JobState, now_s: float) -> str:
         return launch.obstacle
     if not found.on:
         return found.reason
-    if not every_shard_has_replica(state):
-        return "some rank's state has no replica on another rank"
+    if not every_shard_has_copy(state, complete=False):  # a mirror that is being rebuilt does not end the job
+        return "some rank's state has no replica on another rank, and no mirror"
     if state.incident is None and not state.finishing and not can_get_replacement(state):
         return "there is no spare, and the restart limit is reached"
     return ""

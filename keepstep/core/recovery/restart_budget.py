@@ -43,6 +43,16 @@ def may_start_worker(state: JobState) -> bool:
     return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)
 
 
+def may_start_workers(state: JobState, count: int, now_s: float) -> bool:
+    """Return whether the budget allows starting `count` workers for one recovery."""
+    renew_budget(state, now_s)
+    if count <= 0:
+        return True
+    if state.config.default_restart_budget:
+        return may_start_worker(state)
+    return state.restarts.counted + count <= state.config.max_restarts
+
+
 def count_worker_start(state: JobState, now_s: float) -> None:
     """Charge the budget for a worker started for a vacant rank."""
     if _recovery_is_counted(state):

@@ -14,6 +14,8 @@ from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
 from keepstep.core.policy.fallback import reuse_quarantined_slots
+from keepstep.core.recovery.copies import rebuilds_without_survivor
+from keepstep.core.recovery.mirrors import update_mirrors
 from keepstep.core.recovery.protection import (
     LOOP,
     SCRIPT,
@@ -29,6 +31,7 @@ from keepstep.core.recovery.restart_budget import (
     count_worker_start,
     may_restart_all,
     may_start_worker,
+    may_start_workers,
     renew_budget,
 )
 from keepstep.core.recovery.restoring import is_warming_up, successors_in_place
@@ -147,7 +150,11 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
     if why := unprotected(state, gone) or state.unrestorable:
         _give_up(state, why, now_s)
         return
-    if len(gone) == len(state.member_ranks) and not state.moves.targets():
+    if (
+        len(gone) == len(state.member_ranks)
+        and not state.moves.targets()
+        and not _can_rebuild_all(state, now_s)
+    ):
         # No worker is left to give a replacement the state or the results of the setup collectives.
         assert state.incident is not None
         state.incident.steps_lost = max(state.incident.steps_lost, state.published)
@@ -176,6 +183,13 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         state.log(
             f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait"
         )
+
+
+def _can_rebuild_all(state: JobState, now_s: float) -> bool:
+    """Return whether every rank can be rebuilt from its mirror, within the restart budget."""
+    update_mirrors(state, now_s)  # some may have been lost with the ranks
+    missing = state.config.world_size - len(state.reserves()) - len(state.members.starting())
+    return rebuilds_without_survivor(state) and may_start_workers(state, missing, now_s)
 
 
 def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:

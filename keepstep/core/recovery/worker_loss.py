@@ -11,6 +11,7 @@ from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
+from keepstep.core.recovery.copies import has_state, survives_without_workers
 from keepstep.core.recovery.restoring import exited_to_restart, is_warming_up, warm_up_failed
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
@@ -209,23 +210,8 @@ def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -
 
 
 def _holds_the_last_copy(state: JobState, number: int) -> bool:
-    """Return whether no other worker is known to hold this shard. A replacement counts once it has its state."""
+    """Return whether this shard is known to have no other copy. Those of other stopped workers do not count."""
     rank = state.rank_of(number)
-    if state.newest is None or rank is None or rank not in state.shards or not _has_state(state, number):
+    if rank is None or rank not in state.shards or not has_state(state, number):
         return False
-    newest, ranks = state.newest, [rank, *state.replicas_of(rank)]
-    replica_ranks = [newest.ranks[replica] for replica in ranks[1:]]
-    replica_ranks += [
-        newest.donors[replica] for replica in ranks if replica in newest.donors
-    ]  # migration sources
-    return not any(
-        replica not in state.awaited and state.members.workers[replica].active and _has_state(state, replica)
-        for replica in replica_ranks
-    )
-
-
-def _has_state(state: JobState, number: int) -> bool:
-    incident = state.incident
-    if incident is None or number not in incident.replacements.values():
-        return True
-    return any(worker == number for _, worker in incident.received)
+    return not survives_without_workers(state, rank, {number, *state.awaited})

@@ -36,13 +36,28 @@ def numbers(ranks: Sequence[int], most: int = 8, rest: str = "more") -> str:
     return ", ".join(ranges) + (f" and {left} {rest}" if left else "")
 
 
+def name_ranks(ranks: Sequence[int]) -> str:
+    """Format ascending ranks with their noun: "rank 2", "ranks 0-3"."""
+    return f"rank{'s' * (len(ranks) != 1)} {numbers(ranks)}"
+
+
 def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
     """Return the summary line and its log level, "warning" if one rank or node holds a shard's only copies."""
+    mirrors = table.get("mirrors") or {"mirrored_ranks": (), "local_ranks": ()}
+    mirrored = set(mirrors["mirrored_ranks"])
+    remote = mirrored.difference(mirrors["local_ranks"])
+    exposed = [rank for rank in table["without_twin"] if rank not in mirrored]
     shards, least = table["shard_count"], table["least_copies"]
     one = shards == 1
     head = f"state: {size(table['bytes'])} in {shards} shard{'s' * (not one)}"
-    parts = [f"{head}, {_copies(table)}" if least >= 2 else f"{head}; {_loss(table)}"]
-    level = "info" if least >= 2 else "warning"
+    parts = [f"{head}, {_copies(table)}" if least >= 2 else head]
+    if exposed:
+        parts.append(_loss(table, exposed))
+    elif least < 2:
+        parts.append(_unreplicated(table, table["without_twin"]))
+    if mirrored:
+        parts.append(_mirrored(table["world_size"], mirrors["mirrored_ranks"], mirrors["local_ranks"]))
+    level = "warning" if exposed else "info"
     records = table["records"]
     if records["tensors"]:
         count = records["tensors"]
@@ -50,9 +65,11 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
             f"per-rank state: {count} tensor{'s' * (count != 1)} and values ({size(records['bytes'])}) "
             "without a replica, saved in state records"
         )
-    if least >= 2 and table["nodes"] > 1 and table["least_nodes"] < 2:
+    colocated = (
+        row for row in table["shards"] if len(row["nodes"]) < 2 and not remote.issuperset(row["ranks"])
+    )
+    if least >= 2 and table["nodes"] > 1 and (alone := next(colocated, None)):
         level = "warning"
-        alone = next(row for row in table["shards"] if len(row["nodes"]) < 2)
         parts.append(
             f"all copies of {alone['place']} (ranks {numbers(alone['ranks'])}) are on node "
             f"{alone['nodes'][0]}: losing that node would roll all ranks back to the script's own "
@@ -78,17 +95,31 @@ def _copies(table: Mapping[str, Any]) -> str:
     return f"{subject} {count} on {where}"
 
 
-def _loss(table: Mapping[str, Any]) -> str:
-    """Describe the state that has only one copy, and the cost of losing it."""
-    ranks, cost = table["without_twin"], "all ranks roll back to the script's own checkpoint"
-    if table["world_size"] == 1:
-        text = f"the only rank has no replica: if it is lost, {cost}"
-    elif len(ranks) == table["world_size"]:
-        text = f"no rank has a replica: if any rank is lost, {cost}"
-    elif len(ranks) == 1:
-        text = f"rank {ranks[0]} has no replica: if it is lost, {cost}"
-    else:
-        text = f"ranks {numbers(ranks)} have no replica: if one of them is lost, {cost}"
+def _mirrored(world_size: int, ranks: Sequence[int], local: Sequence[int]) -> str:
+    everyone = "every rank" if world_size > 1 else "it"
+    who = (
+        f"{everyone} is"
+        if len(ranks) == world_size
+        else f"{name_ranks(ranks)} {'are' if ranks[1:] else 'is'}"
+    )
+    if not local:
+        return f"{who} mirrored on another node"
+    own = "in its own node's agent, which is lost with the node"
+    return (
+        f"{who} mirrored {own}" if len(local) == len(ranks) else f"{who} mirrored, {name_ranks(local)} {own}"
+    )
+
+
+def _unreplicated(table: Mapping[str, Any], ranks: Sequence[int]) -> str:
+    if len(ranks) == table["world_size"]:
+        return "no rank has a replica" if ranks[1:] else "the only rank has no replica"
+    return f"{name_ranks(ranks)} {'have' if ranks[1:] else 'has'} no replica"
+
+
+def _loss(table: Mapping[str, Any], ranks: Sequence[int]) -> str:
+    """Describe the state that has only one copy and no mirror, and the cost of losing it."""
+    which = "it" if len(ranks) == 1 else "any rank" if len(ranks) == table["world_size"] else "one of them"
+    text = f"{_unreplicated(table, ranks)}: if {which} is lost, all ranks roll back to the script's own checkpoint"
     single = [row for row in table["parts"] if row["least_copies"] < 2 and row["part"] != PER_RANK]
     if not single:
         return text

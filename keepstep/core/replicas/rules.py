@@ -5,25 +5,27 @@ The summary is logged when all ranks have described their state, and again after
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.replicas.formatting import replica_line
-from keepstep.core.replicas.table import Holder, ReplicaTable
+from keepstep.core.replicas.mirror_table import coverage, mirror_summary
+from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
 from keepstep.core.state.job_state import JobState
+from keepstep.core.state.mirrors import ABOUT as MIRRORS_NOTE
+from keepstep.core.state.mirrors import Mirror, Mirrors
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
 
 
 def state_described(state: JobState, event: StateDescribed) -> bool:
-    """Record one rank's description. If it completes the table, persist and log the table and return True."""
+    """Record one rank's description. If it completes the table, persist the table and return True."""
     if not state.is_member(event.worker) or state.rank_of(event.worker) != event.rank:
         return False
     if not state.replicas.describe(event):
         return False
     state.persist("note", {"about": ABOUT, **state.replicas.body()})
-    log_replicas(state)
     return True
 
 
@@ -36,7 +38,7 @@ def fingerprint_seen(state: JobState, event: FingerprintTaken) -> None:
 def log_replicas(state: JobState) -> None:
     """Log the table's summary, unless the table is incomplete or the job is restarting."""
     if state.replicas.complete and not state.restarting:
-        text, level = replica_line(state.replicas.table(holders(state)))
+        text, level = replica_line(_table(state.replicas, holders(state), state.mirrors.by_rank, None))
         state.log(text, level)
 
 
@@ -62,14 +64,57 @@ def _rack(state: JobState, node: str) -> str:
 def replicas(state: JobState) -> dict[str, Any]:
     """Return what `keepstep replicas` shows for a running job."""
     generation = None if state.newest is None else state.newest.number
-    return table_with_summary(state.replicas, holders(state), generation)
+    backups = (state.backup_nodes, state.second_backup_nodes)
+    return table_with_summary(
+        state.replicas, holders(state), generation, state.mirrors.by_rank, state.config.redundancy, backups
+    )
+
+
+def _table(
+    replica_table: ReplicaTable,
+    held_by: Mapping[int, Holder],
+    mirrors: Mapping[int, Mirror],
+    redundancy: str | None,
+) -> dict[str, Any]:
+    nodes = {rank: held_by[rank].node for rank in mirrors if rank in held_by}
+    return {**replica_table.table(held_by), "mirrors": mirror_summary(mirrors, nodes, redundancy)}
+
+
+def _rank_row(
+    rank: int, holder: Holder | None, mirror: Mirror | None, backups: Sequence[Mapping[str, str]]
+) -> dict[str, Any]:
+    """Describe where a rank runs, and where its mirror and the backups of its per-rank state are."""
+    node, facts = holder.node if holder else None, mirror or Mirror()
+    return {
+        "rank": rank,
+        "worker": holder.worker if holder else None,
+        "node": node,
+        "backup_nodes": [found[node] for found in backups if node is not None and node in found],
+        "mirror": coverage(mirror),
+        "mirror_node": facts.node or None,
+        "covered_on": facts.covered_on or None,
+        "mirror_reason": facts.reason,
+        "mirror_bytes": facts.memory_bytes,
+        "step_bytes": facts.step_bytes,
+    }
 
 
 def table_with_summary(
-    replica_table: ReplicaTable, held_by: Mapping[int, Holder], generation: int | None
+    replica_table: ReplicaTable,
+    held_by: Mapping[int, Holder],
+    generation: int | None,
+    mirrors: Mapping[int, Mirror] | None = None,
+    redundancy: str | None = None,
+    backups: Sequence[Mapping[str, str]] = (),
 ) -> dict[str, Any]:
     """Return the table with its summary line, which reports progress while the table is incomplete."""
-    table = replica_table.table(held_by)
+    mirrors = mirrors or {}
+    table = _table(replica_table, held_by, mirrors, redundancy)
+    shown: Sequence[int] = range(replica_table.world_size)
+    if len(shown) > MAX_ROWS:
+        shown = sorted([*dict.fromkeys([*table["mirrors"]["uncovered_ranks"], *range(MAX_ROWS)])][:MAX_ROWS])
+    table["ranks"] = [_rank_row(rank, held_by.get(rank), mirrors.get(rank), backups) for rank in shown]
+    table["ranks_left_out"] = replica_table.world_size - len(shown)
     line = (
         replica_line(table)[0]
         if replica_table.complete
@@ -84,13 +129,16 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     """
     replica_table, ranks, places, racks = ReplicaTable(0), [], {}, {}
     number: int | None = None
+    mirrors = Mirrors()
     for kind, body in entries:
         if kind == "job":
             replica_table = ReplicaTable(int(body["world_size"]))
         elif kind == "generation":
             number, ranks = int(body["number"]), [int(worker) for worker in body["ranks"]]
             if body["fresh"]:
-                replica_table = ReplicaTable(replica_table.world_size)
+                replica_table, mirrors = ReplicaTable(replica_table.world_size), Mirrors()
+        elif kind == "note" and body.get("about") == MIRRORS_NOTE:
+            mirrors.restore(body)
         elif kind == "note" and body.get("about") == ABOUT:
             replica_table = ReplicaTable.load(body)
         elif kind == "note" and body.get("about") == "worker":
@@ -101,4 +149,4 @@ def past_replicas(entries: Iterable[tuple[str, Mapping[str, Any]]]) -> dict[str,
     for rank, worker in enumerate(ranks):
         node = places.get(worker, "")
         held_by[rank] = Holder(worker, node, racks.get(node, ""))
-    return table_with_summary(replica_table, held_by, number)
+    return table_with_summary(replica_table, held_by, number, mirrors.by_rank)

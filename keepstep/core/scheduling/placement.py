@@ -1,4 +1,4 @@
-"""Choose spares and backup nodes so that copies of the same state are in different failure domains.
+"""Choose spares, backup nodes and mirror nodes so that copies of state are in different failure domains.
 
 Failure domains come from node labels (`JobConfig.domains`, outermost first). The node itself is the
 innermost.
@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Sequence, Set
 from itertools import chain, filterfalse
 
+from keepstep.core.recovery.copies import survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
@@ -104,11 +105,7 @@ def colocated_members(state: JobState, gone: Sequence[int]) -> list[int]:
         return []
     names = ", ".join(sorted(nodes))
     alone = [
-        places[number]
-        for number in colocated
-        if not any(
-            state.node_of_rank(replica) not in {"", *nodes} for replica in state.replicas_of(places[number])
-        )
+        places[number] for number in colocated if not survives_without_nodes(state, places[number], nodes)
     ]
     if alone:
         ranks = ", ".join(map(str, sorted(alone)))
@@ -153,7 +150,7 @@ def store_node(state: JobState, is_member: Callable[[int], bool]) -> str:
 
 
 def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
-    """Return a warning for each of these ranks whose replicas all share its node.
+    """Return a warning for each of these ranks whose replicas all share its node, unless it is mirrored.
 
     A single-node job gets none, because `keepstep run` already warns about that.
     """
@@ -162,7 +159,7 @@ def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
         return lines
     for rank in ranks:
         own, replica_ranks = state.node_of_rank(rank), state.replicas_of(rank)
-        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED:
+        if len(replica_ranks) > MAX_REPLICAS_CONSIDERED or state.mirrors.assigned().get(rank, own) != own:
             continue
         near = [replica for replica in replica_ranks if state.node_of_rank(replica) == own]
         others = [replica for replica in replica_ranks if replica not in near]
@@ -173,35 +170,86 @@ def colocation_warnings(state: JobState, ranks: Sequence[int]) -> list[str]:
     return lines
 
 
-def backup_nodes(state: JobState) -> dict[str, str]:
-    """Map each node with members to its backup node, if another node is available.
+def backup_nodes(state: JobState) -> tuple[dict[str, str], dict[str, str]]:
+    """Map each node with members to its first and to its second backup node, as far as other nodes exist.
 
-    Existing assignments are kept while they are valid. New ones balance the load and prefer other failure
-    domains and nodes with spares, where a replacement finds the state locally. Only a few candidates are
-    tried per node, so thousands of nodes take milliseconds.
+    Existing assignments are kept while they are valid. When a first backup node is lost, the second takes its
+    place, because it already has the records.
     """
-    names = state.member_nodes()
-    # After a controller restart, assume that nodes with ranks are alive and about to rejoin.
-    rejoining = state.peer_directory.peers().keys() & (state.absent & names)
-    connected = state.peer_directory.connected_peers
-    lost = set(filterfalse(connected.__contains__, state.backup_nodes.values())) - rejoining
-    if state.backup_nodes.keys() != names or lost:
-        found = {
-            name: backup
-            for name, backup in state.backup_nodes.items()
-            if name in names and backup not in lost
-        }
-        if len(found) < len(names):
-            unassigned = sorted(names - found.keys(), key=natural_key)
-            _assign_backup_nodes(state, unassigned, _backup_candidates(state, rejoining), found)
-        state.backup_nodes = found
-    return state.backup_nodes
+    names, first, second = state.member_nodes(), state.backup_nodes, state.second_backup_nodes
+    connected, rejoining = state.peer_directory.connected_peers, _rejoining(state)
+    lost = set(filterfalse(connected.__contains__, chain(first.values(), second.values()))) - rejoining
+    enough = len(connected) + len(rejoining) > 2
+    if first.keys() == names and (second.keys() == names or not enough) and not lost:
+        return first, second
+    first, second = dict(first), dict(second)
+    for name in first.keys() - names:
+        del first[name]
+        second.pop(name, None)
+    for name in [name for name, backup in second.items() if backup in lost] if lost else ():
+        del second[name]
+    for name in [name for name, backup in first.items() if backup in lost] if lost else ():
+        del first[name]
+        if name in second:
+            first[name] = second.pop(name)
+    for found in (first, second) if enough else (first,):
+        unassigned = sorted(names - found.keys(), key=natural_key)
+        picker = NodePicker(state, found.values()) if unassigned else None
+        for name in unassigned:
+            if picker and (backup := picker.pick((name, first[name]) if name in first else (name,))):
+                found[name] = backup
+    state.backup_nodes, state.second_backup_nodes = first, second
+    return first, second
 
 
-def _backup_candidates(state: JobState, rejoining: Set[str]) -> list[str]:
+def _rejoining(state: JobState) -> Set[str]:
+    """Return the nodes with ranks that have yet to rejoin a restarted controller. They are assumed to be alive."""
+    return state.peer_directory.peers().keys() & (state.absent & state.member_nodes())
+
+
+class NodePicker:
+    """Chooses nodes for backups or mirrors. `used` lists the earlier choices, and `excluded` is never chosen.
+
+    It prefers other failure domains, then an even load, then nodes with spares, where a replacement finds the
+    state locally. Only a few candidates are tried per choice, so thousands of nodes take milliseconds.
+    """
+
+    def __init__(self, state: JobState, used: Iterable[str], excluded: Collection[str] = ()) -> None:
+        self._state = state
+        self._load = Counter(used)
+        self._total = self._load.total()
+        order = _candidates(state)
+        self._order = [name for name in order if name not in excluded] if excluded else order
+        # Nodes with adjacent names tend to share a rack, so start the search halfway around.
+        self._at = len(self._order) // 2
+
+    def pick(self, away_from: Sequence[str], excluded: Collection[str] = ()) -> str:
+        """Return a node that is far from the nodes in `away_from`, the first above all, or "" if there is none."""
+        order, nodes, levels = self._order, self._state.nodes, self._state.config.domains
+        avoided = [domain_of(nodes.get(name), levels) for name in away_from]
+        best: tuple[list[int], int, str] | None = None
+        for step in range(min(len(order), CANDIDATES)):
+            other = order[(self._at + step) % len(order)]
+            if other in away_from or other in excluded:
+                continue
+            domain = domain_of(nodes[other], levels)
+            shared, load = [shared_levels(domain, one) for one in avoided], self._load[other]
+            if best is None or (shared, load) < best[:2]:
+                best = (shared, load, other)
+            if not any(shared) and load <= self._total // len(order):
+                break
+        self._at += 1
+        if best is None:
+            return ""
+        self._load[best[2]] += 1
+        self._total += 1
+        return best[2]
+
+
+def _candidates(state: JobState) -> list[str]:
     """Return the connected and rejoining nodes: first those with spares, then the others, each by name."""
-    connected = state.peer_directory.connected_peers
-    order = sorted(rejoining | set(connected), key=natural_key) if rejoining else list(connected)
+    connected, rejoining = state.peer_directory.connected_peers, _rejoining(state)
+    order = sorted({*rejoining, *connected}, key=natural_key) if rejoining else list(connected)
     spare_nodes = {
         spare.node for spare in state.spares() if spare.node in connected or spare.node in rejoining
     }
@@ -209,29 +257,6 @@ def _backup_candidates(state: JobState, rejoining: Set[str]) -> list[str]:
         del order[bisect_left(order, natural_key(name), key=natural_key)]
     order[:0] = sorted(spare_nodes, key=natural_key)
     return order
-
-
-def _assign_backup_nodes(
-    state: JobState, names: Sequence[str], order: Sequence[str], found: dict[str, str]
-) -> None:
-    levels = state.config.domains
-    load = Counter(found.values())
-    # Nodes with adjacent names tend to share a rack, so start the search halfway around.
-    for at, name in enumerate(names, start=len(order) // 2):
-        own = domain_of(state.nodes.get(name), levels)
-        best: tuple[int, int, str] | None = None
-        for step in range(min(len(order), CANDIDATES)):
-            other = order[(at + step) % len(order)]
-            if other == name:
-                continue
-            candidate = (shared_levels(domain_of(state.nodes[other], levels), own), load[other])
-            if best is None or candidate < best[:2]:
-                best = (*candidate, other)
-            if candidate <= (0, len(found) // len(order)):
-                break
-        if best is not None:
-            found[name] = best[2]
-            load[best[2]] += 1
 
 
 def _nearness(state: JobState, node: str, avoided: Sequence[str]) -> int:

@@ -32,6 +32,7 @@ from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
+from keepstep.core.state.mirrors import Mirrors
 from keepstep.core.state.nodes import Link, NodeState, PeerDirectory
 from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.rank_index import RankIndex
@@ -89,7 +90,7 @@ class BroadcastState:
     next_s: float = 0.0  # earliest next broadcast, except for a new generation
     due_s: float | None = None
     protected: bool | None = None  # the last `SetProtected`; None before the first
-    replicated: bool | None = None  # whether every shard has a replica; None while unknown
+    unreplicated: frozenset[int] | None = None  # the ranks without a replica; None while unknown
 
 
 @dataclass(slots=True, kw_only=True)
@@ -147,6 +148,8 @@ class JobState:
     watch_due_s: float | None = None  # when their next check was due
     suspected: set[str] = field(default_factory=set)
     backup_nodes: dict[str, str] = field(default_factory=dict)  # node -> its backup node
+    second_backup_nodes: dict[str, str] = field(default_factory=dict)
+    mirrors: Mirrors = field(default_factory=Mirrors)
     shards: dict[int, str] = field(default_factory=dict)  # rank -> identity of the bytes it must hold
     all_members: set[int] = field(default_factory=set)  # members of any generation so far
     _map: tuple[Generation | None, dict[int, int]] = (None, {})
@@ -217,7 +220,8 @@ class JobState:
         self._map, self._gone = (None, {}), (None, [])
 
     def forget_shards(self) -> None:
-        """Clear the known shards when all ranks restart."""
+        """Clear the known shards and their mirrors when all ranks restart."""
+        self.mirrors = Mirrors()
         self.shards.clear()
         self._replica_sets = (
             -1,

@@ -126,11 +126,13 @@ class PeerDirectory:
         connected_nodes: The connected nodes by name.
         connected_peers: Those of them that have a peer address, in natural order.
         partition_checks: The checks in progress, by probed node.
+        losses: How often a node has been declared lost.
     """
 
     connected_nodes: dict[str, NodeState] = field(default_factory=dict)
     connected_peers: Ordered[str] = field(default_factory=Ordered)
     partition_checks: dict[str, PartitionCheck] = field(default_factory=dict)
+    losses: int = 0
     _peers: dict[str, str] = field(default_factory=dict)
     _snapshot: dict[str, str] | None = None
 
@@ -149,6 +151,7 @@ class PeerDirectory:
             self._peers[node.name] = node.peer
         else:
             self._peers.pop(node.name, None)
+        self.losses += node.link is Link.LOST
         self._snapshot = None
 
     def peers(self) -> dict[str, str]:

@@ -1,0 +1,79 @@
+"""Find the copies from which a rank could be restored: its replicas, its migration source and its mirror."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
+
+
+def has_state(state: JobState, number: int) -> bool:
+    """Return whether a member holds its rank's state. A replacement does once it has received it."""
+    incident = state.incident
+    if incident is None or number in state.resumed or number not in incident.replacements.values():
+        return True
+    return any(worker == number for _, worker in incident.received)
+
+
+def live_holders(state: JobState, rank: int) -> Iterator[Worker]:
+    """Yield the live members that hold the shard of `rank`, including its own worker."""
+    newest, shard = state.newest, state.shards.get(rank)
+    if newest is None:
+        return
+    ranks = [rank] if shard is None else state.ranks_with_shard(shard)
+    donors = [donor for donor, held in newest.donors.items() if held in ranks and state.is_member(donor)]
+    for numbers in (map(newest.ranks.__getitem__, ranks), donors):
+        for number in numbers:
+            worker = state.members.workers.get(number)
+            if worker is not None and worker.active and has_state(state, number):
+                yield worker
+
+
+def mirror_nodes(state: JobState, rank: int) -> set[str]:
+    """Return the nodes that are needed to rebuild the shard of `rank` from mirrors, or none if that is impossible.
+
+    Without a live holder, each rank of the shard needs its own mirror.
+    """
+    shard, found = state.shards.get(rank), set()
+    for one in [rank] if shard is None else state.ranks_with_shard(shard):
+        mirror = state.mirrors.by_rank.get(one)
+        if mirror is None or mirror.covered_on not in state.peer_directory.connected_nodes:
+            return set()
+        found.add(mirror.covered_on)
+    return found
+
+
+def rebuilds_without_survivor(state: JobState) -> bool:
+    """Return whether the mirrors can restore a job that has lost every worker."""
+    mirrors = state.mirrors
+    return not state.transparent and len(mirrors.by_rank) == state.config.world_size and not mirrors.uncovered
+
+
+def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:
+    """Return whether the state of `rank` could be restored if these workers were killed."""
+    if any(worker.number not in lost for worker in live_holders(state, rank)):
+        return True
+    if not mirror_nodes(state, rank):
+        return False
+    workers = state.members.workers
+    survivors = (number for number in state.member_ranks if number not in lost and workers[number].active)
+    return rebuilds_without_survivor(state) or any(has_state(state, number) for number in survivors)
+
+
+def survives_without_nodes(state: JobState, rank: int, lost: Collection[str]) -> bool:
+    """Return whether a connected node other than these is known to hold the state of `rank`."""
+    connected = state.peer_directory.connected_nodes
+    if any(worker.node in connected and worker.node not in lost for worker in live_holders(state, rank)):
+        return True
+    nodes = mirror_nodes(state, rank)
+    return bool(nodes) and nodes.isdisjoint(lost)
+
+
+def holds_last_copy(state: JobState, node: str) -> bool:
+    """Return whether some rank's state is known to exist only on this node."""
+    ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node))
+    return any(
+        rank is not None and rank in state.shards and not survives_without_nodes(state, rank, (node,))
+        for rank in ranks
+    )

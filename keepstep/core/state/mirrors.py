@@ -1,0 +1,109 @@
+"""The controller's record of mirrors. The rules that use it are in `keepstep.core.recovery.mirrors`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+ABOUT = "mirrors"  # `about` value of the ledger note that stores changed mirrors
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Mirror:
+    """The mirror of a rank that should have one. The other fields are as in `events.MirrorChanged`.
+
+    Attributes:
+        node: The assigned node, or empty if no node can hold it.
+        refused_by: The nodes that had too little memory for it.
+    """
+
+    node: str = ""
+    covered_on: str = ""
+    failure: str = ""
+    reason: str = ""
+    refused_by: tuple[str, ...] = ()
+    memory_bytes: int = 0
+    step_bytes: int = 0
+    interval: int = 0
+
+
+@dataclass(slots=True)
+class Mirrors:
+    """All mirrors of a job, with indexes that keep each event's cost independent of the job's size.
+
+    Attributes:
+        uncovered: The ranks in `by_rank` whose last committed step no mirror reaches.
+        unreachable_s: Rank -> since when its worker cannot reach the assigned node.
+        review: Ranks whose assignment must be checked.
+        unneeded: Ranks whose mirrors are dropped when the open incident closes.
+        ranks_seen, nodes_seen, several_nodes: The workers and the usable nodes at the last check.
+        retry_s: When the ranks in `unreachable_s` are next checked.
+        summarized: Whether memory and traffic have been logged.
+        outage: Whether a loss of coverage has been logged, and its end has not.
+        saved_uncovered: Whether the ledger lists an assigned mirror as incomplete.
+    """
+
+    by_rank: dict[int, Mirror] = field(default_factory=dict)
+    uncovered: set[int] = field(default_factory=set)
+    unreachable_s: dict[int, float] = field(default_factory=dict)
+    review: set[int] = field(default_factory=set)
+    unneeded: set[int] = field(default_factory=set)
+    ranks_seen: tuple[int, ...] = ()
+    nodes_seen: object = None
+    several_nodes: bool = False
+    retry_s: float = 0.0
+    summarized: bool = False
+    outage: bool = False
+    withdrawal_logged: bool = False
+    saved_uncovered: bool = False
+    warned_s: float | None = None
+    _unsaved: set[int] = field(default_factory=set)
+    _assigned: dict[int, str] | None = None
+
+    def put(self, rank: int, mirror: Mirror | None) -> None:
+        """Set a rank's mirror, or with None record that it needs none."""
+        before = self.by_rank.get(rank)
+        if mirror == before:
+            return
+        if mirror is None:
+            del self.by_rank[rank]
+        else:
+            self.by_rank[rank] = mirror
+        (self.uncovered.add if mirror and not mirror.covered_on else self.uncovered.discard)(rank)
+        if (before.node if before else "") != (mirror.node if mirror else ""):
+            self._assigned = None
+            self.unreachable_s.pop(rank, None)
+        self._unsaved.add(rank)
+
+    def assigned(self) -> Mapping[int, str]:
+        """Map ranks to their mirror nodes. The same object is returned until an assignment changes."""
+        if self._assigned is None:
+            self._assigned = {rank: one.node for rank, one in self.by_rank.items() if one.node}
+        return self._assigned
+
+    @property
+    def complete(self) -> bool:
+        """Whether every rank that has a mirror node is covered."""
+        return len(self.by_rank) - len(self.uncovered) == len(self.assigned())
+
+    def take_changes(self) -> dict[str, Any]:
+        """Return the ledger note of the changes since the last call."""
+        ranks, self._unsaved = sorted(self._unsaved), set()
+        rows = {str(rank): _body(one) if (one := self.by_rank.get(rank)) else None for rank in ranks}
+        self.saved_uncovered = not self.complete
+        return {"about": ABOUT, "ranks": rows}
+
+    def restore(self, body: Mapping[str, Any]) -> None:
+        """Apply a note from `take_changes`."""
+        for rank, row in body["ranks"].items():
+            self.put(
+                int(rank), None if row is None else Mirror(**{**row, "refused_by": tuple(row["refused_by"])})
+            )
+        self.saved_uncovered = not self.complete
+        self.summarized = self.summarized or (self.complete and bool(self.assigned()))
+        self._unsaved.clear()
+
+
+def _body(mirror: Mirror) -> dict[str, Any]:
+    return {**asdict(mirror), "refused_by": list(mirror.refused_by)}
