@@ -106,6 +106,7 @@ class Vote:
         step: Its committed steps, or None if it has no state.
         attempt: Its complete gradients, if it has not applied them yet.
         mirrored: The lineages that its rank's mirror can reach. Empty if it has not looked the mirror up.
+        stale: Another worker may have trained its rank beyond its state, as during a migration.
     """
 
     worker: int
@@ -117,6 +118,7 @@ class Vote:
     attempt: Attempt | None = None
     checkpoint: Checkpoint | None = None
     mirrored: tuple[Lineage, ...] = ()
+    stale: bool = False
 
 
 class Course(enum.StrEnum):

@@ -47,18 +47,14 @@ def mirror_nodes(state: JobState, rank: int) -> set[str]:
 def rebuilds_without_survivor(state: JobState) -> bool:
     """Return whether the mirrors can restore a job that has lost every worker."""
     mirrors = state.mirrors
-    return not state.transparent and len(mirrors.by_rank) == state.config.world_size and not mirrors.uncovered
+    return len(mirrors.by_rank) == state.config.world_size and not mirrors.uncovered
 
 
 def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:
     """Return whether the state of `rank` could be restored if these workers were killed."""
     if any(worker.number not in lost for worker in live_holders(state, rank)):
         return True
-    if not mirror_nodes(state, rank):
-        return False
-    workers = state.members.workers
-    survivors = (number for number in state.member_ranks if number not in lost and workers[number].active)
-    return rebuilds_without_survivor(state) or any(has_state(state, number) for number in survivors)
+    return bool(mirror_nodes(state, rank))
 
 
 def survives_without_nodes(state: JobState, rank: int, lost: Collection[str]) -> bool:

@@ -37,6 +37,13 @@ class CollectiveFailed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UpdateTorn:
+    """A collective failed inside the optimizer, so the state is invalid. `BlockEnded` must still follow."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class BlockEnded:
     """The step's block ended, so the optimizer, scheduler, RNG, data cursor and zero_grad have all run."""
 
@@ -116,6 +123,7 @@ WorkerEvent = (
     | GradientsCompleted
     | BarrierPassed
     | CollectiveFailed
+    | UpdateTorn
     | BlockEnded
     | Interrupted
     | PlanAnnounced

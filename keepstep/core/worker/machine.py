@@ -25,7 +25,8 @@ Usage
   start of step `step_count`, with that step's state record. ServeState is returned as well if other workers
   need this one's state. After a roll it is returned by `BlockEnded`, when the state has reached the target step.
 - A mirrored rank sends `GradientsCompleted` only after its mirror has acknowledged the step, or the wait has
-  timed out. If `needs_mirror`, the owner looks the rank's mirror up and sets `mirrored` before `Connected`.
+  timed out. Before `Connected`, the owner sets `mirrored`: from a lookup if `needs_mirror`, and otherwise
+  to what its own mirror has acknowledged, if it can go back to an earlier step.
 - The first generation is fresh and needs no vote: `Connect`, `Connected`, and the worker runs.
 """
 
@@ -64,6 +65,7 @@ from keepstep.core.worker.events import (
     ServeState,
     StateAdopted,
     StepStarted,
+    UpdateTorn,
     VotesCounted,
     WorkerAction,
     WorkerEvent,
@@ -205,12 +207,12 @@ class WorkerMachine(PlannedSwitch):
         """Whether its vote should list the rank's mirror, because its own state is missing or may be old.
 
         A migration target's copy is old if the source went on training, and the source's if the target did.
-        While both are members, one of them holds the current state.
+        In a planned switch the source still holds the current state.
         """
         generation = self.generation
-        if generation is None or generation.fresh or self._current:
+        if generation is None or generation.fresh or generation.planned:
             return False
-        return generation.rank_of(self.worker) not in generation.donors.values()
+        return not self._current and not self._is_donor()
 
     @property
     def next_lineage(self) -> Lineage:
@@ -295,6 +297,8 @@ class WorkerMachine(PlannedSwitch):
 
     def _commit(self) -> None:
         """Record that the gradients were applied. `step_count` is written last."""
+        if not self.has_state:
+            return  # the update was torn
         if self.attempt is None:
             raise self._invariant_error("a commit", "there are no complete gradients to apply")
         attempt, self.attempt = self.attempt, None
@@ -317,6 +321,10 @@ class WorkerMachine(PlannedSwitch):
         """Report the failure immediately. The update is local, so it continues."""
         first, self._failed_masked = not self._failed_masked, True
         return [self._failure_report(event)] if first else []
+
+    def _tear_update(self, event: UpdateTorn) -> list[WorkerAction]:
+        self.has_state, self.attempt, self._current = False, None, False
+        return self._fail_masked(CollectiveFailed(reason=event.reason))
 
     def _ignore(self, event: WorkerEvent) -> list[WorkerAction]:
         return []
@@ -394,7 +402,8 @@ class WorkerMachine(PlannedSwitch):
             lineage=self.lineage if self.has_state else None,
             attempt=self.attempt if self.has_state else None,
             checkpoint=self.checkpoint,
-            mirrored=self.mirrored if self.needs_mirror else (),
+            mirrored=() if self._is_donor() else self.mirrored,
+            stale=self.has_state and not self._current,
         )
 
     def _count_votes(self, event: VotesCounted) -> list[WorkerAction]:
@@ -485,6 +494,8 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.GATE, CollectiveFailed): _M._fail_in_flight,
     (_P.UPDATE, CollectiveFailed): _M._fail_masked,
     (_P.ROLL, CollectiveFailed): _M._fail_masked,
+    (_P.UPDATE, UpdateTorn): _M._tear_update,
+    (_P.ROLL, UpdateTorn): _M._tear_update,
     (_P.CONNECT, CollectiveFailed): _M._fail_at_safe_point,
     (_P.VOTE, CollectiveFailed): _M._fail_at_safe_point,
     (_P.RECEIVE, CollectiveFailed): _M._fail_at_safe_point,

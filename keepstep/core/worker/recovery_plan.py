@@ -5,7 +5,6 @@ This is a pure function of the votes, so every member arrives at the same plan.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 
 from keepstep.core.replicas.formatting import numbers
@@ -49,10 +48,7 @@ def candidate_lineages(votes: Sequence[Vote]) -> Iterator[Lineage]:
     """
     live = {vote.step for vote in votes if _has_valid_state(vote) and vote.step is not None}
     mirrored = {lineage for vote in votes for lineage in vote.mirrored if lineage.step not in live}
-    running: set[int | None] = set()
-    if mirrored:  # a rank with two votes is being migrated, and one of its workers may lag
-        voters = Counter(vote.rank for vote in votes)
-        running = {v.step for v in votes if _has_valid_state(v) and not v.mirrored and voters[v.rank] == 1}
+    running = {vote.step for vote in votes if _has_valid_state(vote) and not vote.stale} if mirrored else ()
     steps = live | {lineage.step for lineage in mirrored}
     for step in sorted(
         steps, key=lambda t: t - 1.5 if t not in live and t - 1 in running else t, reverse=True
@@ -66,7 +62,8 @@ def candidate_lineages(votes: Sequence[Vote]) -> Iterator[Lineage]:
 def courses_towards(votes: Sequence[Vote], reference: Lineage) -> dict[int, Course] | None:
     """Return how each member reaches `reference`, or None if some rank cannot.
 
-    Live replicas are preferred to mirrors. If a shard has none, each of its ranks needs its own mirror.
+    Live replicas are preferred to mirrors. If a shard has none, each of its ranks needs its own mirror, even a
+    live rank that is ahead of `reference`.
     """
     courses = {vote.worker: course_towards(vote, reference.step, reference) for vote in votes}
     held = {vote.shard for vote in votes if courses[vote.worker] in _HOLDING}

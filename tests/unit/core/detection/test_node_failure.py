@@ -351,11 +351,11 @@ def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
     racks = {name: f"rack{number // 16}" for number, name in enumerate(nodes)}
     job = cluster(nodes, world_size=2040, racks=racks)
     began_s = time.process_time()
-    found = placement.backup_nodes(job.machine.state)
+    first, second = placement.backup_nodes(job.machine.state)
     assert time.process_time() - began_s < 1.0
-    loads = Counter(found.values())
-    assert len(found) == 2040 and max(loads.values()) <= 3
-    assert all(racks[node] != racks[backup] for node, backup in found.items())
+    for found in (first, second):
+        assert len(found) == 2040 and max(Counter(found.values()).values()) <= 3
+    assert all(len({racks[node], racks[first[node]], racks[second[node]]}) == 3 for node in first)
 
 
 # ---- placement -----------------------------------------------------------------------------------

@@ -26,7 +26,7 @@ def test_status_is_sent_when_it_changes() -> None:
 
 @pytest.mark.parametrize(("shards", "expected"), [("aaa", []), ("aab", [False])])
 def test_a_shard_without_a_replica_is_unprotected(shards: str, expected: list[bool]) -> None:
-    job = training()
+    job = training(redundancy="off")
     for rank, shard in enumerate(shards):
         job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=shard, digest="d"))
     assert statuses(job) == expected

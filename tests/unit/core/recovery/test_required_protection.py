@@ -41,7 +41,7 @@ def test_a_job_that_becomes_unprotected_ends_with_the_reason(training) -> None:
 
 @both_modes
 def test_a_shard_without_a_replica_ends_the_job(training) -> None:
-    job = training(world_size=2, require_protection=True)
+    job = training(world_size=2, require_protection=True, redundancy="off")
     for rank in (0, 1):
         job.send(FingerprintTaken(worker=rank, rank=rank, step=2, shard=f"shard {rank}", digest=""))
     assert "no replica" in refusal(job)
