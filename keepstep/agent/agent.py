@@ -174,7 +174,11 @@ class Agent:
             for work in (
                 self._run_connection(),
                 create_metrics_listener(
-                    self._config, self._workers, self._announcements, self._controller
+                    self._config,
+                    self._workers,
+                    self._announcements,
+                    self._controller,
+                    self._peers.mirrors.store.usage,
                 ).run(),
                 self._sampler.run(),
                 self._diagnostics.log_indexer.run(),

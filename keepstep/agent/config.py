@@ -38,6 +38,7 @@ class AgentConfig:
     Attributes:
         advertise: The address that the agent and its workers bind to and publish.
         peer_port: The port for connections from other nodes. 0 picks a free port.
+        mirror_memory_bytes: The most that mirrors may use here. 0 leaves it to the available memory.
         labels: Placement labels such as "rack" and "zone".
         controller_named: Whether the user supplied the controller's host name, which its certificate must
             then match.
@@ -69,6 +70,7 @@ class AgentConfig:
     run_dir: Path
     advertise: str = "127.0.0.1"
     peer_port: int = 0
+    mirror_memory_bytes: int = 0
     labels: Mapping[str, str] = field(default_factory=dict)
     controller_named: bool = True
     embedded: bool = False

@@ -1,13 +1,13 @@
 """Prometheus metrics for one node, read from the workers' shared memory and /proc on each scrape.
 
-Only live workers have series, so their number is bounded by the node's slots.
+Only live workers and stored mirrors have series, so their number is bounded.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric, SummaryMetricFamily
@@ -27,6 +27,8 @@ _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 WORKER = ["worker", "rank"]
 
+MirrorUsage = Callable[[], Mapping[int, tuple[int, int]]]  # rank -> current and peak bytes
+
 
 class NodeMetrics:
     """Produces the agent's /metrics response."""
@@ -38,7 +40,9 @@ class NodeMetrics:
         workers: WorkerPool,
         announcements: Membership,
         controller: ControllerConnection,
+        mirror_usage: MirrorUsage = dict,
     ) -> None:
+        self._mirror_usage = mirror_usage
         self._node, self._slots = node, slots
         self._workers = workers
         self._announcements = announcements
@@ -71,6 +75,19 @@ class NodeMetrics:
         yield GaugeMetricFamily("keepstep_agent_workers", "Live workers on this node.", len(living))
         yield from self._segment_metrics(living)
         yield from self._process_metrics(living)
+        yield from self._mirror_metrics()
+
+    def _mirror_metrics(self) -> Iterator[Metric]:
+        held = GaugeMetricFamily(
+            "keepstep_agent_mirror_bytes", "Host memory that a rank's mirror occupies here.", labels=["rank"]
+        )
+        peak = GaugeMetricFamily(
+            "keepstep_agent_mirror_peak_bytes", "The most that the mirror has occupied.", labels=["rank"]
+        )
+        for rank, (held_bytes, peak_bytes) in sorted(self._mirror_usage().items()):
+            held.add_metric([str(rank)], held_bytes)
+            peak.add_metric([str(rank)], peak_bytes)
+        yield from (held, peak)
 
     def _labels(self, worker: Worker) -> list[str]:
         rank = self._announcements.rank_of(worker.number)
@@ -139,9 +156,10 @@ def create_metrics_listener(
     workers: WorkerPool,
     announcements: Membership,
     controller: ControllerConnection,
+    mirror_usage: MirrorUsage,
 ) -> MetricsListener:
     """Create the metrics listener. It opens no port unless one is configured."""
-    metrics = NodeMetrics(config.node, config.slots, workers, announcements, controller)
+    metrics = NodeMetrics(config.node, config.slots, workers, announcements, controller, mirror_usage)
     return MetricsListener(config.metrics, config.token, metrics.text, CONTENT_TYPE)
 
 

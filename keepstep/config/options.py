@@ -69,6 +69,7 @@ class NodeOptions:
     numa_binding: str | None = None
     net_address: str | None = None  # None: the advertised address
     net_port: int = 0
+    mirror_memory_bytes: int = 0
     unranked: bool = False  # a launcher without a node rank; several may share one address
     trust: Credentials
 
@@ -371,6 +372,7 @@ def _common_node_fields(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the `NodeOptions` fields that `keepstep run` and `keepstep agent` resolve in the same way."""
     return {
         "peer_port": settings["peer_port"],
+        "mirror_memory_bytes": settings["mirror_memory"],
         "stop_grace_s": _grace_s(settings, FAILURE_GRACE_S),
         "signal_grace_s": _grace_s(settings, SIGNAL_GRACE_S),
         "signals": settings["signals_to_handle"],

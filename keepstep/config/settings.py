@@ -506,6 +506,16 @@ SETTINGS = (
         description="Port on which this node's agent listens for other nodes; 0 picks a free port.",
     ),
     Setting(
+        name="mirror-memory",
+        group=Group.RECOVERY,
+        commands=NODE_COMMANDS,
+        parse=parsers.size,
+        metavar="SIZE",
+        default_text="0",
+        description="Most host memory that mirrors may use on this node, such as 64GiB; 0 means as much as "
+        "the node can spare.",
+    ),
+    Setting(
         name="labels",
         group=Group.CLUSTER,
         commands=NODE_COMMANDS,

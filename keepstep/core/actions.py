@@ -178,6 +178,11 @@ class Announce:
     mirrors: Mapping[int, str] = field(default_factory=dict)
     mirrors_pending: bool = False
 
+    def backups_of(self, node: str) -> dict[str, str]:
+        """Return the address of each backup node of `node`."""
+        names = (self.keepers.get(node, ""), self.second_keepers.get(node, ""))
+        return {name: self.peers[name] for name in names if name != node and self.peers.get(name)}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnnounceTo:

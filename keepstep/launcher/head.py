@@ -319,6 +319,7 @@ class _Job:
                     run_dir=self._run_dir.path,
                     advertise=self._advertise,
                     peer_port=node.peer_port,
+                    mirror_memory_bytes=node.mirror_memory_bytes,
                     embedded=True,
                     stop_grace_s=node.stop_grace_s,
                     cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.log_line),

@@ -100,6 +100,7 @@ class _Node:
                 run_dir=run_dir,
                 advertise=advertise,
                 peer_port=node.peer_port,
+                mirror_memory_bytes=node.mirror_memory_bytes,
                 working_dir=self._working_dir,
                 stop_grace_s=node.stop_grace_s,
                 signal_grace_s=node.signal_grace_s,

@@ -137,10 +137,11 @@ class Fetch:
 
     For a replay log, `lineage=WHOLE` accepts only one that includes the first steps. For a state record,
     `lineage=NEWEST` asks for the last one that the rank stored, which may not have been committed.
+    "mirror" asks for a JSON list of the nodes that hold a mirror of the rank.
     """
 
     request: int
-    what: Literal["record", "journal"]
+    what: Literal["record", "journal", "mirror"]
     rank: int
     lineage: str = ""
 
@@ -198,14 +199,15 @@ class PeerHello:
 
     Attributes:
         to: The address that the caller dialled. A mismatch means that the connection is being relayed.
-        role: "store" for store access, "keep" for state backups, or "agent" for requests between agents.
+        role: "store" for store access, "keep" for state backups, "mirror" for mirror traffic, or "agent" for
+            requests between agents.
         worker: The calling worker, or -1 for an agent.
     """
 
     version: int
     node: str
     to: str
-    role: Literal["store", "keep", "agent"]
+    role: Literal["store", "keep", "mirror", "agent"]
     worker: int = -1
 
 
@@ -223,7 +225,7 @@ class PeerFetch:
     `fresh_since` is the generation of the last full restart. Anything older is obsolete.
     """
 
-    what: Literal["record", "journal"]
+    what: Literal["record", "journal", "mirror"]
     rank: int
     lineage: str = ""
     fresh_since: int = 0

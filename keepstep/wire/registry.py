@@ -11,7 +11,7 @@ from types import MappingProxyType
 from keepstep.core import actions, events, types
 from keepstep.core.checkpoints import types as checkpoints
 from keepstep.core.failover import messages as failover
-from keepstep.wire import messages
+from keepstep.wire import messages, mirrors
 
 MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
     {
@@ -138,6 +138,12 @@ MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
         "PeerFetch": messages.PeerFetch,
         "PeerFetched": messages.PeerFetched,
         "PeerJournal": messages.PeerReplayLog,
+        "MirrorListening": mirrors.MirrorListening,
+        "MirrorEntry": mirrors.MirrorEntry,
+        "MirrorOpen": mirrors.MirrorOpen,
+        "MirrorPut": mirrors.MirrorPut,
+        "MirrorGet": mirrors.MirrorGet,
+        "MirrorReply": mirrors.MirrorReply,
         "AgentHello": messages.AgentHello,
         "JobSpec": messages.JobSpec,
         "AgentWelcome": messages.AgentWelcome,

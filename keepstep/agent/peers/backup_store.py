@@ -1,8 +1,8 @@
 """In-memory backups of other nodes' state records, so that losing a node loses no per-rank state.
 
 The latest three steps are kept per rank and worker. A replaced worker's records stay until its replacement
-has sent newer ones. The controller assigns backup nodes (`Announce.keepers`). The store is not persisted:
-workers resend their latest records to a restarted agent.
+has sent newer ones. The controller assigns backup nodes (`Announce.backups_of`). The store is not
+persisted: workers resend their latest records to a restarted agent.
 """
 
 from __future__ import annotations

@@ -92,7 +92,7 @@ class StateLookup:
         newest = self._announcements.newest
         if newest is None:
             return {}
-        keepers = set(newest.keepers.values())
+        keepers = {*newest.keepers.values(), *newest.second_keepers.values()}
         others = [(node, peer) for node, peer in newest.peers.items() if node != self._node and peer]
         return dict(sorted(others, key=lambda item: (item[0] not in keepers, item[0])))
 

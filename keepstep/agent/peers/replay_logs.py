@@ -1,7 +1,7 @@
 """Stores replay logs, the results of a rank's setup collectives, for the rank's replacement.
 
-The logs of this node's ranks are copied to its backup node, and again whenever the backup node changes. Their
-content is opaque here.
+The logs of this node's ranks are copied to both of its backup nodes, and again whenever one of them changes.
+Their content is opaque here.
 """
 
 from __future__ import annotations
@@ -46,8 +46,7 @@ class ReplayLogs:
         self._announcements = announcements
         self._tls = tls
         self._logs: dict[int, _StoredLog] = {}
-        self._backed_up: dict[int, tuple[str, int]] = {}  # rank -> (backup address, hash of the log sent)
-        self._changed = asyncio.Event()
+        self._changed = (asyncio.Event(), asyncio.Event())  # one for each backup node
         self._folder: Path | None = None
 
     def persist_to(self, folder: Path) -> None:
@@ -56,12 +55,12 @@ class ReplayLogs:
             head, _, data = file.read_bytes().partition(b"\n")
             self._logs[int(file.name.removeprefix(_FILE))] = _StoredLog(data, **json.loads(head))
         self._folder = folder
-        self._changed.set()
+        self._trigger()
 
     def keep(self, rank: int, data: bytes, *, whole: bool = False) -> None:
         """Store a local worker's replay log, replacing the rank's previous one."""
         self._put(rank, _StoredLog(data, self._announcements.fresh_since, own=True, whole=whole))
-        self._changed.set()
+        self._trigger()
 
     def adopt(self, rank: int, data: bytes, *, whole: bool) -> None:
         """Store the fetched log of a rank that a local worker is about to take over or warm up for."""
@@ -101,8 +100,8 @@ class ReplayLogs:
         return PeerFetched(data=stored.data)
 
     def announced(self) -> None:
-        """Trigger a backup, because the backup node may have changed."""
-        self._changed.set()
+        """Trigger a backup, because a backup node may have changed."""
+        self._trigger()
 
     def _put(self, rank: int, stored: _StoredLog) -> None:
         if self._logs.get(rank) == stored:
@@ -125,28 +124,37 @@ class ReplayLogs:
                 error,
             )
 
+    def _trigger(self) -> None:
+        for changed in self._changed:
+            changed.set()
+
     async def run(self) -> None:
-        """Send missing logs to the backup node after every change."""
+        """Send missing logs to the backup nodes after every change. Neither node delays the other."""
+        await asyncio.gather(*map(self._serve_backup_node, range(len(self._changed))))
+
+    async def _serve_backup_node(self, position: int) -> None:
+        changed = self._changed[position]
+        sent: dict[int, tuple[str, int]] = {}  # rank -> (backup address, hash of the log)
         while True:
-            await self._changed.wait()
-            self._changed.clear()
+            await changed.wait()
+            changed.clear()
             backoff_s = FIRST_BACKOFF_S
             for _ in range(ATTEMPTS):
-                if await self._back_up() or self._changed.is_set():
+                if await self._back_up(position, sent) or changed.is_set():
                     break
                 await asyncio.sleep(backoff_s)
                 backoff_s *= 2
 
-    async def _back_up(self) -> bool:
-        """Send the logs that the backup node lacks, and return whether it now has all of them."""
+    async def _back_up(self, position: int, sent: dict[int, tuple[str, int]]) -> bool:
+        """Send the logs that one backup node lacks, and return whether it now has all of them."""
         newest = self._announcements.newest
-        backup_node = "" if newest is None else newest.keepers.get(self._node, "")
-        peer = "" if newest is None else newest.peers.get(backup_node, "")
-        if not peer or backup_node == self._node:
+        backups = [] if newest is None else list(newest.backups_of(self._node).items())
+        if position >= len(backups):
             return True
+        backup_node, peer = backups[position]
         for rank, stored in list(self._logs.items()):
             version = (peer, hash((stored.data, stored.fresh_since, stored.whole)))
-            if not stored.own or self._backed_up.get(rank) == version:
+            if not stored.own or sent.get(rank) == version:
                 continue
             message = PeerReplayLog(
                 rank=rank, fresh_since=stored.fresh_since, data=stored.data, whole=stored.whole
@@ -163,7 +171,7 @@ class ReplayLogs:
             except CALL_FAILURES as error:
                 log.debug("cannot send the replay log of rank %s to %s: %s", rank, backup_node, error)
                 return False
-            self._backed_up[rank] = version
+            sent[rank] = version
         return True
 
 

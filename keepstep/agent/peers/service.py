@@ -1,7 +1,7 @@
 """The agent's services for other nodes and its requests to them.
 
-The agent hosts a generation's store and serves backups of state records and replay logs. It fetches both for
-ranks that move here, and probes other nodes. One listener is bound to the advertised address, and peers
+The agent hosts a generation's store and serves mirrors and backups of state records and replay logs. It finds
+them for ranks that move here, and probes other nodes. The listener is bound to the advertised address, and peers
 authenticate with the job's token (`keepstep.wire.auth`).
 """
 
@@ -14,6 +14,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
+from keepstep.agent.mirrors.service import MirrorService
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.client import probe
 from keepstep.agent.peers.lookup import StateLookup
@@ -60,6 +61,7 @@ class PeerService:
         self.on_failover_message: Callable[[Any], Any] = _reject
         self.backups = BackupStore(generation_of=announcements.generation_of)
         self.records = LocalRecords(announcements, segment_of, self.backups)
+        self.mirrors = MirrorService(config, announcements, published)
         client_tls = config.peer_client_tls
         self.replay_logs = ReplayLogs(config.node, config.token, announcements, client_tls)
         self._lookup = StateLookup(
@@ -90,6 +92,7 @@ class PeerService:
         limits.raise_open_files()
         await self._listener.open()
         self._spawn(self.replay_logs.run())
+        self._spawn(self.mirrors.run())
         if on_reachability is not None:
             self._spawn(probe_backup_node(self._node, self._announcements, on_reachability))
 
@@ -99,6 +102,7 @@ class PeerService:
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self.mirrors.close()
 
     def announce(self, announce: Announce) -> None:
         """Apply a new generation and disconnect the workers that it fences."""
@@ -106,6 +110,7 @@ class PeerService:
         self.backups.announce(generation.number, generation.fresh, self._published())
         self._listener.abort(lambda hello: self._announcements.fenced(hello.worker) is not None)
         self.replay_logs.announced()
+        self.mirrors.announced()
 
     def fetch(self, worker: int, fetch: Fetch, answer: Callable[[Fetched], None]) -> None:
         """Start a lookup in the background and pass its result to `answer`."""
@@ -118,7 +123,10 @@ class PeerService:
             return
 
         async def work() -> None:
-            answer(await self._lookup.fetch(worker, fetch, self.address))
+            if fetch.what == "mirror":
+                answer(await self.mirrors.locate(fetch))
+            else:
+                answer(await self._lookup.fetch(worker, fetch, self.address))
 
         self._spawn(work())
 
@@ -150,6 +158,9 @@ class PeerService:
                 return BackupHandler(
                     hello.worker, self.backups, send, self._validate_record, self.records.chunk
                 )
+            case "mirror":
+                self.mirrors.server.world_size = self.world_size
+                return self.mirrors.refer(self.address, send)
             case "agent":
                 return AgentHandler(self._answer, self._take, self.on_failover_message, self._node, send)
 
@@ -166,6 +177,8 @@ class PeerService:
         return None
 
     def _answer(self, fetch: PeerFetch) -> PeerFetched:
+        if fetch.what == "mirror":
+            return self.mirrors.answer(fetch)
         return self.replay_logs.answer(fetch) if fetch.what == "journal" else self.records.answer(fetch)
 
     def _take(self, replay_log: PeerReplayLog) -> None:

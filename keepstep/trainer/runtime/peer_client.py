@@ -17,13 +17,14 @@ from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.wire import auth, codec, framing
-from keepstep.wire.address import parse_address
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from keepstep.wire import codec, framing
+from keepstep.wire.dial import SocketCallback as SocketCallback
+from keepstep.wire.dial import dial
+from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.wire.mirrors import MirrorListening
 
 CONNECT_TIMEOUT_S = 10.0
 
-SocketCallback = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
 Dial = Callable[[SocketCallback], socket.socket]
 
 
@@ -43,7 +44,9 @@ class PeerDirectory:
         self._tls = tls
         self._number = -1
         self._peers: Mapping[str, str] = {}
-        self._backup_nodes: Mapping[str, str] = {}
+        self._backups: Mapping[str, str] = {}
+        self._mirror_nodes: Mapping[int, str] = {}
+        self.mirrors_pending = True  # the controller has not decided yet which ranks are mirrored
 
     def note(self, announce: Announce) -> None:
         """Apply an announcement, even a repeated one for the same generation: an agent's port may have
@@ -51,14 +54,17 @@ class PeerDirectory:
         """
         if announce.generation.number >= self._number:
             self._number = announce.generation.number
-            self._peers, self._backup_nodes = announce.peers, announce.keepers
+            self._peers, self._backups = announce.peers, announce.backups_of(self._identity.node)
+            self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
+
+    def mirror_node(self, rank: int) -> str:
+        """Return the node that is to hold the mirror of `rank`, or "" if the rank is not mirrored."""
+        return self._mirror_nodes.get(rank, "")
 
     @property
-    def backup(self) -> Route | None:
-        """The backup node for this worker's per-rank state, or None if there is none."""
-        node = self._backup_nodes.get(self._identity.node, "")
-        address = self._peers.get(node, "")
-        return Route(node, address) if address and node != self._identity.node else None
+    def backups(self) -> list[Route]:
+        """The backup nodes for this worker's per-rank state: two, one or none."""
+        return [Route(node, address) for node, address in self._backups.items()]
 
     def dial_store(self, generation: Generation) -> Dial:
         """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
@@ -75,7 +81,7 @@ class PeerDirectory:
     def dial(
         self,
         route: Route,
-        role: Literal["store", "keep"],
+        role: Literal["store", "keep", "mirror"],
         on_socket: SocketCallback,
         timeout_s: float = CONNECT_TIMEOUT_S,
     ) -> socket.socket:
@@ -83,51 +89,21 @@ class PeerDirectory:
         WireError.
         """
         identity = self._identity
-        host, port = parse_address(route.address)
-        family, kind, protocol, _, remote = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-        sock = socket.socket(family, kind, protocol)
-        try:
-            on_socket(sock)
-            sock.settimeout(timeout_s)
-            sock.connect(remote)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            if self._tls is not None:
-                sock = self._tls.wrap_socket(sock, server_hostname=host)
-                on_socket(sock)
-            hello = PeerHello(
-                version=PROTOCOL_VERSION,
-                node=identity.node,
-                to=route.address,
-                role=role,
-                worker=identity.worker,
-            )
-            _handshake(sock, identity.token, hello)
-        except BaseException:
-            sock.close()
-            raise
-        return sock
+        hello = PeerHello(
+            version=PROTOCOL_VERSION, node=identity.node, to=route.address, role=role, worker=identity.worker
+        )
+        return dial(hello, identity.token, self._tls, on_socket, timeout_s)
 
-
-def _handshake(sock: socket.socket, token: str, hello: PeerHello) -> None:
-    """Run the client side of the handshake. Raises WireError (bad peer) or ProtectionError (rejected)."""
-    banner = b""
-    while len(banner) < auth.BANNER_BYTES:
-        part = sock.recv(auth.BANNER_BYTES - len(banner))
-        if not part:
-            raise WireError("the peer closed the connection before the handshake")
-        banner += part
-    auth.check_banner(banner)
-    greeting = auth.greet(token, banner, codec.encode(hello))
-    framing.send_frame(sock, greeting)
-    answer = framing.recv_frame(sock)
-    if answer is None:
-        raise WireError("the agent closed the connection: does it have this job's token?")
-    message = codec.decode(auth.verify_reply(token, banner, greeting, answer))
-    if isinstance(message, Fenced):
-        raise ProtectionError(f"the agent rejected worker {hello.worker}: {message.reason}")
-    if not isinstance(message, PeerWelcome):
-        raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
+    def dial_mirror(self, node: str, on_socket: SocketCallback) -> socket.socket:
+        """Like `dial`, for the mirror listener of `node`, which may be this worker's own."""
+        address = self._peers.get(node, "")
+        if not address:
+            raise ProtectionError(f"the address of {node} is unknown")
+        with self.dial(Route(node, address), "mirror", on_socket) as sock:
+            referral = codec.decode(framing.recv_frame(sock) or b"")
+        if not isinstance(referral, MirrorListening):
+            raise WireError(f"expected MirrorListening, got {type(referral).__name__}")
+        return self.dial(Route(node, referral.address), "mirror", on_socket)
 
 
 def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.socket:

@@ -44,6 +44,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
+from keepstep.redundancy.client import MirrorClient
 from keepstep.trainer.distributed.barriers import LocalBarrier
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.distributed.interrupt import EarlyExit
@@ -110,6 +111,7 @@ class Session:
         self.warming_up = False
         self.device_type = "cpu"
         self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
+        self.on_announce: Callable[[], None] = lambda: None  # runs on the listener thread
         self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
@@ -127,6 +129,9 @@ class Session:
             self.link.welcome.record_ack_s,
             lambda route, own: self.directory.dial(route, "keep", own),
             self.link.send,
+        )
+        self.mirrors = MirrorClient(
+            self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data
         )
         self.groups: GroupRegistry[ElasticGroup] = GroupRegistry(self.link.welcome.world_size)
         self.groups.on_failure = self._on_collective_failure
@@ -341,8 +346,9 @@ class Session:
         match message:
             case Announce(generation=generation, ahead=ahead):
                 self.directory.note(message)
-                self.backup.set_route(self.directory.backup)
+                self.backup.set_routes(self.directory.backups)
                 self._on_plan(generation) if ahead else self._on_announce(generation)
+                self.on_announce()
             case SetProtected(protected=protected):
                 self.job_protected = protected
             case Prepare():

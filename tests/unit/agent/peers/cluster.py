@@ -81,10 +81,11 @@ class Cluster(dict[str, Node]):
         names = [name for name in self if name != lost]
         keepers = fields.pop("keepers", dict(zip(names, names[1:] + names[:1], strict=True)))
         peers = {name: self[name].peers.address for name in self} | fields.pop("peers", {})
+        more = {name: fields.pop(name, {}) for name in ("second_keepers", "mirrors")}
         generation = Generation(number=number, ranks=ranks, **fields)
         for name in names:
             node = self[name]
-            announce = Announce(generation=generation, reason="test", peers=peers, keepers=keepers)
+            announce = Announce(generation=generation, reason="test", peers=peers, keepers=keepers, **more)
             assert node.membership.accept(announce)
             node.store.announce(number)
             node.peers.announce(announce)

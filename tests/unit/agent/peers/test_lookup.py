@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from keepstep.agent.peers import lookup
 from keepstep.wire.backup_frames import pack_record
 from keepstep.wire.messages import NEWEST
@@ -106,5 +108,23 @@ def test_replay_log_is_copied_to_each_new_backup_node(tmp_path: Path) -> None:
         assert "on any node" in (await nodes["b"].fetch(3, "journal", 1)).detail
         nodes.announce(3, 4, 5, lost="a", fresh=True)
         assert (await nodes["b"].fetch(4, "journal", 0)).data is None
+
+    run(tmp_path, scenario)
+
+
+def test_replay_log_reaches_the_second_backup_node_while_the_first_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("keepstep.agent.peers.replay_logs.BACKUP_TIMEOUT_S", 600.0)
+
+    async def scenario(nodes: Cluster) -> None:
+        with socket.create_server(("127.0.0.9", 0)) as silent:
+            peers = {"b": f"127.0.0.9:{silent.getsockname()[1]}"}
+            nodes.announce(0, 0, 1, keepers={"a": "b"}, second_keepers={"a": "c"}, peers=peers)
+            for data in (b"setup", b"setup and steps"):
+                nodes["a"].peers.replay_logs.keep(0, data)
+                async with asyncio.timeout(30):
+                    while nodes["c"].peers.replay_logs.get(0) != data:
+                        await asyncio.sleep(0.01)
 
     run(tmp_path, scenario)

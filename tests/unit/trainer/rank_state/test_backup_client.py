@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from keepstep.core.events import BackupMissed, BackupRegained
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError, WireError
 from keepstep.trainer.distributed.store import AgentStore, StoreAborted
+from keepstep.trainer.rank_state import backup_link
 from keepstep.trainer.rank_state.backup_client import BackupClient
 from keepstep.trainer.rank_state.chunks import ChunkFiles
 from keepstep.trainer.rank_state.fetch import download
@@ -114,7 +116,7 @@ class Rank:
     def log(self, text: str) -> None:
         self.messages.append(text)
 
-    def announce(self, *agents: Agent, backup_node: str = "", number: int = 0) -> None:
+    def announce(self, *agents: Agent, backup_node: str = "", second: str = "", number: int = 0) -> None:
         peers = {agent.node: agent.address for agent in agents}
         generation = Generation(number=number, ranks=(0, 1))
         self.directory.note(
@@ -123,9 +125,10 @@ class Rank:
                 reason="test",
                 peers=peers,
                 keepers={"a": backup_node} if backup_node else {},
+                second_keepers={"a": second} if second else {},
             )
         )
-        self.backup.set_route(self.directory.backup)
+        self.backup.set_routes(self.directory.backups)
 
     def barrier(self, payload: bytes | None = None) -> bool:
         """Run one step's commit barrier as the training loop does. Return whether the record was backed up."""
@@ -238,6 +241,81 @@ def test_newer_generation_interrupts_a_waiting_barrier(rank: Rank, agent: Any) -
     rank.interrupted = False
     other.send(signal.SIGCONT)
     assert rank.barrier()
+
+
+# ---- two backup nodes ---------------------------------------------------------------------------
+
+
+def stored_chunks(rank: Rank, count: int, monkeypatch: pytest.MonkeyPatch) -> list[chunks.Chunk]:
+    monkeypatch.setattr("keepstep.trainer.rank_state.chunks._MAX_RESERVED_BYTES", 0)  # it is in tmp_path
+    pieces = [chunks.Chunk(number.to_bytes(4) * (chunks.CHUNK_BYTES // 4)) for number in range(count)]
+    ChunkFiles(rank.page).add(pieces)
+    return pieces
+
+
+def test_both_backup_nodes_have_the_record_and_its_chunks_after_the_barrier(
+    rank: Rank, agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nodes = [agent(name, f"127.0.0.{number}") for number, name in enumerate("bcd", 3)]
+    rank.announce(*nodes, backup_node="b", second="c")
+    pieces = stored_chunks(rank, 20, monkeypatch)
+    for payload in (b"small", chunks.pack_index(pieces)):
+        assert rank.barrier(payload)
+        assert [one.stored_record(rank.lineage(rank.step)) for one in nodes] == [payload, payload, None]
+
+    nodes.pop(0).end()
+    read, sent = chunks.read_chunk, []
+    monkeypatch.setattr(chunks, "read_chunk", lambda path, digest: sent.append(digest) or read(path, digest))
+    rank.announce(*nodes, backup_node="c", second="d", number=1)
+    assert rank.barrier(payload)
+    assert len(sent) == len(pieces)  # c kept its connection when it became the first backup node
+    for one in nodes:
+        data = download(rank.directory, one.address, 1, chunks.digests_of(payload))
+        assert data == b"".join(piece.data for piece in pieces)
+    assert rank.events == []
+
+
+def test_stopped_backup_node_does_not_hold_up_the_other(
+    tmp_path: Path, agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The upload is larger than the socket buffers, so sending to one node after the other would block."""
+    stopped, healthy = agent("b", "127.0.0.3"), agent("c", "127.0.0.4")
+    rank = Rank(tmp_path, limit_s=WAIT_S)
+    rank.announce(stopped, healthy, backup_node="b", second="c")
+    assert rank.barrier()
+    stopped.send(signal.SIGSTOP)
+    monkeypatch.setattr("keepstep.trainer.rank_state.backup_link.LAG_BURST", 0.001)
+    monkeypatch.setattr("keepstep.trainer.rank_state.backup_link.CHUNK_TIMEOUT_S", 0.0)
+    payload = chunks.pack_index(stored_chunks(rank, 40, monkeypatch))
+    for _ in range(20):  # waiting for the limit each time would exceed the test's timeout
+        assert rank.barrier(payload)
+    assert healthy.stored_record(rank.lineage(rank.step)) == payload
+    assert rank.events == [] and [text.partition(":")[0] for text in rank.messages] == [
+        "per-rank state is backed up only on c"
+    ]
+    stopped.send(signal.SIGCONT)
+    monkeypatch.setattr("keepstep.trainer.rank_state.backup_link.LAG_BURST", 5)
+    deadline_s = time.monotonic() + WAIT_S
+    while len(rank.messages) < 2:
+        assert rank.barrier(payload) and time.monotonic() < deadline_s
+    assert rank.messages[1] == "per-rank state is backed up on b and c again"
+    assert stopped.stored_record(rank.lineage(rank.step)) == payload
+    rank.page.close()
+
+
+def test_waiting_for_the_slower_node_takes_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The slower node always answers after 0.15 s, which is within the limit."""
+    clock = SimpleNamespace(now_s=1000.0, monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(backup_link, "time", clock)
+    link = backup_link.BackupLink(0.2, None, "", list)
+    waits_s = []
+    for _ in range(1000):
+        started_s = clock.now_s = clock.now_s + 0.1
+        clock.now_s = min(started_s + 0.15, link.deadline_s(started_s, started_s))
+        link.waited(started_s, started_s, gave_up=clock.now_s < started_s + 0.15)
+        waits_s.append(clock.now_s - started_s)
+    assert waits_s[:5] == pytest.approx([0.15] * 5)  # a short hiccup costs no protection
+    assert sum(waits_s[20:]) < 0.025 * 0.1 * 980
 
 
 # ---- the store of a generation on another node --------------------------------------------------

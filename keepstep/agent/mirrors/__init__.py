@@ -1,0 +1,1 @@
+"""Mirrors of other ranks' shards in this node's host memory."""

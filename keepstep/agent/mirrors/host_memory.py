@@ -1,0 +1,72 @@
+"""Reads how much more memory this process can use, under the limits of the host and of its cgroups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+HEADROOM_SHARE = 0.1
+MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES = 256 << 20, 32 << 30
+
+# The limit file, the usage file, and the prefix of the hierarchical counters in memory.stat.
+_V2 = ("memory.max", "memory.current", "")
+_V2_THROTTLE = ("memory.high", "memory.current", "")
+_V1 = ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_")
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemory:
+    """The available and total memory under the tightest limit. Page cache counts as available, swap does not."""
+
+    available_bytes: int
+    total_bytes: int
+
+    @property
+    def headroom_bytes(self) -> int:
+        """The memory that a new mirror must leave to everything else."""
+        return min(max(int(self.total_bytes * HEADROOM_SHARE), MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
+
+
+def read_host_memory(root: Path = Path("/")) -> HostMemory:
+    """Return the current values. Nothing is available if /proc/meminfo cannot be read."""
+    try:
+        host = _counters(root / "proc/meminfo")
+        available_bytes, total_bytes = host["MemAvailable:"] << 10, host["MemTotal:"] << 10
+    except (OSError, ValueError, KeyError):
+        return HostMemory(0, 0)
+    host_bytes = total_bytes
+    for folder, (limit_file, usage_file, prefix) in _cgroups(root):
+        try:
+            limit_bytes = int((folder / limit_file).read_text())
+            if limit_bytes >= host_bytes:
+                continue
+            used_bytes = int((folder / usage_file).read_text())
+            stat = _counters(folder / "memory.stat")
+        except (OSError, ValueError):  # not mounted here, or "max"
+            continue
+        cache_bytes = stat.get(f"{prefix}inactive_file", 0) + stat.get(f"{prefix}active_file", 0)
+        available_bytes = min(available_bytes, max(0, limit_bytes - used_bytes + cache_bytes))
+        total_bytes = min(total_bytes, limit_bytes)
+    return HostMemory(available_bytes, total_bytes)
+
+
+def _counters(file: Path) -> dict[str, int]:
+    return {name: int(value) for name, value, *_ in map(str.split, file.read_text().splitlines())}
+
+
+def _cgroups(root: Path) -> Iterator[tuple[Path, tuple[str, str, str]]]:
+    """Yield this process's memory cgroup and its ancestors. Slurm and Kubernetes set the limit on an ancestor."""
+    try:
+        memberships = (root / "proc/self/cgroup").read_text().splitlines()
+    except OSError:
+        return
+    mount = root / "sys/fs/cgroup"
+    for line in memberships:
+        _, controllers, path = line.split(":", 2)
+        own = Path(path.lstrip("/"))
+        for folder in (own, *own.parents):
+            if not controllers:
+                yield from ((mount / folder, files) for files in (_V2, _V2_THROTTLE))
+            elif "memory" in controllers.split(","):
+                yield mount / "memory" / folder, _V1
