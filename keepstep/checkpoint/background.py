@@ -20,6 +20,10 @@ def describe_error(error: BaseException) -> str:
     return text if isinstance(error, CheckpointError) else f"{type(error).__name__}: {text}"
 
 
+def _made(part: Part | Callable[[], Part]) -> Part:
+    return part if isinstance(part, Part) else part()
+
+
 class BackgroundWriter:
     """Runs one write at a time, so that at most one copy of the state waits in host memory."""
 
@@ -32,8 +36,8 @@ class BackgroundWriter:
         """Whether a write is running. It is false by the time that the write's `done` is called."""
         return self._writing
 
-    def start(self, path: Path, part: Part, done: Done) -> None:
-        """Start to write `part`. `done` is called exactly once, also if the write cannot start."""
+    def start(self, path: Path, part: Part | Callable[[], Part], done: Done) -> None:
+        """Start to write `part`, or what it returns on the thread. `done` is called exactly once in any case."""
         if self._writing:
             done(0, "the previous checkpoint is still being written")
             return
@@ -54,9 +58,12 @@ class BackgroundWriter:
             self._thread.join(timeout_s)
         return self._thread is None or not self._thread.is_alive()
 
-    def _run(self, path: Path, parts: list[Part], done: Done) -> None:
+    def _run(self, path: Path, parts: list[Part | Callable[[], Part]], done: Done) -> None:
         try:
-            result = write_part(path, parts.pop()), ""  # popped, so that the copy is freed before the report
+            result = (
+                write_part(path, _made(parts.pop())),
+                "",
+            )  # popped, so that the copy is freed before the report
         except Exception as error:
             result = 0, describe_error(error)
         self._writing = False

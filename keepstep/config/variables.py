@@ -12,7 +12,7 @@ PREFIX = "KEEPSTEP_"
 # All names below lack the prefix.
 BESIDES_SETTINGS = (
     *("CONFIG", "JOB_TOKEN", "WEBHOOK_SECRET", "DISABLE", "FINGERPRINT"),
-    *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES"),
+    *("SANDBOX", "SANDBOX_DIR", "LOG_BYTES", "SHARD_LOG_BYTES", "CHECKPOINT_SECRET", "RESUME_DESPITE"),
 )
 # Set by Keepstep for its child processes, or by its tools for the jobs that they start.
 INTERNAL = (

@@ -21,6 +21,7 @@ from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.runtime import rank_environment, script_runner, spare_start
 from keepstep.transparent import launch, spare
+from keepstep.transparent.checkpointing import start as checkpoint_start
 
 _MAX_SHEBANG_BYTES = 256
 
@@ -90,6 +91,7 @@ def _install_hooks() -> None:
 
 def _run_unprotected(why: str) -> None:
     """Report `why` if the script turns out to need transparent mode. A spare is of no use then, and exits."""
+    checkpoint_start.abandon(f"transparent mode is unavailable: {why}")
     if launch.is_spare():
         print(f"keepstep: transparent mode is unavailable: {why}", file=sys.stderr, flush=True)
         os._exit(EXIT_WARMUP_FAILED)
@@ -108,6 +110,8 @@ def _run_unprotected(why: str) -> None:
 
 
 def _on_script_end(succeeded: bool) -> None:
+    if succeeded:
+        checkpoint_start.abandon("the script has ended without initializing a process group")
     if _script_ended is not None and launch.applies():
         _script_ended(succeeded)
 

@@ -19,6 +19,7 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import Census
+from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, RecordStore
@@ -53,6 +54,7 @@ class Commits:
         store: RecordStore,
         census: Census,
         drills: DrillSource,
+        saver: Saver,
         faults: Faults,
         progress: Progress,
     ) -> None:
@@ -63,6 +65,7 @@ class Commits:
         self._store = store
         self._census = census
         self._drills = drills
+        self._saver = saver
         self._faults = faults
         self._progress = progress
         self._reports = Reports(session.identity.run_dir, session.worker)
@@ -85,6 +88,7 @@ class Commits:
         self._census.restored(record.state.step)
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
+        self._saver.committed(record)
         self._state_reports.after_update(optimizer, recovering=True)
         self._begin_segment()
 
@@ -131,6 +135,7 @@ class Commits:
                 report_resumed(session, self._reports)
             self._recovery.migration.after_update(lambda: self._recovery.settled)
         self._state_reports.after_update(optimizer, recovering=self._progress.resumption_due)
+        self._saver.updated()
         self._drills.updated()
         self._begin_segment()
 
@@ -139,6 +144,7 @@ class Commits:
         session = self._session
         steps = session.segment.step
         self._state_reports.at_end()
+        self._saver.finish()
         if not (self._uses_barriers and steps):
             return
         self._faults.end_block()
@@ -167,6 +173,7 @@ class Commits:
         if self._collectives.wait_idle() and self._pass_barrier(record := self._capture(point), final=False):
             self._store.mark_committed()
             self._drills.committed(record)
+            self._saver.committed(record)
             self._collectives.commit()
             session.groups.set_state(place=Place.STEP)
             return True
@@ -265,8 +272,9 @@ class Commits:
                 return False
             (entry,) = session.dispatch(GradientsCompleted())
             session.segment.enter(Phase.GATE)
-        assert isinstance(entry, EnterBarrier)
-        pending = self._collectives.barrier(entry.pending, final=final)
+            assert isinstance(entry, EnterBarrier)
+            contribution = session.checkpoints.encode(entry.pending, final=final)
+        pending = self._collectives.barrier(contribution, final=final)
         self._faults.miss_barrier()
         with session.lock:
             if (
@@ -275,7 +283,7 @@ class Commits:
                 or machine.phase is not WorkerPhase.GATE
             ):
                 return False
-            session.dispatch(BarrierPassed(pending=pending))
+            session.dispatch(BarrierPassed(pending=session.checkpoints.decode(pending)))
         return True
 
 

@@ -27,6 +27,7 @@ from keepstep.trainer import torch_internals
 from keepstep.trainer.runtime.forked_exit import flush_open_files
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
+from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.warmup import Restored
 
 _BACKENDS = frozenset({"gloo", "nccl"})
@@ -95,6 +96,7 @@ class _Hooks:
     def _start(self, options: dict[str, Any]) -> None:
         if reason := _obstacle(options):
             self._declined = True
+            checkpoint_start.abandon(f"transparent mode is unavailable: {reason}")
             launch.report_unavailable(reason)
             return
         launch.await_rank()

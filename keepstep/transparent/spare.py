@@ -17,6 +17,7 @@ from keepstep.core.events import RestoreFailed
 from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
 from keepstep.trainer.runtime import local_rank, rank_environment, spare_start
 from keepstep.transparent import sandbox
+from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
 
 # A file in the node's segment directory: this job's script fixes the device order before it needs its rank.
@@ -102,9 +103,13 @@ def start() -> None:
 
 
 def await_restart() -> None:
-    """Wait for a rank before the script starts, so that it runs as in a first start."""
-    rank_environment.guard_rank_variables(spare_start.RankWaiter().wait)
+    """Wait for a rank before the script starts. It then runs as in a first start, or resumes from a checkpoint."""
+    waiter = spare_start.RankWaiter()
+    rank_environment.guard_rank_variables(waiter.wait)
     rank_environment.await_final()
+    generation, spec = waiter.generation, waiter.welcome and waiter.welcome.checkpoints
+    if spec and generation is not None and generation.fresh and generation.checkpoint:
+        checkpoint_start.begin(spec, generation.checkpoint, int(os.environ["RANK"]))
 
 
 def wait_before_cuda_init() -> None:

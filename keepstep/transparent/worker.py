@@ -21,6 +21,9 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
+from keepstep.transparent.checkpointing import start
+from keepstep.transparent.checkpointing.resumption import Resumption, reject_other_mode
+from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.commit import Commits
 from keepstep.transparent.drill.source import DrillSource
@@ -56,27 +59,40 @@ class Worker:
         if session.groups.observing:
             collectives.stop_logging()
         fresh = generation is not None and generation.fresh
+        stored = start.take()
+        if stored is None and session.checkpoints.to_load is not None:
+            reject_other_mode(session, self._rank)
         if generation is not None and fresh:
             # If this generation follows an incident, the first commit closes it.
             progress.resumption_due = generation.number > 0
-            self._start_fresh(generation)
+            start_fresh(session, generation)
+            if stored is None:
+                self._connect(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
         recovery = RecoveryThread(session, collectives, tensors, faults, progress, MigrationSource(session))
         self._drills = DrillSource(session, script, self._rank)
+        census = Census(script.heap, self._report_census)
+        self._saver = Saver(session, script, census, self._rank)
         self._commits = Commits(
             session,
             script,
             recovery,
             store=RecordStore(session, codec),
-            census=Census(script.heap, self._report_census),
+            census=census,
+            saver=self._saver,
             drills=self._drills,
             faults=faults,
             progress=progress,
         )
-        self._replacement: Replacement | None = None
-        if not fresh:
+        self._replacement: Replacement | Resumption | None = None
+        if stored is not None or not fresh:
             session.warming_up = True
             session.groups.set_state(solo=True)
+        if stored is not None:
+            self._replacement = Resumption(
+                session, script, recovery, stored, self._saver.observer, self._commits.resume
+            )
+        elif not fresh:
             self._replacement = Replacement(
                 session, script, recovery, codec, self._rank, self._commits.resume
             )
@@ -102,9 +118,8 @@ class Worker:
         assert session.prepare is not None
         return session.prepare.rank
 
-    def _start_fresh(self, generation: Generation) -> None:
+    def _connect(self, generation: Generation) -> None:
         session = self._session
-        start_fresh(session, generation)
         try:
             self._script.collectives.connect(generation)
         except (RuntimeError, OSError) as error:
@@ -141,6 +156,7 @@ class Worker:
 
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
+        self._saver.inspect(point)
         if self._replacement is None:
             self._commits.before_update(point)
             return None

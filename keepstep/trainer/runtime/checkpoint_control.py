@@ -292,9 +292,9 @@ class CheckpointControl:
         stop_signal.deliver()
 
     def _on_deliver(self, message: DeliverSignal) -> None:
+        if message.signal == "SIGTERM":
+            stop_signal.deliver()
         if stop_signal.script_handles(message.signal):  # its handler may need another step
             with self._session.lock:
                 self._holds = False
                 self._session.lock.notify_all()
-        elif message.signal == "SIGTERM":
-            stop_signal.deliver()

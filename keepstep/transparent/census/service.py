@@ -95,7 +95,15 @@ class Census:
             with self._guarded():
                 self._adopt(inventory.compare_globals())  # in this segment, which the replacement has run too
                 self._compare_all(inventory, step, first_holder=self._step + 1)
-        return sorted(str(variable) for variable, steps in self._lacking.items() if step - 1 in steps)
+        return self._lacked_by(step - 1)
+
+    def missed_by(self, step: int) -> list[str]:
+        """Right after the capture of commit point `step`, return the variables whose changes it may lack."""
+        self.scan(step)
+        return self._lacked_by(step)
+
+    def _lacked_by(self, step: int) -> list[str]:
+        return sorted(str(variable) for variable, steps in self._lacking.items() if step in steps)
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:

@@ -145,6 +145,11 @@ def load_history(data: bytes) -> None:
         _current.view.hiding.history.publish()
 
 
+def resumed_history(data: bytes, ended_ns: int) -> bytes:
+    """Continue a result of `record_first_commit` in a later job. The earlier one has run until `ended_ns`."""
+    return History.decode(data).resumed(ended_ns).encode()
+
+
 def reveal() -> None:
     """Stop hiding the job's files. Writes are still contained."""
     if _current is not None:

@@ -1,0 +1,4 @@
+"""Checkpoints of unmodified scripts. See docs/design/transparent/checkpoints.md.
+
+This file must not import torch: `start` runs before the script does.
+"""

@@ -1,0 +1,158 @@
+"""Turn the storages that a rank would serve to a replacement into named tensors, and back.
+
+A restore needs the bytes of storages, and plain PyTorch needs typed tensors. So that nothing is stored twice, a
+storage is cut into the named tensors that it holds and the bytes between them, such as FSDP's padding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+from torch.nn import Parameter
+
+from keepstep.checkpoint.manifest import DamagedError
+from keepstep.trainer.replicas.checksums import as_bytes
+from keepstep.transfer import Manifest, TensorSpec
+from keepstep.transparent.checkpointing.models import Path
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.tensors.holdings import GRADIENT, HELD
+from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
+from keepstep.transparent.tensors.memory import Geometry
+
+
+@dataclass(slots=True)
+class Contents:
+    """The arguments of `keepstep.checkpoint.pieces.stage`, and what `StoredOffering` needs to invert them.
+
+    Attributes:
+        cuts: For each piece, the names of the stored tensors whose bytes make it up, and their sizes.
+    """
+
+    tensors: dict[str, Tensor] = field(default_factory=dict)
+    paths: dict[str, list[Path]] = field(default_factory=dict)
+    groups: dict[str, str] = field(default_factory=dict)
+    cuts: dict[str, list[tuple[str, int]]] = field(default_factory=dict)
+
+    def add(self, name: str, tensor: Tensor, group: str, paths: Sequence[Path] = ()) -> None:
+        self.tensors[name], self.groups[name] = tensor, group
+        if paths:
+            self.paths[name] = list(paths)
+
+
+@dataclass(slots=True)
+class _Named:
+    """A tensor and all its paths. It has several if weights are tied."""
+
+    tensor: Tensor
+    paths: list[Path]
+
+    @property
+    def local(self) -> Tensor:
+        return local_of(self.tensor).detach()
+
+    @property
+    def start(self) -> int:
+        return int(self.local.storage_offset()) * self.local.element_size()
+
+    def within(self, piece: Tensor) -> Tensor:
+        """Return the tensor as it is in `piece`, which may be a copy of its storage."""
+        local = Geometry.of(self.local).view(piece.untyped_storage())
+        if isinstance(self.tensor, DTensor):
+            return DTensor(local, self.tensor._spec, requires_grad=False)
+        if hasattr(self.tensor, "_st_info"):  # the placement of a tensor-parallel shard inside DDP
+            vars(local)["_st_info"] = self.tensor._st_info
+        return local
+
+
+def split(
+    pieces: Mapping[str, Tensor], layout: Layout | None, named: Iterable[tuple[Path, Tensor]]
+) -> Contents:
+    """Return the tensors to store for the pieces of an offering. They share its memory."""
+    owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
+    owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
+    distinct: dict[int, _Named] = {}
+    for path, tensor in named:
+        distinct.setdefault(id(tensor), _Named(tensor, [])).paths.append(path)
+    inside: dict[str, list[_Named]] = {}
+    contents = Contents()
+    for one in distinct.values():
+        if not has_storage(one.local) or (one.local.nbytes and not one.local.untyped_storage().nbytes()):
+            continue
+        owner = owners.get(id(one.local.untyped_storage()), "")
+        if owner in pieces and _is_whole_storage(pieces[owner]):
+            inside.setdefault(owner, []).append(one)
+        else:  # it is in the snapshot. Buffers often differ between replicas, so they get their own file.
+            group = "frozen" if isinstance(one.tensor, Parameter) else "buffers"
+            contents.add("/".join(one.paths[0]), one.tensor.detach(), group, one.paths)
+    for name, piece in pieces.items():
+        _cut(contents, name, piece, inside.get(name, []))
+    return contents
+
+
+def _is_whole_storage(piece: Tensor) -> bool:
+    return piece.numel() == piece.untyped_storage().nbytes()
+
+
+def _cut(contents: Contents, name: str, piece: Tensor, inside: list[_Named]) -> None:
+    group = "gradients" if name.startswith(GRADIENT) else "trained"
+    if name.startswith(HELD):
+        group = "frozen" if any(isinstance(one.tensor, Parameter) for one in inside) else name
+    cuts, at = contents.cuts.setdefault(name, []), 0
+
+    def add_bytes_until(end: int) -> None:
+        if end > at:
+            contents.add(f"{name}@{at}", piece[at:end], group)
+            cuts.append((f"{name}@{at}", end - at))
+
+    for one in sorted(inside, key=lambda one: one.start):
+        key = "/".join(one.paths[0])
+        contents.add(key, one.within(piece), group, one.paths)
+        if one.start >= at and one.local.nbytes and one.local.is_contiguous():
+            add_bytes_until(one.start)
+            cuts.append((key, one.local.nbytes))
+            at = one.start + one.local.nbytes
+    add_bytes_until(piece.numel())
+
+
+class StoredOffering:
+    """A `PieceSource` that reads a checkpoint. `read` yields all stored tensors, verified."""
+
+    def __init__(
+        self,
+        cuts: Mapping[str, Sequence[Sequence[Any]]],
+        values: Mapping[str, Any],
+        read: Callable[[], Iterable[tuple[str, Tensor]]],
+    ) -> None:
+        self._cuts = cuts
+        self._values = values
+        self._read = read
+
+    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
+        sizes = {name: sum(size for _, size in cuts) for name, cuts in self._cuts.items()}
+        specs = tuple(TensorSpec(name, "uint8", (size,), size) for name, size in sizes.items())
+        return Manifest(tensors=specs, values=b"", step=0, lineage=""), {**self._values, "serial": 0}
+
+    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int:
+        """Fill `targets`. Raises DamagedError or RestoreError."""
+        wanted: dict[str, Tensor] = {}
+        for name, target in targets.items():
+            sizes = [size for _, size in self._cuts[name]]
+            if sum(sizes) != target.numel():
+                raise RestoreError(
+                    f"{name} has {target.numel()} bytes here, but {sum(sizes)} in the checkpoint"
+                )
+            if sizes:
+                wanted.update(zip((part for part, _ in self._cuts[name]), target.split(sizes), strict=True))
+        for name, tensor in self._read():
+            if name in wanted and tensor.nbytes == wanted[name].numel():
+                wanted.pop(name).copy_(as_bytes(tensor))
+        if wanted:
+            raise DamagedError(f"the tensor {min(wanted)} is missing or has another size")
+        return sum(target.numel() for target in targets.values())
+
+    def notify(self, key: str, number: int) -> None:
+        """Nothing can write to a checkpoint while it is read."""

@@ -1,0 +1,71 @@
+"""The signed header of a rank's part. It vouches for the other blobs. Must not import torch."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import hmac
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from keepstep.transparent.checkpointing.identity import ScriptIdentity
+from keepstep.transparent.checkpointing.signing import UntrustedError
+
+HEADER, RECORD, VALUES = "header", "record", "values"  # names of blobs
+FORMAT = 1  # of the header, the record and the pages of a snapshot
+
+_SIGNATURE_BYTES = 32
+_MAGIC = b"KSC"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Header:
+    """What a rank needs to know before the script's first line.
+
+    Attributes:
+        saved_ns: The wall time of the save.
+        history: The sandbox's file history.
+        doubts: Why the snapshot may lack some of the script's state.
+        contents: How the stored tensors make up the rank's state. See `contents.py`.
+        digests: Of the other blobs, by name.
+    """
+
+    rank: int
+    step: int
+    lineage: str
+    saved_ns: int
+    identity: ScriptIdentity
+    history: str
+    doubts: list[str]
+    contents: dict[str, Any]
+    digests: dict[str, str]
+
+    def verify(self, name: str, data: bytes) -> bytes:
+        """Return the blob `data`. Raises UntrustedError unless it was saved with this header."""
+        if self.digests.get(name) != digest_of(data):
+            raise UntrustedError(f"the {name} of rank {self.rank} does not match its signature")
+        return data
+
+
+def digest_of(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()
+
+
+def sign(header: Header, key: bytes) -> bytes:
+    """Return the blob for `header`."""
+    signed = _MAGIC + bytes([FORMAT]) + json.dumps(dataclasses.asdict(header)).encode()
+    return hmac.digest(key, signed, "sha256") + signed
+
+
+def authenticate(data: bytes, key: bytes) -> Header:
+    """Return the header in a blob. Raises UntrustedError, before it parses anything, unless `key` signed it."""
+    signature, signed = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
+    if not hmac.compare_digest(signature, hmac.digest(key, signed, "sha256")):
+        raise UntrustedError("its snapshots were signed with another key, or were altered")
+    prefix = _MAGIC + bytes([FORMAT])
+    if not signed.startswith(prefix):
+        raise UntrustedError("its snapshots are in the format of another version of Keepstep")
+    fields: Mapping[str, Any] = json.loads(signed.removeprefix(prefix))
+    return Header(**{**fields, "identity": ScriptIdentity(**fields["identity"])})

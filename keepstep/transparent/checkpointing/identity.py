@@ -1,0 +1,232 @@
+"""What a snapshot is tied to: the script, its arguments, and the versions of Python and the libraries.
+
+A restore overwrites the script's variables, so a changed argument would silently have no effect. Must not import
+torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import itertools
+import os
+import platform
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from types import ModuleType
+
+from keepstep.transparent.launch import Invocation
+
+DESPITE_VARIABLE = "KEEPSTEP_RESUME_DESPITE"
+ARGUMENTS, VERSIONS = "arguments", "versions"  # the kinds of changes that the user can accept
+
+_CONFIGURATION_SUFFIXES = (".cfg", ".conf", ".gin", ".ini", ".json", ".py", ".toml", ".yaml", ".yml")
+_MAX_CONFIGURATION_BYTES = 1 << 20
+_MAX_LISTED = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One difference from the job that saved a snapshot. `kind` is empty if no snapshot can survive it."""
+
+    text: str
+    kind: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptIdentity:
+    """What must be equal in the job that saves a snapshot and in the one that restores it.
+
+    Attributes:
+        entry: The script's file name, or the `-m` or `-c` option.
+        sources: Digests of the user's modules. A path inside the script's directory is relative to it.
+        configuration: Digests of the configuration files that the arguments name.
+        libraries: The version of each imported library that has one.
+        devices: How ranks map to GPUs, if the script uses any. A snapshot holds device indices.
+        hardware: What may change the rounding, but not the meaning of a snapshot.
+    """
+
+    entry: str
+    arguments: list[str]
+    python: str
+    world_size: int
+    sources: dict[str, str] = field(default_factory=dict)
+    configuration: dict[str, str] = field(default_factory=dict)
+    libraries: dict[str, str] = field(default_factory=dict)
+    devices: str = ""
+    hardware: str = ""
+
+
+class Observer:
+    """Collects this process's identity. A file counts as it was when first seen, since the user may edit it later."""
+
+    def __init__(self, invocation: Invocation) -> None:
+        self._directory = invocation.directory
+        first, *arguments = invocation.command[2:]
+        if first in ("-m", "-c"):
+            self._entry, self._root = f"{first} {arguments.pop(0)}", os.path.realpath(self._directory)
+        else:
+            self._root, self._entry = os.path.split(os.path.realpath(os.path.join(self._directory, first)))
+        self._arguments = arguments
+        self._configuration = self._read_configuration()
+        self._sources: dict[str, str] = {}
+        self._libraries: dict[str, str] = {}
+        self._seen: set[str] = set()
+
+    def note_modules(self, is_users: Callable[[object], bool]) -> None:
+        """Add the modules that were imported since the last call."""
+        for name, module in sys.modules.copy().items():
+            if name in self._seen or not issubclass(type(module), ModuleType):
+                continue
+            self._seen.add(name)
+            variables = object.__getattribute__(module, "__dict__")  # a lazy module must not load
+            path = variables.get("__file__")
+            if is_users(module):
+                if isinstance(path, str) and (digest := _digest(path := os.path.realpath(path))):
+                    self._sources.setdefault(path.removeprefix(self._root + os.sep), digest)
+            elif version := _version(name, variables):
+                self._libraries[name] = version
+
+    def identity(self) -> ScriptIdentity:
+        """Return the identity so far. A file that has changed since the start is an output, and is left out."""
+        now = self._read_configuration()
+        return ScriptIdentity(
+            entry=self._entry,
+            arguments=self._arguments,
+            python=_python(),
+            world_size=int(os.environ["WORLD_SIZE"]),
+            sources=dict(self._sources),
+            configuration={name: one for name, one in self._configuration.items() if now.get(name) == one},
+            libraries=dict(self._libraries),
+            devices=_devices() if _uses_gpu() else "",
+            hardware=_hardware(),
+        )
+
+    def changes(self, saved: ScriptIdentity) -> list[Change]:
+        """Return the differences from `saved` that the user has not accepted. Libraries count once imported."""
+        accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {""}
+        return [change for change in self._all_changes(saved) if change.kind not in accepted]
+
+    def _all_changes(self, saved: ScriptIdentity) -> Iterator[Change]:
+        if saved.world_size != (world_size := int(os.environ["WORLD_SIZE"])):
+            yield Change(f"the world size was {saved.world_size} and is {world_size}")
+        if saved.devices and saved.devices != _devices():
+            yield Change(f"the job had {saved.devices} and has {_devices()}")
+        if saved.python != _python():
+            same_bytecode = saved.python.rpartition(".")[0] == _python().rpartition(".")[0]
+            yield Change(f"Python was {saved.python} and is {_python()}", VERSIONS if same_bytecode else "")
+        if saved.entry != self._entry:
+            yield Change(f"the script was {saved.entry[:200]} and is {self._entry[:200]}")
+            return
+        for name, digest in saved.sources.items():
+            path = os.path.join(self._root, name)
+            if (now := _digest(path)) != digest and (now or not os.path.isabs(name)):  # else it was generated
+                yield Change(f"{path} has changed" if now else f"{path} is missing")
+        if saved.arguments != self._arguments:
+            yield Change(_argument_change(saved.arguments, self._arguments), ARGUMENTS)
+        for name, digest in saved.configuration.items():
+            if self._configuration.get(name, digest) != digest:
+                yield Change(f"{name}, which the arguments name, has changed", ARGUMENTS)
+        for name, version in saved.libraries.items():
+            if self._libraries.get(name, version) != version:
+                yield Change(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
+
+    def _read_configuration(self) -> dict[str, str]:
+        found = {}
+        for name in (word.rpartition("=")[2].removeprefix("@") for word in self._arguments):
+            with contextlib.suppress(OSError, ValueError):
+                path = os.path.join(self._directory, name)
+                if (
+                    name.endswith(_CONFIGURATION_SUFFIXES)
+                    and os.path.getsize(path) <= _MAX_CONFIGURATION_BYTES
+                ):
+                    found[name] = _digest(path)
+        return found
+
+
+def explain(changes: list[Change]) -> str:
+    """Return what has changed, and what the user can do about it."""
+    more = f" (and {len(changes) - _MAX_LISTED} more)" if len(changes) > _MAX_LISTED else ""
+    text = "; ".join(change.text for change in changes[:_MAX_LISTED]) + more
+    text = f"its snapshots belong to another program: {text}. Undo that to resume"
+    if all(change.kind for change in changes):
+        kinds = ",".join(sorted({change.kind for change in changes}))
+        text += f", or set {DESPITE_VARIABLE}={kinds} to continue with the saved values of all variables"
+    return text
+
+
+def hardware_change(saved: ScriptIdentity) -> str:
+    """Return why the coming steps may round differently from those of the saved job, or an empty string."""
+    now = _hardware()
+    return "" if saved.hardware == now else f"it was saved on {saved.hardware}, and this rank has {now}"
+
+
+def _argument_change(old: list[str], new: list[str]) -> str:
+    """Quote only the part that differs, with the option before it."""
+    start = _common_length(old, new)
+    end = _common_length(old[start:][::-1], new[start:][::-1])
+    start -= start > 0 and old[start - 1].startswith("-")
+    before, after = (shlex.join(words[start : len(words) - end])[:200] for words in (old, new))
+    return f"the arguments had `{before}` and have `{after}`"
+
+
+def _common_length(one: list[str], other: list[str]) -> int:
+    return sum(itertools.takewhile(bool, map(str.__eq__, one, other)))
+
+
+def _digest(path: str) -> str:
+    """Return the digest of a regular file, or an empty string."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path):
+            with open(path, "rb") as file:
+                return hashlib.file_digest(file, "sha256").hexdigest()[:32]
+    return ""
+
+
+def _version(name: str, variables: Mapping[str, object]) -> str:
+    """Read a library's version without running its code. Returns "" for a submodule or the standard library."""
+    if "." in name or name in sys.stdlib_module_names:
+        return ""
+    if isinstance(version := variables.get("__version__"), str):
+        return str(version)
+    if not isinstance(path := variables.get("__file__"), str):
+        return ""
+    folder = os.path.dirname(path)
+    return _installed(os.path.dirname(folder) if "__path__" in variables else folder).get(name.lower(), "")
+
+
+@functools.cache
+def _installed(folder: str) -> dict[str, str]:
+    """Return the versions of the distributions in a directory, by name."""
+    try:
+        stems = [
+            name.removesuffix(".dist-info") for name in os.listdir(folder) if name.endswith(".dist-info")
+        ]
+    except OSError:
+        return {}
+    return {name.lower(): version for name, _, version in (stem.partition("-") for stem in stems)}
+
+
+def _python() -> str:
+    return f"{platform.machine()} {platform.python_implementation()} {platform.python_version()}"
+
+
+def _uses_gpu() -> bool:
+    return (torch := sys.modules.get("torch")) is not None and torch.cuda.is_initialized()
+
+
+def _devices() -> str:
+    if os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"):
+        return "--virtual-local-rank"
+    return f"{os.environ.get('LOCAL_WORLD_SIZE', '1')} ranks per node"
+
+
+def _hardware() -> str:
+    if (torch := sys.modules.get("torch")) is None:
+        return ""
+    if _uses_gpu():
+        return str(torch.cuda.get_device_name())
+    return f"{torch.get_num_threads()} {torch.backends.cpu.get_cpu_capability()} CPU threads"

@@ -1,0 +1,86 @@
+"""Assemble a rank's part of a checkpoint from its record and the tensors that belong to it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError
+from keepstep.checkpoint.pieces import Piece
+from keepstep.checkpoint.writer import Part
+from keepstep.core.replicas.comparison import list_names
+from keepstep.transparent.checkpointing import header as headers
+from keepstep.transparent.checkpointing.identity import ScriptIdentity
+from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
+from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.tensors import pages
+from keepstep.transparent.tensors.holdings import HELD, Offering
+from keepstep.transparent.tensors.slots import Flag
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StagedRank:
+    """A rank's state after the update of `record`. Nothing in it changes when the script continues."""
+
+    rank: int
+    lineage: str
+    record: Record
+    pieces: Sequence[Piece]
+    values: bytes
+    contents: Mapping[str, Any]
+    identity: ScriptIdentity
+    doubts: Sequence[str] = ()
+
+    def part(self, directory: Path) -> Part:
+        """Sign the snapshot with the key of the checkpoint `directory`. Raises CheckpointError or OSError."""
+        try:
+            key = signing_key(directory, create=True)
+        except UntrustedError as error:
+            raise CheckpointError(str(error)) from None
+        record = b"".join(chunk.data for chunk in record_codec(key, self.rank).encode(self.record))
+        blobs = {headers.RECORD: record, headers.VALUES: self.values}
+        header = headers.Header(
+            rank=self.rank,
+            step=self.record.state.step + 1,
+            lineage=self.lineage,
+            saved_ns=time.time_ns(),
+            identity=self.identity,
+            history=self.record.route.files.decode(),
+            doubts=list(self.doubts),
+            contents=dict(self.contents),
+            digests={name: headers.digest_of(blob) for name, blob in blobs.items()},
+        )
+        blobs[headers.HEADER] = headers.sign(header, key)
+        script = self.identity
+        info = {"script": script.entry[:200], "python": script.python, "libraries": script.libraries}
+        return Part(
+            self.rank, script.world_size, header.step, self.lineage, TRANSPARENT, self.pieces, blobs, info
+        )
+
+
+def record_codec(key: bytes, rank: int) -> RecordCodec:
+    """Return the codec of a rank's records in checkpoints."""
+    return RecordCodec(key.hex(), "checkpoint", rank)
+
+
+def completes(offering: Offering, record: Record) -> bool:
+    """Return whether `offering` is the result of the update that follows `record`, on that rank or a replica."""
+    own, theirs = pages.decode(record.state.tensors).header["digests"], offering.values["digests"]
+    return all(theirs.get(name) == value for name, value in own.items() if name != "waiting")
+
+
+def check_complete(offering: Offering, record: Record) -> None:
+    """Raise CheckpointError if a restore of `record` would find something missing in `offering`."""
+    values, pieces = offering.values, offering.pieces
+    if lost := [name for name in values["regions"] if name not in pieces] + values["overwritten"]:
+        raise CheckpointError(f"the script has overwritten {list_names(lost)} since the last update")
+    if kind := next((one for _, one in values["optimizers"] if isinstance(one, str)), ""):
+        raise CheckpointError(f"the optimizer's update has stored a {kind}, which cannot be saved")
+    for row in pages.decode(record.state.tensors).rows.values():
+        if row.content is None and not row.flags & Flag.INITIAL and HELD + row.fingerprint not in pieces:
+            raise CheckpointError(
+                f"a tensor of {row.size_bytes} bytes is not in the snapshot, and no rank has it"
+            )

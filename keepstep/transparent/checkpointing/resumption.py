@@ -1,0 +1,127 @@
+"""Resume a rank from a checkpoint: it warms up and restores like a replacement, and all other ranks do the same."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import NoReturn
+
+from torch.optim import Optimizer
+
+from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
+from keepstep.checkpoint.reader import PartReader
+from keepstep.core.worker.events import Connected
+from keepstep.errors import KeepstepError
+from keepstep.trainer.distributed.registry import Place
+from keepstep.trainer.state import serialization
+from keepstep.transparent import loaders, sandbox
+from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.checkpointing import identity
+from keepstep.transparent.checkpointing.contents import StoredOffering
+from keepstep.transparent.checkpointing.parts import record_codec
+from keepstep.transparent.checkpointing.start import StoredRank, with_advice
+from keepstep.transparent.records import Record
+from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.snapshot import is_user_module
+from keepstep.transparent.warmup import Restored, WarmUp
+
+
+def reject_other_mode(session: TransparentSession, rank: int) -> NoReturn:
+    """Explain why a rank that has begun its script outside the sandbox cannot load the job's checkpoint."""
+    control = session.checkpoints
+    assert control.to_load is not None
+    try:
+        reader = PartReader(control.to_load, rank, world_size=session.world_size, mode=TRANSPARENT)
+    except CheckpointError as error:
+        control.reject(str(error), damaged=isinstance(error, DamagedError))
+    control.reject(with_advice("the script was started without a sandbox", reader), damaged=False)
+
+
+class Resumption:
+    """A rank of a fresh generation, until it holds the state in `stored`. `on_restored` then gets the record."""
+
+    def __init__(
+        self,
+        session: TransparentSession,
+        script: ScriptState,
+        recovery: RecoveryThread,
+        stored: StoredRank,
+        observer: identity.Observer,
+        on_restored: Callable[[Record, Optimizer], None],
+    ) -> None:
+        self._session = session
+        self._script = script
+        self._recovery = recovery
+        self._generation = session.machine.generation
+        self._stored = stored
+        self._observer = observer
+        self._on_restored = on_restored
+        self._warm_up = WarmUp(script)
+        self._check_identity()
+        record = record_codec(stored.key, stored.header.rank).decode(stored.record)
+        self._record = Record(record.state, dataclasses.replace(record.route, files=stored.history))
+        script.collectives.load_results(record.route.setup_results)
+
+    def fail(self, reason: str, *, retry: bool = False) -> None:
+        """End the job. With `retry`, the script has raised an error, which is handled like any other in a setup."""
+        if not retry:
+            self._reject(f"its snapshot cannot be restored: {reason}")
+        self._session.log(f"the script failed while it ran alone, to resume from {self._stored.reader.path}")
+
+    def at_commit_point(self, point: CommitPoint) -> Restored | None:
+        """Continue the warm-up, or end it. Returns None if the script must apply its update as usual."""
+        self._check_identity()
+        try:
+            self._warm_up.arrive(point)
+            if self._warm_up.obstacles(self._record.state):
+                return self._warm_up.continue_towards(point, self._record)
+            restored = self._restore(point)
+        except CheckpointError as error:
+            self._session.checkpoints.reject(str(error), damaged=isinstance(error, DamagedError))
+        except KeepstepError as error:
+            self._reject(f"its snapshot cannot be restored: {error}")
+        self._connect()
+        self._on_restored(self._record, point.optimizer)
+        self._recovery.start()
+        return restored
+
+    def _check_identity(self) -> None:
+        self._observer.note_modules(is_user_module)
+        if changes := self._observer.changes(self._stored.header.identity):
+            self._reject(identity.explain(changes))
+
+    def _reject(self, reason: str) -> NoReturn:
+        self._session.checkpoints.reject(with_advice(reason, self._stored.reader), damaged=False)
+
+    def _restore(self, point: CommitPoint) -> Restored:
+        session, stored, header = self._session, self._stored, self._stored.header
+        for notice in sandbox.leave():
+            session.log(notice)
+        restored = self._warm_up.restore(point, self._record.state)
+        self._check_identity()  # the restore has imported the libraries that the script needed later
+        values = serialization.from_bytes(stored.values)
+        offering = StoredOffering(header.contents["cuts"], values, stored.reader.tensors)
+        doubts = [*header.doubts, *self._script.tensors.receive_stored(offering)]
+        doubts += [loaders.after_restore(), identity.hardware_change(header.identity)]
+        if reasons := "; ".join(filter(None, doubts)):
+            session.log(f"warning: the resumed job may not be bit-identical: {reasons}")
+        self._script.tensors.peers.load(header.contents["replicas"].encode())
+        return restored
+
+    def _connect(self) -> None:
+        """Connect the script's groups as in a recovery in which every log is empty."""
+        session, collectives, header = self._session, self._script.collectives, self._stored.header
+        assert self._generation is not None
+        collectives.go_live()
+        try:
+            collectives.connect(self._generation)
+            collectives.start_replay(collectives.agree(self._generation, header.step, keeps=False))
+        except (RuntimeError, OSError, KeepstepError) as error:
+            session.groups.poison(f"setup: {error}")
+            session.await_restart()
+        with session.lock:
+            session.groups.set_state(place=Place.STEP)
+            session.warming_up = False
+            session.dispatch(Connected(generation=self._generation.number))
+            session.checkpoints.loaded(header.step, header.lineage)

@@ -1,0 +1,199 @@
+"""Save a live rank: right after an update in the background, or as the job's last act while a rank is missing."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+
+import torch
+
+from keepstep.checkpoint.background import BackgroundWriter, describe_error
+from keepstep.checkpoint.manifest import CheckpointError
+from keepstep.checkpoint.pieces import stage
+from keepstep.checkpoint.writer import write_part
+from keepstep.core.replicas.comparison import list_names
+from keepstep.trainer.rank_state.fetch import fetch_record
+from keepstep.trainer.runtime import stop_signal
+from keepstep.trainer.state import serialization
+from keepstep.transparent import launch
+from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.census import Census
+from keepstep.transparent.checkpointing import contents, parts
+from keepstep.transparent.checkpointing.identity import Observer
+from keepstep.transparent.checkpointing.models import Models
+from keepstep.transparent.checkpointing.parts import StagedRank
+from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.snapshot import is_user_module
+from keepstep.transparent.tensors import memory
+from keepstep.transparent.tensors.holdings import Offering
+from keepstep.wire.shared_memory import Phase
+
+NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
+
+
+class Saver:
+    """The checkpoints of one rank. Without --checkpoint-dir, it does nothing. Only `save` raises.
+
+    Attributes:
+        observer: Collects the script's identity.
+    """
+
+    def __init__(self, session: TransparentSession, script: ScriptState, census: Census, rank: int) -> None:
+        self._session, self._script, self._census, self._rank = session, script, census, rank
+        self._control = session.checkpoints
+        self._writer = BackgroundWriter()
+        self._models = Models()
+        self._record: Record | None = None  # of the last commit point whose barrier was passed
+        self._doubts: list[str] = []
+        self._module_count = 0
+        self.observer = Observer(launch.original())
+        if self._control.enabled:
+            self._control.rescuer = self
+            self.observer.note_modules(is_user_module)
+
+    @property
+    def _timeout_s(self) -> float:
+        spec = self._session.link.welcome.checkpoints
+        return 0.0 if spec is None else spec.timeout_s
+
+    # ---- the training thread --------------------------------------------------------------------
+
+    def inspect(self, point: CommitPoint) -> None:
+        """Call at each commit point, also in a warm-up, to keep track of the script's models and modules."""
+        if not self._control.enabled:
+            return
+        try:
+            self._models.note(point)
+            if len(sys.modules) != self._module_count:
+                self._module_count = len(sys.modules)
+                self.observer.note_modules(is_user_module)
+        except Exception:  # a checkpoint can be resumed without the tensors' names
+            self._session.log(f"cannot inspect the script for checkpoints:\n{traceback.format_exc()}")
+
+    def committed(self, record: Record | None) -> None:
+        """Call once the commit barrier is passed, or `record` is restored. It is None if the capture failed."""
+        if self._control.enabled:
+            self._record, self._doubts = record, []
+            if record is not None and self._control.due:
+                missed = [*self._script.heap.scan_all(), *self._census.missed_by(record.state.step)]
+                self._doubts = [f"the snapshot may lack a change in {list_names(missed)}"] if missed else []
+
+    def updated(self) -> None:
+        """Call right after an update. Starts the save that is due, and blocks if the job stops after it."""
+        session, control = self._session, self._control
+        if not control.due:
+            return
+        name = control.begin(session.machine.step_count, session.machine.lineage.digest)
+        with self._waiting():
+            try:
+                self._start(name)
+            except Exception as error:
+                control.written(name, self._rank, error=describe_error(error))
+            control.hold()
+
+    def finish(self) -> None:
+        """Wait for the last write, at the end of the script."""
+        if self._writer.busy:
+            with self._waiting():
+                self._writer.wait(self._timeout_s)
+
+    @contextlib.contextmanager
+    def _waiting(self) -> Iterator[None]:
+        """Keep a long copy or write from looking like a hang."""
+        segment, phase = self._session.segment, self._session.segment.phase
+        segment.enter(Phase.WAITING)
+        try:
+            yield
+        finally:
+            segment.enter(phase)
+
+    def _start(self, name: str) -> None:
+        """Copy the state and write it in the background. Without room for a copy, wait for the write instead."""
+        control, started_s = self._control, time.monotonic()
+        if control.stopping:
+            self._writer.wait(self._timeout_s)
+        if self._writer.busy:
+            raise CheckpointError("the previous checkpoint is still being written")
+        with self._script.tensors.offering() as offering:
+            size_bytes = sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0
+            copy = not control.stopping and memory.host_has_room(size_bytes)
+            staged = self._stage(self._rank, self._record, offering, copy=copy)
+        staged_s = time.monotonic()
+
+        def report(size_bytes: int, error: str) -> None:
+            now_s = time.monotonic()
+            if not copy and now_s - staged_s >= self._timeout_s:
+                error = error or "training went on before the write had ended"
+            stall_s = (staged_s if copy else now_s) - started_s
+            control.written(name, self._rank, bytes=size_bytes, stall_s=stall_s, error=error)
+
+        self._writer.start(
+            control.directory / name, functools.partial(staged.part, control.directory), report
+        )
+        if not copy:
+            self._writer.wait(self._timeout_s)
+
+    def _stage(
+        self, rank: int, record: Record | None, offering: Offering | None, *, copy: bool
+    ) -> StagedRank:
+        """Pair `record` with this worker's tensors. Any thread. Raises CheckpointError."""
+        tensors = self._script.tensors
+        if record is None or offering is None:
+            raise CheckpointError(NOT_CAPTURED)
+        if stop_signal.script_was_signaled():
+            raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
+        if not parts.completes(offering, record):
+            raise CheckpointError(f"rank {rank} has no replica")
+        parts.check_complete(offering, record)
+        found = contents.split(offering.pieces, tensors.layout, self._models.paths(tensors.layout))
+        pieces = stage(found.tensors, paths=found.paths, groups=found.groups, rank=rank, copy=copy)
+        if torch.cuda.is_initialized():
+            torch.cuda.current_stream().synchronize()  # the writer's thread reads on another stream
+        return StagedRank(
+            rank=rank,
+            lineage=self._session.machine.lineage.digest,
+            record=record,
+            pieces=pieces,
+            values=serialization.to_bytes(offering.values),
+            contents={"cuts": found.cuts, "replicas": tensors.peers.export().decode()},
+            identity=self.observer.identity(),
+            doubts=self._doubts,
+        )
+
+    # ---- the Rescuer of `CheckpointControl` -----------------------------------------------------
+
+    def position(self) -> tuple[int, str] | None:
+        """Return the committed steps and their lineage, if this worker can save them."""
+        session, machine = self._session, self._session.machine
+        with session.lock:
+            session.lock.wait_for(lambda: not machine.masked, self._timeout_s)
+            record, lineage = self._record, machine.lineage
+            if record is None or not machine.has_state or record.state.step + 1 != lineage.step:
+                return None
+        return lineage.step, lineage.digest
+
+    def save(self, name: str, rank: int) -> int:
+        """Write the part of `rank`, which is this worker's or that of a rank which cannot write its own."""
+        directory = self._control.directory
+        self._writer.wait(self._timeout_s)
+        record = self._record if rank == self._rank else self._fetch(rank)
+        with self._script.tensors.offering() as offering:
+            staged = self._stage(rank, record, offering, copy=False)
+            size_bytes = write_part(directory / name, staged.part(directory))
+            if (
+                offering is not None and not offering.is_valid()
+            ):  # the script runs until it needs a collective
+                raise CheckpointError("the script wrote a tensor while it was being saved")
+        return size_bytes
+
+    def _fetch(self, rank: int) -> Record:
+        session = self._session
+        answer = fetch_record(session, rank, session.machine.lineage.digest)
+        if answer.data is None:
+            raise CheckpointError(f"rank {rank} has no snapshot: {answer.detail}")
+        return RecordCodec(session.identity.token, session.identity.job, rank).decode(answer.data)

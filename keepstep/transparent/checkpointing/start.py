@@ -1,0 +1,108 @@
+"""Decide, before the script's first line, whether this rank can resume from a checkpoint. Must not import torch.
+
+If it can, the script runs in the sandbox and sees the files as it did in its first start.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NoReturn
+
+from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
+from keepstep.checkpoint.reader import PartReader
+from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.events import CheckpointRejected
+from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_STRANDED
+from keepstep.trainer.runtime import spare_start
+from keepstep.transparent import launch, sandbox
+from keepstep.transparent.checkpointing import header as headers
+from keepstep.transparent.checkpointing import identity
+from keepstep.transparent.checkpointing.header import Header
+from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
+
+_MAX_REASON_CHARS = 1500
+
+
+@dataclass(frozen=True, slots=True)
+class StoredRank:
+    """This rank's part of a checkpoint. All but its tensors have been authenticated.
+
+    Attributes:
+        history: The sandbox's file history, continued into this job.
+    """
+
+    reader: PartReader
+    key: bytes
+    header: Header
+    record: bytes
+    values: bytes
+    history: bytes
+
+
+_opened: tuple[CheckpointSpec, str] | None = None
+_stored: StoredRank | None = None
+
+
+def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
+    """Open the rank's part of the checkpoint `name` and enter the sandbox, or reject the checkpoint."""
+    global _opened, _stored
+    _opened = (spec, name)
+    directory, world_size = Path(spec.directory), int(os.environ["WORLD_SIZE"])
+    try:
+        reader = PartReader(directory / name, rank, world_size=world_size, mode=TRANSPARENT)
+        blobs = {one: reader.blob(one) for one in (headers.HEADER, headers.RECORD, headers.VALUES)}
+    except CheckpointError as error:
+        _reject(str(error), damaged=isinstance(error, DamagedError))
+    try:
+        key = signing_key(directory)
+        header = headers.authenticate(blobs[headers.HEADER], key)
+        if (header.rank, header.step, header.lineage) != (rank, reader.step, reader.lineage):
+            raise UntrustedError(f"rank {rank} has the snapshot of another rank or step")
+        record, values = (header.verify(one, blobs[one]) for one in (headers.RECORD, headers.VALUES))
+    except (UntrustedError, OSError) as error:
+        _reject(f"{error}. {reader.how_to_load}")
+    history = sandbox.resumed_history(header.history.encode(), header.saved_ns)
+    _stored = StoredRank(reader, key, header, record, values, history)
+    if changes := identity.Observer(launch.original()).changes(header.identity):
+        abandon(identity.explain(changes))
+    try:
+        sandbox.enter()
+    except (UsageError, OSError) as error:
+        abandon(f"the script cannot be started in a sandbox: {str(error).rstrip('.')}")
+    sandbox.load_history(history)
+    sandbox.wake(rank)
+
+
+def take() -> StoredRank | None:
+    """Return what `begin` has opened, once."""
+    global _stored
+    stored, _stored = _stored, None
+    return stored
+
+
+def abandon(reason: str) -> None:
+    """End the job if this worker was about to resume. It must not train from step 0 in the sandbox instead."""
+    if _stored is not None and launch.applies():
+        _reject(with_advice(reason, _stored.reader))
+
+
+def with_advice(reason: str, reader: PartReader) -> str:
+    """Add how to get the weights out of a checkpoint that cannot be resumed."""
+    return f"{reason[:_MAX_REASON_CHARS].rstrip('.')}. {reader.how_to_load}"
+
+
+def _reject(reason: str, *, damaged: bool = False) -> NoReturn:
+    """Report without a session. The controller then ends this worker."""
+    assert _opened is not None
+    spec, name = _opened
+    spare_start.report_once(
+        lambda worker: CheckpointRejected(worker=worker, name=name, reason=reason, damaged=damaged)
+    )
+    threading.Event().wait(spec.timeout_s)
+    print(f"keepstep: cannot resume from {name}: {reason}", file=sys.stderr, flush=True)
+    os._exit(EXIT_STRANDED)
