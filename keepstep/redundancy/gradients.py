@@ -1,0 +1,141 @@
+"""Send each group's gradients as soon as backward has produced them.
+
+The script may change them before the update. At the commit barrier, what was sent is multiplied by the factor
+that clipping or unscaling appears to have applied, and compared with the final gradients by checksum. A group
+that differs is sent again.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.utils.hooks import RemovableHandle
+
+from keepstep.redundancy.entries import Part
+from keepstep.redundancy.fingerprints import Checksums
+from keepstep.redundancy.layout import Layout
+from keepstep.redundancy.scaling import find_factor, scaled
+from keepstep.redundancy.shard import Shard, plain
+from keepstep.redundancy.uplink import Uplink
+
+MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it waits for the barrier
+
+
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    key: str
+    parts: list[Part]  # copies, on the gradients' device
+
+
+class GradientLog:
+    """Sends the gradients of one layout.
+
+    Args:
+        guarded: Runs a function and handles its errors, which must not reach backward.
+    """
+
+    def __init__(self, layout: Layout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]) -> None:
+        self._layout = layout
+        self._uplink = uplink
+        self._guarded = guarded
+        self._hooks: dict[str, tuple[Tensor, RemovableHandle]] = {}
+        self._calls: Counter[str] = Counter()  # backward passes that reached each parameter in this step
+        self._last_calls: dict[str, int] = {}  # the same in the last step that updated it
+        self._ready: dict[str, Tensor] = {}
+        self._sent: dict[int, _Sent] = {}
+        self._misses: Counter[int] = Counter()
+        self._open = False
+
+    def watch(self, shard: Shard) -> None:
+        """Send during the backward passes of the step that begins now."""
+        self._calls.clear()
+        self._ready, self._sent, self._open = {}, {}, True
+        for name in self._layout.trained:
+            parameter = shard.tensors[name]
+            if parameter.requires_grad and self._hooks.get(name, (None,))[0] is not parameter:
+                if name in self._hooks:
+                    self._hooks[name][1].remove()
+                hook = functools.partial(self._accumulated, name)
+                self._hooks[name] = parameter, parameter.register_post_accumulate_grad_hook(hook)
+
+    def close(self) -> None:
+        self._ready, self._sent, self._open = {}, {}, False
+        while self._hooks:
+            self._hooks.popitem()[1][1].remove()
+
+    def forget(self) -> None:
+        """Forget what was sent in this step, because it went to another mirror."""
+        self._sent = {}
+
+    def finish(self, gradients: Mapping[str, Tensor]) -> tuple[dict[int, tuple[str, float]], dict[int, list[Part]]]:
+        """Return the key and factor of each group that was sent correctly, and the parts of the other groups."""
+        final = {g: self._layout.gradient_parts(g, gradients) for g in self._layout.groups_of(gradients)}
+        sent, self._sent, self._ready, self._open = self._sent, {}, {}, False
+        for name in gradients.keys() & self._calls.keys():
+            self._last_calls[name] = self._calls[name]
+        self._calls.clear()
+        comparable = {
+            group: (one.parts, final[group])
+            for group, one in sent.items()
+            if group in final and list(map(_place, one.parts)) == list(map(_place, final[group]))
+        }
+        factors = _verified_factors(comparable)
+        for group in sent if gradients else ():  # a skipped update says nothing about later ones
+            self._misses[group] = 0 if group in factors else self._misses[group] + 1
+        return (
+            {group: (sent[group].key, factor) for group, factor in factors.items()},
+            {group: parts for group, parts in final.items() if group not in factors},
+        )
+
+    def _accumulated(self, name: str, parameter: Tensor) -> None:
+        if self._open:
+            self._calls[name] += 1
+            if self._calls[name] == self._last_calls.get(name):
+                self._guarded(functools.partial(self._send, name, parameter))
+
+    def _send(self, name: str, parameter: Tensor) -> None:
+        gradient = parameter.grad
+        if gradient is None or gradient.layout is not torch.strided or not self._uplink.is_open:
+            return
+        self._ready[name] = parameter
+        for group in self._layout.groups_of([name]):
+            names = [piece.name for piece in self._layout.groups[group] if piece.name in self._last_calls]
+            if self._misses[group] >= MAX_MISSES or not all(one in self._ready for one in names):
+                continue
+            present = {one: found for one in names if (found := self._ready[one].grad) is not None}
+            parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
+            key, copies = self._uplink.put_parts(parts, overlap=True)
+            if copies is not None:
+                kept = [Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)]
+                self._sent[group] = _Sent(key, kept)
+
+
+def _place(part: Part) -> tuple[object, ...]:
+    return part.address, part.start, part.values.shape, part.values.dtype, part.values.device
+
+
+def _verified_factors(groups: Mapping[int, tuple[Sequence[Part], Sequence[Part]]]) -> dict[int, float]:
+    """Return the factor of each group whose early parts, multiplied by it, have the final parts' checksums."""
+    pairs = [
+        (group, early.values, final.values)
+        for group, (early_parts, final_parts) in groups.items()
+        for early, final in zip(early_parts, final_parts, strict=True)
+    ]
+    if not pairs:
+        return {}
+    for _, early, _ in pairs:
+        if early.is_cuda:  # FSDP produces gradients on its own stream
+            early.record_stream(torch.cuda.current_stream(early.device))
+    _, largest, _ = max(pairs, key=lambda pair: pair[1].numel())
+    alike = [(a, b) for _, a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
+    factor = find_factor(alike) if largest.numel() else 1.0
+    count = len(pairs)
+    tensors = [early for _, early, _ in pairs] + [final for _, _, final in pairs]
+    sums = Checksums(tensors, lambda at: scaled(tensors[at], factor) if at < count else tensors[at]).read()
+    different = {group for at, (group, _, _) in enumerate(pairs) if sums[at] != sums[count + at]}
+    return dict.fromkeys(groups.keys() - different, factor)

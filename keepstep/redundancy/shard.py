@@ -1,0 +1,172 @@
+"""The state that a mirror holds for one rank, as plain local tensors and values under stable names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+# Attributes that PyTorch, its schedulers and its GradScaler set on any optimizer.
+_STANDARD_ATTRIBUTES = frozenset(
+    {"defaults", "state", "param_groups", "step", "grad_scale", "found_inf", "_opt_called", "_step_count"}
+    | {"_zero_grad_profile_name", "_warned_capturable_if_run_uncaptured", "_step_supports_amp_scaling"}
+)
+_SIMPLE = (type(None), bool, int, float, str)
+
+Address = tuple[str, str, str]  # tensor name, then the optimizer and key of its state, or two empty strings
+
+
+class UnsupportedStateError(Exception):
+    """The state cannot be mirrored."""
+
+
+@dataclass(frozen=True, slots=True)
+class Codec:
+    """Lossless serialization of plain values and small tensors."""
+
+    encode: Callable[[Any], bytes]
+    decode: Callable[[Any], Any]
+
+
+@dataclass(slots=True)
+class Contents:
+    """A shard's local tensors and values. The dicts are copies, and the tensors share memory with the shard."""
+
+    tensors: dict[str, Tensor]
+    states: dict[str, dict[str, dict[str, Any]]]  # by tensor name, optimizer and key
+    attributes: dict[str, dict[str, Any]]  # an optimizer's simple attributes
+    shared: dict[str, dict[Any, Any]]  # an optimizer's state that belongs to no parameter
+
+    def bulk(self, name: str) -> Iterator[tuple[Address, Tensor]]:
+        """Yield a tensor and its optimizer state, without scalars and other values."""
+        yield (name, "", ""), self.tensors[name]
+        for owner, state in self.states[name].items():
+            for key, value in state.items():
+                if is_bulk(value):
+                    yield (name, owner, key), value
+
+    def at(self, address: Address) -> Tensor:
+        name, owner, key = address
+        return self.states[name][owner][key] if owner else self.tensors[name]
+
+    def nbytes(self, name: str) -> int:
+        return sum(tensor.nbytes for _, tensor in self.bulk(name))
+
+
+class Shard:
+    """The parameters and state of `optimizers`, and other `tensors`.
+
+    Names must be equal in a rank and its replacement. Tensors that are also parameters of an optimizer, or
+    that were listed before, are ignored.
+    """
+
+    def __init__(
+        self, optimizers: Mapping[str, Optimizer], tensors: Mapping[str, Tensor] | None = None
+    ) -> None:
+        self.optimizers = dict(optimizers)
+        self.tensors: dict[str, Tensor] = {}
+        self.parameters: dict[str, list[str]] = {}  # the names of each optimizer's parameters
+        self.names: dict[int, str] = {}  # by id
+        for owner, optimizer in self.optimizers.items():
+            own = self.parameters[owner] = []
+            for number, group in enumerate(optimizer.param_groups):
+                for index, parameter in enumerate(group["params"]):
+                    own.append(self.names.setdefault(id(parameter), f"{owner}[{number}][{index}]"))
+                    self.tensors[own[-1]] = parameter
+        if tensors:
+            seen = set(map(_memory, self.tensors.values()))
+            for name, tensor in tensors.items():
+                if id(tensor) not in self.names and (memory := _memory(tensor)) not in seen:
+                    seen.add(memory)
+                    self.tensors[name] = tensor
+
+    def owner_of(self, optimizer: Optimizer) -> str | None:
+        return next((owner for owner, one in self.optimizers.items() if one is optimizer), None)
+
+    def trained(self) -> list[str]:
+        """Return the names of the optimizers' parameters that are not frozen."""
+        return [name for name in self.names.values() if self.tensors[name].requires_grad]
+
+    def contents(self) -> Contents:
+        """Return the current tensors and values. Raises UnsupportedStateError."""
+        tensors = {name: plain(tensor, name) for name, tensor in self.tensors.items()}
+        found = Contents(tensors, {name: {} for name in tensors}, {}, {})
+        for owner, optimizer in self.optimizers.items():
+            own = custom_attributes(optimizer)
+            found.attributes[owner] = {key: value for key, value in own.items() if is_simple(value)}
+            found.shared[owner] = {}
+            for parameter, state in optimizer.state.items():
+                if not isinstance(parameter, Tensor):
+                    found.shared[owner][parameter] = state
+                elif state and (name := self.names.get(id(parameter))) is not None:
+                    found.states[name][owner] = {
+                        key: plain(value, name) if isinstance(value, Tensor) else value
+                        for key, value in state.items()
+                    }
+        return found
+
+    def gradient(self, name: str) -> Tensor | None:
+        """Return the local part of a parameter's gradient. Raises UnsupportedStateError."""
+        gradient = self.tensors[name].grad
+        return None if gradient is None else plain(gradient, f"the gradient of {name}")
+
+    def state_bytes(self) -> int:
+        contents = self.contents()
+        return sum(map(contents.nbytes, contents.tensors))
+
+    def gradient_bytes(self) -> int:
+        return sum(local(self.tensors[name]).nbytes for name in self.trained())
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return this rank's part of a tensor, detached."""
+    if isinstance(tensor, DTensor):
+        tensor = tensor._local_tensor
+        if hasattr(tensor, "elem"):  # the result of an asynchronous collective
+            tensor = tensor.wait()  # type: ignore[attr-defined]
+    return tensor.detach()
+
+
+def plain(tensor: Tensor, name: str) -> Tensor:
+    """Like `local`, but raise UnsupportedStateError unless the bytes can be read and written directly."""
+    part = local(tensor)
+    if type(part) is not Tensor:
+        raise UnsupportedStateError(f"{name} or its optimizer state is a {type(part).__name__}")
+    if part.layout is not torch.strided or part.is_quantized or not (part.is_cpu or part.is_cuda):
+        raise UnsupportedStateError(f"{name} or its optimizer state is not a dense CPU or CUDA tensor")
+    return part
+
+
+def flat(tensor: Tensor) -> Tensor:
+    """Return the elements in row-major order: a view of a contiguous tensor, and a copy of any other."""
+    return tensor.contiguous().view(-1)
+
+
+def is_bulk(value: Any) -> bool:
+    """Return whether a value of optimizer state is sent in bases. Scalars are sent at every step instead."""
+    return isinstance(value, Tensor) and value.ndim > 0
+
+
+def is_simple(value: Any) -> bool:
+    return type(value) in _SIMPLE or (type(value) is tuple and all(map(is_simple, value)))
+
+
+def custom_attributes(optimizer: Optimizer) -> dict[str, Any]:
+    """Return the attributes that the optimizer's class or the script has added."""
+    return {
+        key: value
+        for key, value in vars(optimizer).items()
+        if key not in _STANDARD_ATTRIBUTES and not (key.startswith("_optimizer_") and key.endswith("_hooks"))
+    }
+
+
+def _memory(tensor: Tensor) -> tuple[Any, ...]:
+    part = tensor._local_tensor if isinstance(tensor, DTensor) else tensor
+    if part.layout is not torch.strided or not part.data_ptr():
+        return (id(tensor),)
+    return (part.data_ptr(), part.nbytes, part.device)

@@ -1,0 +1,132 @@
+"""Describe a shard's optimizer state without its bulk, and recreate it on a replacement."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor, Partial, Placement, Replicate
+from torch.distributed.tensor import Shard as Sharded
+
+from keepstep.redundancy.entries import dtype_named
+from keepstep.redundancy.shard import Address, Contents, Shard, is_bulk, local
+
+# How a state tensor is distributed: its placements and global shape, or None if it is no DTensor.
+Distribution = tuple[list[str], list[int]] | None
+
+
+def describe(shard: Shard, contents: Contents) -> dict[str, Any]:
+    """Return the shapes of bulk tensors and all other values, for `conform` and `install`."""
+    shapes, values, unusual = [], [], []
+    for name, states in contents.states.items():
+        parameter = shard.tensors[name]
+        for owner, state in states.items():
+            originals = shard.optimizers[owner].state[parameter]
+            for key, value in state.items():
+                if is_bulk(value):
+                    shapes.append((name, owner, key, str(value.dtype), value.is_cpu, *value.shape))
+                else:
+                    values.append((name, owner, key, value))
+                if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
+                    unusual.append((name, owner, key, _distribution(originals[key])))
+    return {
+        "tensors": {name: f"{tuple(one.shape)} {one.dtype}" for name, one in contents.tensors.items()},
+        "shapes": shapes,
+        "values": values,
+        "unusual": unusual,
+        "attributes": contents.attributes,
+        "shared": contents.shared,
+    }
+
+
+def conform(contents: Contents, described: dict[str, Any]) -> None:
+    """Give `contents` the described values and state tensors. Tensors that already fit keep their elements.
+
+    Raises:
+        ValueError: If the shard has other tensors or optimizers than the described one.
+    """
+    for name, wanted in described["tensors"].items():
+        one = contents.tensors.get(name)
+        if (found := "missing" if one is None else f"{tuple(one.shape)} {one.dtype}") != wanted:
+            raise ValueError(f"{name} is {wanted} in the mirror but {found} on this worker")
+    if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
+        raise ValueError(f"this worker has no optimizer {missing[0]}")
+    states: dict[str, dict[str, dict[str, Any]]] = {name: {} for name in contents.tensors}
+    for name, owner, key, value in described["values"]:
+        states[name].setdefault(owner, {})[key] = value
+    for name, owner, key, dtype_name, on_host, *shape in described["shapes"]:
+        parameter, dtype = contents.tensors[name], dtype_named(dtype_name)
+        device = torch.device("cpu") if on_host else parameter.device
+        tensor = contents.states[name].get(owner, {}).get(key)
+        if not (is_bulk(tensor) and (list(tensor.shape), tensor.dtype, tensor.device) == (shape, dtype, device)):
+            like = parameter if list(parameter.shape) == shape else torch.empty(shape, device="meta")
+            tensor = torch.zeros_like(like, dtype=dtype, device=device)
+        states[name].setdefault(owner, {})[key] = tensor
+    contents.states = states
+    contents.attributes.update(described["attributes"])
+    contents.shared.update(described["shared"])
+
+
+def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None:
+    """Make `contents` the state of the script's optimizers. Existing tensors are written in place."""
+    unusual: dict[Address, Distribution] = {(a, b, c): found for a, b, c, found in described["unusual"]}
+    for owner, optimizer in shard.optimizers.items():
+        vars(optimizer).update(contents.attributes[owner])
+        optimizer.state.update(contents.shared[owner])
+        for name in shard.parameters[owner]:
+            parameter, wanted = shard.tensors[name], contents.states[name].get(owner)
+            if not wanted:
+                optimizer.state.pop(parameter, None)
+                continue
+            state = optimizer.state.setdefault(parameter, {})
+            for key in state.keys() - wanted.keys():
+                del state[key]
+            for key, value in wanted.items():
+                if isinstance(value, Tensor):
+                    usual = _distribution(parameter) if _is_like(parameter, key, value) else None
+                    distribution = unusual.get((name, owner, key), usual)
+                    state[key] = _installed(state.get(key), value, parameter, distribution)
+                else:
+                    state[key] = value
+
+
+def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distribution) -> Tensor:
+    if isinstance(current, Tensor) and _distribution(current) == distribution:
+        part = local(current)
+        if (part.shape, part.dtype, part.device) == (value.shape, value.dtype, value.device):
+            if part.data_ptr() != value.data_ptr():
+                part.copy_(value)
+            return current
+    if distribution is None:
+        return value
+    names, shape = distribution
+    if distribution == _distribution(parameter):
+        created = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False)
+        local(created).copy_(value)
+        return created
+    known = {repr(one): one for one in (*parameter.placements, *_placements(len(shape)))}
+    like = torch.empty(shape, device="meta")
+    placements = [known[name] for name in names]
+    return DTensor.from_local(value, parameter.device_mesh, placements, shape=like.shape, stride=like.stride())
+
+
+def _placements(dimensions: int) -> list[Placement]:
+    return [Replicate(), Partial("sum"), Partial("avg"), *map(Sharded, range(dimensions))]
+
+
+def _distribution(tensor: Tensor) -> Distribution:
+    return (list(map(repr, tensor.placements)), list(tensor.shape)) if isinstance(tensor, DTensor) else None
+
+
+def _is_like(parameter: Tensor, key: str, part: Tensor) -> bool:
+    """Return whether state is assumed to be distributed like its parameter. `part` is its local part."""
+    return isinstance(parameter, DTensor) and key != "step" and part.shape == parameter._local_tensor.shape
+
+
+def _is_usual(parameter: Any, key: str, state: Tensor) -> bool:
+    if not isinstance(state, DTensor):
+        return not _is_like(parameter, key, state)
+    return _is_like(parameter, key, state._local_tensor) and (
+        (state.placements, state.shape) == (parameter.placements, parameter.shape)
+    )
