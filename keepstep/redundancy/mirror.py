@@ -201,6 +201,8 @@ class Mirror:
         assert lineage is not None
         applied, log.pending = log.pending, None
         log.working = applied if wrong is not None and applied and applied.layout == layout.digest else None
+        if log.working is not None and any(one.step >= lineage.step - 1 for one in self._uplink.reachable()):
+            self._uplink.discard_obsolete()
         oldest = lineage.step - (not self._resumes_script)  # another rank's snapshot may still be on its way
         log.withdraw(lambda other: not (other == lineage or oldest <= other.step < lineage.step))
         if wrong and not self._resumes_script:

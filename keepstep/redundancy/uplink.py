@@ -133,8 +133,14 @@ class Uplink:
             self._retry_s = FIRST_RETRY_S
         if self._complete_at is not None:
             self.failure = self.reason = ""
-            self._discard_obsolete()
         return True
+
+    def discard_obsolete(self) -> None:
+        """Delete the rank's earlier mirrors. Call once this one reaches a committed step."""
+        if (wanted := self.wanted) is not None:
+            for node in self.obsolete - {"", self.node, wanted.node}:
+                self._client.discard(node, wanted.rank, wanted.generation)
+        self.obsolete.clear()
 
     def recycle(self) -> None:
         """Reuse the memory of acknowledged entries. Call once per step, when no copies of parts are in use."""
@@ -187,8 +193,3 @@ class Uplink:
             self.fail("unreachable", f"no acknowledgement within {timeout_s:.1f} s")
         return False
 
-    def _discard_obsolete(self) -> None:
-        if (wanted := self.wanted) is not None:
-            for node in self.obsolete - {"", self.node, wanted.node}:
-                self._client.discard(node, wanted.rank, wanted.generation)
-        self.obsolete.clear()
