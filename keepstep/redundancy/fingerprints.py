@@ -29,7 +29,9 @@ class Checksums:
         by_device: dict[torch.device, list[int]] = {}
         for index, tensor in enumerate(tensors):
             if not tensor.ndim and tensor.is_cpu and transform is None:  # an optimizer's step count
-                self._values[index] = int.from_bytes(ctypes.string_at(tensor.data_ptr(), tensor.nbytes), "big")
+                self._values[index] = int.from_bytes(
+                    ctypes.string_at(tensor.data_ptr(), tensor.nbytes), "big"
+                )
             else:
                 by_device.setdefault(tensor.device, []).append(index)
         self._pending = [

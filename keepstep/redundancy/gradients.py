@@ -72,7 +72,9 @@ class GradientLog:
         """Forget what was sent in this step, because it went to another mirror."""
         self._sent = {}
 
-    def finish(self, gradients: Mapping[str, Tensor]) -> tuple[dict[int, tuple[str, float]], dict[int, list[Part]]]:
+    def finish(
+        self, gradients: Mapping[str, Tensor]
+    ) -> tuple[dict[int, tuple[str, float]], dict[int, list[Part]]]:
         """Return the key and factor of each group that was sent correctly, and the parts of the other groups."""
         final = {g: self._layout.gradient_parts(g, gradients) for g in self._layout.groups_of(gradients)}
         sent, self._sent, self._ready, self._open = self._sent, {}, {}, False
@@ -111,7 +113,9 @@ class GradientLog:
             parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
             key, copies = self._uplink.put_parts(parts, overlap=True)
             if copies is not None:
-                kept = [Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)]
+                kept = [
+                    Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)
+                ]
                 self._sent[group] = _Sent(key, kept)
 
 

@@ -61,7 +61,9 @@ class Layout:
     def share(self, group: int, contents: Contents, sizes: Mapping[str, int]) -> int:
         """Return a group's share of `sizes`, which are given per tensor."""
         return sum(
-            sizes.get(piece.name, 0) * (piece.stop - piece.start) // max(1, contents.tensors[piece.name].numel())
+            sizes.get(piece.name, 0)
+            * (piece.stop - piece.start)
+            // max(1, contents.tensors[piece.name].numel())
             for piece in self.groups[group]
         )
 

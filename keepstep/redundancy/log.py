@@ -75,7 +75,9 @@ class Log:
             self.publish(early)
         for group, parts in missing.items():
             logged[group] = self._uplink.put_parts(parts, overlap=False)[0], 1.0
-        update = Update(working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable)
+        update = Update(
+            working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
+        )
         self.pending = working.followed_by(update, lineage)
         return self.pending
 

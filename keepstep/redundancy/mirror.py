@@ -309,7 +309,9 @@ class Mirror:
         # This hook runs before the script's own, whose changes a replay would not repeat.
         optimizer = shard.optimizers[owner]
         ended = functools.partial(self._observer.update_ended, owner)
-        optimizer._optimizer_step_post_hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(ended))
+        optimizer._optimizer_step_post_hooks[_HOOK_KEY] = torch.compiler.disable(
+            lambda *_: self._guarded(ended)
+        )
         optimizer._optimizer_step_post_hooks.move_to_end(_HOOK_KEY, last=False)
         self._hooked.append(optimizer)
 
@@ -342,13 +344,17 @@ class Mirror:
         layout, unreplayable = self._layout, self._observer.findings.unreplayable
         assert layout is not None
         sizes = {name: contents.nbytes(name) for name in contents.tensors}
-        if (inputs := (layout, sum(sizes.values()), len(self._resent), len(unreplayable))) == self._estimated_for:
+        if (
+            inputs := (layout, sum(sizes.values()), len(self._resent), len(unreplayable))
+        ) == self._estimated_for:
             return
         unlogged = _parameters(shard, () if self._resumes_script else unreplayable)
         groups = [
             sizing.GroupSize(
                 layout.share(group, contents, sizes),
-                layout.share(group, contents, {n: contents.tensors[n].nbytes for n in layout.trained - unlogged}),
+                layout.share(
+                    group, contents, {n: contents.tensors[n].nbytes for n in layout.trained - unlogged}
+                ),
                 group in self._resent,
             )
             for group in range(len(layout.groups))
@@ -358,10 +364,14 @@ class Mirror:
 
     def _report(self, *, flushed: bool) -> None:
         uplink, findings = self._uplink, self._observer.findings
-        failure, reason = ("unsupported", self._unsupported) if self._unsupported else (uplink.failure, uplink.reason)
+        failure, reason = (
+            ("unsupported", self._unsupported) if self._unsupported else (uplink.failure, uplink.reason)
+        )
         covered_on = uplink.node if flushed else self.coverage.covered_on
         if not failure:
-            reason = next((f"{owner} {why}" for owner, why in findings.unreplayable.items()), findings.unpredictable)
+            reason = next(
+                (f"{owner} {why}" for owner, why in findings.unreplayable.items()), findings.unpredictable
+            )
         cost = self._estimate
         coverage = Coverage(
             uplink.node,

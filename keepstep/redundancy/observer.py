@@ -117,7 +117,9 @@ class Observer:
         """Return whether the predicted update has run, unlike when the state was copied from elsewhere."""
         if (prediction := self.prediction) is None:
             return False
-        return all(owner in prediction.results for owner in prediction.begun[:1] if owner in prediction.settings)
+        return all(
+            owner in prediction.results for owner in prediction.begun[:1] if owner in prediction.settings
+        )
 
     def step_ended(self, contents: Contents, *, unchanged: bool) -> tuple[list[str], str]:
         """Check the prediction. Returns what a replay would get wrong, and why.

@@ -119,7 +119,9 @@ class _Replay:
         updates = list(recipe.updates)
         last = updates.pop() if before_update or not recipe.state else None
         if last is not None and last.step + 1 != recipe.lineage.step:
-            raise RebuildError(f"the mirror does not hold the update that leads to step {recipe.lineage.step}")
+            raise RebuildError(
+                f"the mirror does not hold the update that leads to step {recipe.lineage.step}"
+            )
         for update in updates:
             self._enter(update.step, update.state)
             self._apply(update)
@@ -166,7 +168,9 @@ class _Replay:
     def _apply(self, update: Update) -> list[str]:
         """Replay an update, and return the optimizers that stepped."""
         if not update.replayable:
-            raise RebuildError(f"the update of step {update.step} can be applied only by the script's optimizer")
+            raise RebuildError(
+                f"the update of step {update.step} can be applied only by the script's optimizer"
+            )
         gradients, steps = self._gradients(update), self._value(update.settings)
         for owner, settings in steps:
             shared = len(steps) > 1  # an optimizer may overwrite gradients that a later one uses too

@@ -59,7 +59,9 @@ def conform(contents: Contents, described: dict[str, Any]) -> None:
         parameter, dtype = contents.tensors[name], dtype_named(dtype_name)
         device = torch.device("cpu") if on_host else parameter.device
         tensor = contents.states[name].get(owner, {}).get(key)
-        if not (is_bulk(tensor) and (list(tensor.shape), tensor.dtype, tensor.device) == (shape, dtype, device)):
+        if not (
+            is_bulk(tensor) and (list(tensor.shape), tensor.dtype, tensor.device) == (shape, dtype, device)
+        ):
             like = parameter if list(parameter.shape) == shape else torch.empty(shape, device="meta")
             tensor = torch.zeros_like(like, dtype=dtype, device=device)
         states[name].setdefault(owner, {})[key] = tensor
@@ -108,7 +110,9 @@ def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distri
     known = {repr(one): one for one in (*parameter.placements, *_placements(len(shape)))}
     like = torch.empty(shape, device="meta")
     placements = [known[name] for name in names]
-    return DTensor.from_local(value, parameter.device_mesh, placements, shape=like.shape, stride=like.stride())
+    return DTensor.from_local(
+        value, parameter.device_mesh, placements, shape=like.shape, stride=like.stride()
+    )
 
 
 def _placements(dimensions: int) -> list[Placement]:

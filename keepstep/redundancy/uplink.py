@@ -192,4 +192,3 @@ class Uplink:
         elif not cancelled():
             self.fail("unreachable", f"no acknowledgement within {timeout_s:.1f} s")
         return False
-

@@ -130,7 +130,9 @@ class Rank:
         return self
 
     def successor(self):
-        return Rank(self.nodes, *self.factories, rank=self.rank, generation=self.generation + 1, **self.options)
+        return Rank(
+            self.nodes, *self.factories, rank=self.rank, generation=self.generation + 1, **self.options
+        )
 
     def restore(self, lineage, **options):
         """Rebuild this rank from its mirror."""
@@ -149,7 +151,8 @@ class Rank:
         with self.reader() as reader:
             for lineage in reachable(reader):
                 other = self.successor()
-                assert not rebuild(reader, lineage, other.shard(), CODEC).inexact
+                inexact = rebuild(reader, lineage, other.shard(), CODEC).inexact
+                assert bool(inexact) == (lineage.step == 1 and self.lineage.step == 0)  # before any trial
                 found[lineage.step] = state_of(other.shard())
         return found
 

@@ -86,7 +86,9 @@ def last_recipe(rank):
     [
         pytest.param(single(optim.AdamW, foreach=False), id="single-tensor"),
         pytest.param(single(optim.AdamW, foreach=True, amsgrad=True), id="foreach"),
-        pytest.param(lambda model: [optim.Adam(model.parameters(), torch.tensor(0.1), fused=True)], id="tensor-lr"),
+        pytest.param(
+            lambda model: [optim.Adam(model.parameters(), torch.tensor(0.1), fused=True)], id="tensor-lr"
+        ),
         pytest.param(single(optim.SGD, momentum=0.9, nesterov=True, foreach=True), id="nesterov"),
         pytest.param(single(optim.SGD), id="stateless"),
         pytest.param(single(optim.NAdam), id="scalar-state"),
@@ -195,9 +197,7 @@ def test_grad_scaler_with_skipped_steps(nodes, fused):
 
 def test_replays_fire_no_hooks_and_do_not_advance_the_scheduler(nodes):
     calls = []
-    with Rank(nodes).start() as rank, register_optimizer_step_post_hook(
-        lambda *_: calls.append("global")
-    ):
+    with Rank(nodes).start() as rank, register_optimizer_step_post_hook(lambda *_: calls.append("global")):
         rank.optimizers[0].register_step_post_hook(lambda *_: calls.append("own"))
         scheduler = optim.lr_scheduler.ExponentialLR(rank.optimizers[0], 0.5)
         rank.train(3, update=lambda rank: (Rank.update(rank), scheduler.step()))
@@ -320,8 +320,11 @@ def test_added_parameter_group_restarts_the_snapshot(nodes):
 
 
 def test_wrong_replay_is_rejected_by_checksum(nodes):
-    with Rank(nodes, single(Lion)).start() as rank:
-        rank.train(4)
+    def model():
+        return nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(6)))
+
+    with Rank(nodes, single(Lion), model).start() as rank:
+        rank.train(4, backward=lambda rank: rank.model(torch.ones(4)).sum().backward())
         other = rank.successor()
         other.optimizers[0].param_groups[0]["function"] = torch.tanh  # functions are not logged
         with pytest.raises(RebuildError, match="does not reproduce the checksum"):
