@@ -8,6 +8,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from keepstep.core.types import Lineage
+from keepstep.redundancy.attachments import send_attachments
 from keepstep.redundancy.gradients import GradientLog
 from keepstep.redundancy.layout import Layout
 from keepstep.redundancy.recipes import Findings, Recipe, Update, encode_index
@@ -63,6 +64,7 @@ class Log:
         settings: bytes,
         *,
         replayable: bool,
+        attachments: Mapping[str, Tensor],
     ) -> Recipe:
         """Send what backward has not sent of the update that leads to `lineage`, and return `pending`."""
         working = self.working
@@ -78,7 +80,7 @@ class Log:
         update = Update(
             working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
         )
-        self.pending = working.followed_by(update, lineage)
+        self.pending = working.followed_by(update, lineage, send_attachments(self._uplink, attachments))
         return self.pending
 
     def publish(self, keep: Iterable[str] = ()) -> None:

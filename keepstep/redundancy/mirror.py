@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
@@ -92,6 +93,7 @@ class Mirror:
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
         self._estimate = sizing.Estimate(0, 0, 0)
         self._estimated_for: object = None
+        self._attached_bytes = 0
         self._unsupported = ""
         self._closed = False
 
@@ -138,16 +140,26 @@ class Mirror:
         self._unhook()
         self._guarded(lambda: self._begin_step(followed=followed))
 
-    def log_update(self, lineage: Lineage, optimizer: Optimizer | None) -> bool:
+    def log_update(
+        self,
+        lineage: Lineage,
+        optimizer: Optimizer | None,
+        *,
+        attachments: Mapping[str, Tensor] | None = None,
+    ) -> bool:
         """Send the update that leads to `lineage`, and wait for the mirror. Returns whether the rank is covered.
 
         Args:
             optimizer: The first to step. None if the step has no update.
+            attachments: Flat uint8 tensors by checksum, which stay while `lineage` is reachable.
         """
         self._next = None
+        self._attached_bytes = max(
+            self._attached_bytes, sum(one.nbytes for one in (attachments or {}).values())
+        )
         self._unhook()
         if self._lineage is not None and lineage.step == self._lineage.step + 1:
-            self._guarded(lambda: self._log_update(lineage, optimizer))
+            self._guarded(lambda: self._log_update(lineage, optimizer, attachments or {}))
         return bool(self.coverage.covered_on) and self._next is not None
 
     def before_optimizer(self, optimizer: Optimizer) -> None:
@@ -253,7 +265,9 @@ class Mirror:
 
     # ---- the update -----------------------------------------------------------------------------
 
-    def _log_update(self, lineage: Lineage, optimizer: Optimizer | None) -> None:
+    def _log_update(
+        self, lineage: Lineage, optimizer: Optimizer | None, attachments: Mapping[str, Tensor]
+    ) -> None:
         shard = self._shard()
         contents, observer = shard.contents(), self._observer
         changed = observer.changes(contents)
@@ -280,6 +294,7 @@ class Mirror:
                 gradients_of(shard, names),
                 self._codec.encode(list(prediction.settings.items())),
                 replayable=prediction.complete or not self._resumes_script,
+                attachments=attachments,
             )
             if self._promised or self._resumes_script:
                 log.offer(pending)
@@ -287,7 +302,7 @@ class Mirror:
         self._next = lineage
         if owner is not None:
             self._observe(shard, owner, contents, check=False)
-        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes)
+        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached_bytes)
         self._uplink.recycle()
         self._report(flushed=flushed)
 
@@ -332,7 +347,7 @@ class Mirror:
         assert self._lineage is not None
         assert self._gradients is not None
         self._uplink.step = self._lineage.step
-        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes)
+        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached_bytes)
         if inherited is not None:
             self._log = Log(self._uplink, lambda: self._observer.findings, read_index(inherited)[0])
             self._gradients.forget()
@@ -378,7 +393,7 @@ class Mirror:
             "" if failure else covered_on,
             failure,
             reason,
-            cost.memory_bytes,
+            cost.memory_bytes + self._attached_bytes,
             cost.traffic_bytes,
             cost.period,
         )

@@ -40,9 +40,10 @@ class Recipe:
     updates: tuple[Update, ...] = ()
     state: str = ""  # the result's description; empty until the rank has finished the last update
     digest: str = ""  # of the result's fingerprints
+    attachments: tuple[str, ...] = ()
 
     def keys(self) -> set[str]:
-        found = {self.state, *(key for _, key in self.bases.values())}
+        found = {self.state, *self.attachments, *(key for _, key in self.bases.values())}
         for update in self.updates:
             found.update((update.state, update.settings), (key for key, _ in update.gradients.values()))
         return found - {""}
@@ -63,8 +64,8 @@ class Recipe:
             updates=tuple(update for update in updates if update.gradients),
         )
 
-    def followed_by(self, update: Update, lineage: Lineage) -> Recipe:
-        return Recipe(lineage, self.layout, self.bases, (*self.updates, update))
+    def followed_by(self, update: Update, lineage: Lineage, attachments: tuple[str, ...] = ()) -> Recipe:
+        return Recipe(lineage, self.layout, self.bases, (*self.updates, update), attachments=attachments)
 
 
 @dataclass(slots=True)
@@ -86,6 +87,7 @@ def encode_index(recipes: Iterable[Recipe], findings: Findings) -> bytes:
             [[u.step, u.state, u.settings, list(u.gradients.items()), u.replayable] for u in one.updates],
             one.state,
             one.digest,
+            one.attachments,
         ]
         for one in recipes
     ]
@@ -106,7 +108,7 @@ def read_index(entries: Mapping[str, Any]) -> tuple[list[Recipe], Findings]:
 
 
 def _recipe(row: Sequence[Any]) -> Recipe:
-    (digest, step, tail), layout, bases, updates, state, state_digest = row
+    (digest, step, tail), layout, bases, updates, state, state_digest, attachments = row
     return Recipe(
         Lineage(digest, step, tuple(tail)),
         layout,
@@ -117,4 +119,5 @@ def _recipe(row: Sequence[Any]) -> Recipe:
         ),
         state,
         state_digest,
+        tuple(attachments),
     )

@@ -52,6 +52,7 @@ class Uplink:
         self._stager = Stager()
         self._keys = (f"{prefix}{n:x}" for prefix in [secrets.token_hex(5)] for n in itertools.count())
         self._stored: set[str] = set()
+        self._foreign: set[str] = set()  # inherited entries with "/" in their keys, which no index names
         self._ticket = 0
         self._sending: deque[tuple[int, Staged]] = deque()
         self._indexes: deque[tuple[int, tuple[Lineage, ...]]] = deque()
@@ -77,17 +78,20 @@ class Uplink:
         writer = self._writer
         if not (writer.done(0) if self.failure else self._wait(0, self._timeout_s)):
             return None
-        self.is_open, self._stored = True, set(writer.entries) - {INDEX_KEY}
+        self._foreign = {key for key in writer.entries if "/" in key}
+        self.is_open, self._stored = True, set(writer.entries) - {INDEX_KEY} - self._foreign
         return writer.entries
 
     def put_bytes(self, data: bytes) -> str:
         """Queue an entry, and return its key."""
         return self._put([data], len(data))
 
-    def put_parts(self, parts: Sequence[Part], *, overlap: bool) -> tuple[str, list[Tensor] | None]:
+    def put_parts(
+        self, parts: Sequence[Part], *, overlap: bool, key: str = ""
+    ) -> tuple[str, list[Tensor] | None]:
         """Queue a copy of the parts. Returns its key, and what `Stager.stage` returns of the copy."""
         staged, copies = self._stager.stage(parts, overlap=overlap)
-        key = self._put(staged.chunks(), staged.size_bytes)
+        key = self._put(staged.chunks(), staged.size_bytes, key)
         self._sending.append((self._ticket, staged))
         return key, copies
 
@@ -101,6 +105,10 @@ class Uplink:
         self._indexes.append((self._ticket, tuple(lineages)))
         if complete and self._complete_at is None:
             self._complete_at = self._ticket
+
+    def holds(self, key: str) -> bool:
+        """Return whether an entry is stored or queued."""
+        return key in self._stored
 
     def has_surplus(self, keep: set[str]) -> bool:
         return not self._stored <= keep
@@ -141,6 +149,7 @@ class Uplink:
             for node in self.obsolete - {"", self.node, wanted.node}:
                 self._client.discard(node, wanted.rank, wanted.generation)
         self.obsolete.clear()
+        self._stored, self._foreign = self._stored | self._foreign, set()
 
     def recycle(self) -> None:
         """Reuse the memory of acknowledged entries. Call once per step, when no copies of parts are in use."""
@@ -170,9 +179,9 @@ class Uplink:
         self._indexes.clear()
         self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
 
-    def _put(self, chunks: Iterable[bytes | memoryview], size_bytes: int) -> str:
+    def _put(self, chunks: Iterable[bytes | memoryview], size_bytes: int, key: str = "") -> str:
         assert self._writer is not None
-        key = next(self._keys)
+        key = key or next(self._keys)
         self._ticket = self._writer.put(key, chunks, step=self.step, size_bytes=size_bytes)
         self._stored.add(key)
         return key
