@@ -472,6 +472,7 @@ class Run:
         patch_pipeline_schedules()
         if not session.warming_up:
             _end_setup(session)
+            self._loop.checkpointer.resume()
         session.groups.close_loop = self._close_loop
         return watch_unregistered(self._iterate(worker, self._loop, unprotected), session, loader)
 
@@ -502,6 +503,10 @@ class Run:
         self, loader: Any, epochs: int | None, until: int | None, reason: str
     ) -> Iterator[passthrough.PlainStep]:
         assert self._worker is not None
+        if (path := self._worker.session.checkpoints.to_load) is not None:
+            self._worker.session.checkpoints.reject(
+                f"this loop cannot resume from {path}, because it is not protected: {reason}", damaged=False
+            )
         self._loop = None
         self._worker.unmanaged.start_unprotected_loop(reason)
         return iter(passthrough.PlainLoop(loader, epochs, until))

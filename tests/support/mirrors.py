@@ -3,7 +3,7 @@
 import contextlib
 import json
 
-from keepstep.agent.mirrors.host_memory import HostMemory
+from keepstep.inputs.host_memory import HostMemory
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.redundancy.client import MirrorClient

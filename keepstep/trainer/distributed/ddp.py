@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import torch
@@ -126,9 +126,8 @@ def publish_layouts(store: dist.Store) -> None:
     """Publish the known layouts, which are equal on all members, before the rendezvous. Store errors
     propagate.
     """
-    for key, _, group in _by_key():
-        if group.layout is not None:
-            store.set(key, json.dumps(group.layout))
+    for key, layout in known_layouts().items():
+        store.set(key, json.dumps(layout))
 
 
 def adopt_layouts(store: dist.Store) -> None:
@@ -137,9 +136,25 @@ def adopt_layouts(store: dist.Store) -> None:
     """
     for key, wrapper, group in _by_key():
         if group.layout is None and store.check([key]):
-            group.layout = json.loads(store.get(key))
-            wrapper.reducer._push_all_rebuilt_params()
-            wrapper.reducer._rebuild_buckets()
+            _adopt(wrapper, group, json.loads(store.get(key)))
+
+
+def known_layouts() -> dict[str, list[list[int]]]:
+    """Return the layouts of the wrappers that have rebuilt their buckets."""
+    return {key: group.layout for key, _, group in _by_key() if group.layout is not None}
+
+
+def restore_layouts(layouts: Mapping[str, list[list[int]]]) -> None:
+    """Adopt the `known_layouts` of an earlier run, before the first step."""
+    for key, wrapper, group in _by_key():
+        if group.layout is None and key in layouts:
+            _adopt(wrapper, group, layouts[key])
+
+
+def _adopt(wrapper: DistributedDataParallel, group: BucketGroup, layout: list[list[int]]) -> None:
+    group.layout = layout
+    wrapper.reducer._push_all_rebuilt_params()
+    wrapper.reducer._rebuild_buckets()
 
 
 def _by_key() -> list[tuple[str, DistributedDataParallel, BucketGroup]]:

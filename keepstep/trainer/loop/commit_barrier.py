@@ -15,6 +15,7 @@ import torch
 
 from keepstep.core.worker.events import ApplyUpdate, BarrierPassed, EnterBarrier, GradientsCompleted
 from keepstep.errors import UsageError
+from keepstep.trainer.checkpointing.checkpointer import Checkpointer
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.cuda.prefetch import BufferPrefetch
 from keepstep.trainer.distributed.barriers import NetworkBarrier
@@ -42,6 +43,7 @@ class BarrierLoop(Protocol):
     """The training loop, as the commit barrier uses it."""
 
     in_block: bool
+    checkpointer: Checkpointer
 
     def before_barrier(self, final_barriers: int) -> None: ...
 
@@ -178,7 +180,8 @@ class CommitBarrier:
                 self._migration_source.request_switch()
             actions = session.dispatch(_GRADIENTS_COMPLETED)
             entry = actions[0] if actions else None
-            if isinstance(entry, EnterBarrier) and (passed := self._reduce(entry.pending)) is not None:
+            passed = self._signal(entry.pending, final_barriers) if isinstance(entry, EnterBarrier) else None
+            if passed is not None:
                 actions = session.dispatch(BarrierPassed(pending=passed) if passed else _BARRIER_PASSED)
                 if actions and isinstance(actions[-1], ApplyUpdate):
                     if self._exchange.offers:
@@ -226,6 +229,11 @@ class CommitBarrier:
         with self._prefetch.reading(copy):
             self._loop.before_barrier(final_barriers)
         return True
+
+    def _signal(self, pending: int, final_barriers: int) -> int | None:
+        """Like `_reduce`, but also carry a request to save a checkpoint after this step."""
+        reduced = self._reduce(self._loop.checkpointer.encode(pending, final=final_barriers > 0))
+        return None if reduced is None else self._session.checkpoints.decode(reduced)
 
     def _reduce(self, pending: int) -> int | None:
         """Run the all-reduce and return the maximum, or None after a failure, which has already been

@@ -15,6 +15,7 @@ from typing import Any
 
 from keepstep.core.worker.events import BlockEnded, ServeState
 from keepstep.errors import StepInterrupted, UsageError
+from keepstep.trainer.checkpointing.checkpointer import Checkpointer
 from keepstep.trainer.cuda import timing
 from keepstep.trainer.data.base import DataCursor
 from keepstep.trainer.data.batches import TrackedBatch, clone
@@ -79,6 +80,13 @@ class Loop:
         self.recorder.on_record = session.backup.send
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
         self._weight_checker = WeightMutationChecker(session)
+        self.checkpointer = Checkpointer(
+            session,
+            self.recorder,
+            self.exchange.replicas,
+            set_position=self.set_position,
+            step_start=self._rewind_for_good,
+        )
         self.recovery = Recovery(
             session,
             self.exchange.receive,
@@ -282,7 +290,9 @@ class Loop:
             self.recorder.write_start(
                 machine.step_count, machine.lineage.digest, cursor, self.progress.final_barriers
             )
-        if not self._described and is_due(machine.step_count, self.progress.resumption_due):
+        if not self._described and is_due(
+            machine.step_count - session.checkpoints.start_step, self.progress.resumption_due
+        ):
             self._described = True
             describe_state(session, self.recorder)
         if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
@@ -290,16 +300,20 @@ class Loop:
             session.log(LATE_CHANGE)
         self.recorder.save_snapshot(machine.step_count)
         self._weight_checker.step_begins()
+        if session.checkpoints.due:
+            self.checkpointer.save(cursor)
 
     def _serve_as_donor(self, action: ServeState) -> None:
         """Offer the state as of the start of the current step. Used by a donor, which runs no more steps."""
-        if self._served:
-            self._restore_step_start()
-            rng.restore(self.recorder.start_rng)
-            cursor = self._start_cursor
-        else:
-            cursor = self._position()
-        self.exchange.offer(action, cursor, self.progress.final_barriers)
+        self.exchange.offer(action, *self._rewind_for_good())
+
+    def _rewind_for_good(self) -> tuple[dict[str, Any] | None, int]:
+        """Restore the start of a step that will not be retried. Returns its cursor and final barrier count."""
+        if not self._served:
+            return self._position(), self.progress.final_barriers
+        self._restore_step_start()
+        rng.restore(self.recorder.start_rng)
+        return self._start_cursor, self.progress.final_barriers
 
     def _offer(self, cursor: dict[str, Any] | None) -> None:
         session = self.session
@@ -480,6 +494,7 @@ class Loop:
         Returns False if it was interrupted, in which case a step may have to be retried first.
         """
         session = self.session
+        self.checkpointer.wait()  # the process may exit after this barrier
         session.groups.set_state(place=Place.CLOSING)
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()

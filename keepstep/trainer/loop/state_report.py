@@ -26,7 +26,10 @@ DRY_RUN_WAIT_S = 600.0
 
 
 def is_due(step: int, recovering: bool) -> bool:
-    """Return whether to report now: at FINGERPRINT_STEP, or on a later replacement once training has resumed."""
+    """Return whether to report now: at FINGERPRINT_STEP, or on a later replacement once training has resumed.
+
+    `step` counts from the checkpoint that the job started from, if any.
+    """
     return step == FINGERPRINT_STEP or (step > FINGERPRINT_STEP and not recovering)
 
 
@@ -43,8 +46,9 @@ def describe_state(session: Session, recorder: Recorder) -> None:
     replica_set = session.machine.shard if split else ""
     manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
     state_bytes = sum(tensor.nbytes for tensor in protected.tensors().values())
-    timeouts.measure(session, state_bytes, started_now=step == FINGERPRINT_STEP)
-    if step == FINGERPRINT_STEP:
+    started_now = step == session.checkpoints.start_step + FINGERPRINT_STEP
+    timeouts.measure(session, state_bytes, started_now=started_now)
+    if started_now:
         parts = manifest.digests()
         session.link.send(
             FingerprintTaken(

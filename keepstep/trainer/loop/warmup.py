@@ -24,7 +24,7 @@ UNGUARDED_ASIDE = (
 )
 
 
-def _steps_needed() -> int:
+def steps_needed() -> int:
     """Return the number of warm-up steps. With `static_graph=True`, DDP only rebuilds its buckets in the
     third.
     """
@@ -101,5 +101,5 @@ class Warmup:
     def committed(self) -> None:
         """Count a block that ended with an update."""
         self._done += 1
-        self._needed = _steps_needed()
+        self._needed = steps_needed()
         self._micro = 0

@@ -180,6 +180,7 @@ class Recorder:
         self._modes = b""
         self._trained_count = len(protected.parameters())
         self.gradients = GradientSnapshot()
+        self.first_step = 0  # or that of the checkpoint which this worker has loaded
         self.annex = b""  # opaque bytes that every record carries; changing them is not a late change
         self.on_record: Callable[[str, int, str, bytes], None] | None = None  # sends a record to the backup
         self.start_rng: dict[str, Any] = {}  # at the start of the current step
@@ -203,6 +204,10 @@ class Recorder:
     def written_bytes(self) -> int:
         """Size of the newest record, including its chunks."""
         return sum(len(chunk.data) for chunk in self._chunks) if self._chunks else len(self._payload)
+
+    def whole_record(self) -> bytes:
+        """Return the newest record in self-contained form."""
+        return encode_record(self._written, self._flags, self._annex)
 
     def own_buffers(self) -> dict[str, Tensor]:
         """Return the buffers that forward modifies, without copying them."""
@@ -395,7 +400,7 @@ class Recorder:
                 continue
             tensor = self._protected.buffers().get(name)
             if tensor is None or tensor.nbytes > self.small_bytes:
-                if self._snapshot_step == 0:
+                if self._snapshot_step == self.first_step:
                     continue  # initialized by the first forward, which is never retried
                 size = "a parameter" if tensor is None else f"{tensor.nbytes} bytes"
                 self._checks.unsupported(CHANGED_EARLY.format(name=name, size=size), self._snapshot_step)

@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from keepstep.trainer.rank_state.recorder import Recorder
     from keepstep.trainer.runtime.session import Session
 
-# The sets are fixed before step 2 commits. Until then a failure restarts all ranks, so none can miss them.
+# The sets are fixed before step 2 commits, counted from the job's start or its checkpoint. Until then a failure
+# restarts all ranks, so none can miss them.
 CONTRIBUTE_STEP, DERIVE_STEP = 1, 2
 ROUNDS = 4  # per period; each covers a fixed share of the names
 MAX_PER_RANK_BYTES = 64 << 20
@@ -76,7 +77,7 @@ class ReplicaChecker:
         step = session.machine.step_count
         gathered = None
         if not self._knows_set:
-            self._find_set(step)
+            self._find_set(step - session.checkpoints.start_step)
         elif self._period and step % (interval := max(1, self._period // ROUNDS)) == 0:
             gathered = self._annex.gather_samples()
             rounds = min(ROUNDS, self._period)
@@ -194,6 +195,10 @@ class ReplicaChecker:
             table: dict[str, Entry] = {}
             self._guarded(lambda: table.update(self._table()))
             store.set(f"checksums/{self._session.worker}", encode(table))
+        return self.source_data()
+
+    def source_data(self) -> dict[str, Any]:
+        """Return what `after_copy` needs to know about this worker as the source."""
         base = self._bases.get(self._session.machine.step_count, b"")
         return {"base": base, "diverged": sorted(self._protected.diverged.known - self.excluded)}
 
@@ -221,6 +226,10 @@ class ReplicaChecker:
                 )
             )
         return [source for source in result.agreeing if encoded[source] == encoded[result.agreeing[0]]]
+
+    def after_load(self) -> None:
+        """Call after the state was loaded from a checkpoint."""
+        self._inventory.watch_frozen()
 
     def after_copy(self, step: int, annex: bytes, source: dict[str, Any]) -> None:
         """Correct the copy with the lost rank's annex, after its record is loaded."""

@@ -117,6 +117,12 @@ class CheckpointControl:
         assert self._spec is not None
         return Path(self._spec.directory)
 
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of one save. Requires `enabled`."""
+        assert self._spec is not None
+        return self._spec.timeout_s
+
     # ---- resuming -------------------------------------------------------------------------------
 
     @property

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from keepstep.agent.mirrors import server
-from keepstep.agent.mirrors.host_memory import HostMemory
+from keepstep.inputs.host_memory import HostMemory
 from keepstep.errors import WireError
 from keepstep.redundancy import client as client_module
 from keepstep.redundancy.client import MirrorClient, MirrorError

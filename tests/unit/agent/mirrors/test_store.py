@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from keepstep.agent.mirrors.host_memory import HostMemory
 from keepstep.agent.mirrors.store import MirrorStore, RejectedError
+from keepstep.inputs.host_memory import HostMemory
 from keepstep.wire.mirrors import MirrorEntry
 
 MIB, GIB = 1 << 20, 1 << 30

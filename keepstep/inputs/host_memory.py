@@ -24,7 +24,7 @@ class HostMemory:
 
     @property
     def headroom_bytes(self) -> int:
-        """The memory that a new mirror must leave to everything else."""
+        """The memory that a new mirror, or a copy for a checkpoint, must leave to everything else."""
         return min(max(int(self.total_bytes * HEADROOM_SHARE), MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
 
 

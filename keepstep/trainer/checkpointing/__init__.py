@@ -1,0 +1,1 @@
+"""Save and resume model-aware ranks with the storage in `keepstep.checkpoint`."""

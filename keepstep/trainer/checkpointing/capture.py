@@ -1,0 +1,106 @@
+"""Collect the state of a model-aware rank at the start of a step, as a part of a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from keepstep.checkpoint.manifest import MODEL_AWARE
+from keepstep.checkpoint.names import module_paths
+from keepstep.checkpoint.pieces import KeyPath, Piece, stage
+from keepstep.checkpoint.writer import Part
+from keepstep.trainer.checkpointing.optimizer_state import state_name, state_tensors
+from keepstep.trainer.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
+from keepstep.trainer.distributed import ddp
+from keepstep.trainer.rank_state import rng
+from keepstep.trainer.rank_state.gradients import SUFFIX
+from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.state.registry import Protected
+from keepstep.trainer.state.tensors import storage_key
+
+UNPROTECTED = "protection was off when it was saved, so it may lack state"
+
+
+def model_tensors(protected: Protected) -> dict[str, Tensor]:
+    """Return the parameters, buffers and registered tensors, without optimizer state."""
+    state = {state_name(*described[:3]) for described, _ in state_tensors(protected)}
+    return {name: tensor for name, tensor in protected.whole_tensors().items() if name not in state}
+
+
+class Capture:
+    """Reads this worker's state. Create it before the first forward pass, which may hide parameters."""
+
+    def __init__(self, session: Session, recorder: Recorder) -> None:
+        self._session = session
+        self._protected = session.protected
+        self._recorder = recorder
+        self._first_paths = self._module_paths()
+
+    def _module_paths(self) -> dict[str, list[KeyPath]]:
+        protected = self._protected
+        names = {storage_key(tensor): name for name, tensor in protected.whole_tensors().items()}
+        exported = [pair for name, module in protected.modules.items() for pair in module_paths(name, module)]
+        exported += [((name,), one) for name, one in protected.others.items() if isinstance(one, Tensor)]
+        paths: dict[str, list[KeyPath]] = {}
+        for path, tensor in exported:
+            if (name := names.get(storage_key(tensor))) is not None:
+                paths.setdefault(name, []).append(path)
+        return paths
+
+    def tensors(self) -> dict[str, Tensor]:
+        """Return all tensors to save, without copying them."""
+        protected = self._protected
+        state = {state_name(*described[:3]): tensor for described, tensor in state_tensors(protected)}
+        return model_tensors(protected) | state | self._gradients()
+
+    def _gradients(self) -> dict[str, Tensor]:
+        if not self._recorder.gradients.reused:
+            return {}
+        gradients = {name + SUFFIX: one.grad for name, one in self._protected.parameters().items()}
+        return {name: one for name, one in gradients.items() if one is not None and not one.is_sparse}
+
+    def state(self, cursor: dict[str, Any] | None, final_barriers: int) -> SavedState:
+        """Return a copy of everything but the tensors and the state record."""
+        protected = self._protected
+        return SavedState(
+            values=protected.values(),
+            modes=protected.modes.snapshot(),
+            optimizers={name: type(one).__name__ for name, one in protected.optimizers.items()},
+            registered=list(protected.others),
+            state_tensors=[described for described, _ in state_tensors(protected)],
+            gradients=list(self._gradients()) if self._recorder.gradients.reused else None,
+            buckets=ddp.known_layouts(),
+            position=(cursor, final_barriers, rng.capture()),
+            inexact=[UNPROTECTED] if self._session.checks.disabled else [],
+        )
+
+    def pieces(
+        self, tensors: Mapping[str, Tensor], described: list[StateTensor], *, copy: bool, rank: int | None = None
+    ) -> list[Piece]:
+        """Name the tensors for plain PyTorch, and group them so that replicas share as many files as possible."""
+        paths = self._module_paths() | self._first_paths
+        groups = {name: "gradients" for name in tensors if name.endswith(SUFFIX)}
+        for owner, parameter, key, _, _ in described:
+            name = state_name(owner, parameter, key)
+            groups[name] = f"state of {owner}"
+            # The layout of `get_optimizer_state_dict`. ZeRO's inner optimizer is registered as NAME.optim.
+            plain = paths[parameter][0][-1] if parameter in paths else parameter
+            paths[name] = [(owner.removesuffix(".optim"), "state", plain, str(key))]
+        groups |= dict.fromkeys([*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank")
+        return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
+
+    def part(self, rank: int, state: SavedState, pieces: list[Piece], record: bytes | None) -> Part:
+        """Assemble the part of `rank` at this worker's step."""
+        machine = self._session.machine
+        return Part(
+            rank=rank,
+            world_size=self._session.world_size,
+            step=machine.step_count,
+            lineage=machine.lineage.digest,
+            mode=MODEL_AWARE,
+            pieces=pieces,
+            blobs={VALUES_BLOB: state.to_bytes(), RECORD_BLOB: record or b""},
+        )
