@@ -78,7 +78,12 @@ class Capture:
         )
 
     def pieces(
-        self, tensors: Mapping[str, Tensor], described: list[StateTensor], *, copy: bool, rank: int | None = None
+        self,
+        tensors: Mapping[str, Tensor],
+        described: list[StateTensor],
+        *,
+        copy: bool,
+        rank: int | None = None,
     ) -> list[Piece]:
         """Name the tensors for plain PyTorch, and group them so that replicas share as many files as possible."""
         paths = self._module_paths() | self._first_paths
@@ -89,7 +94,9 @@ class Capture:
             # The layout of `get_optimizer_state_dict`. ZeRO's inner optimizer is registered as NAME.optim.
             plain = paths[parameter][0][-1] if parameter in paths else parameter
             paths[name] = [(owner.removesuffix(".optim"), "state", plain, str(key))]
-        groups |= dict.fromkeys([*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank")
+        groups |= dict.fromkeys(
+            [*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank"
+        )
         return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
 
     def part(self, rank: int, state: SavedState, pieces: list[Piece], record: bytes | None) -> Part:

@@ -141,6 +141,8 @@ class Checkpointer:
         session = self._session
         phase = session.segment.phase
         session.segment.enter(Phase.WAITING)
-        while not (self._writer.wait(POLL_S) or session.needs_recovery or time.monotonic() > self._deadline_s):
+        while not (
+            self._writer.wait(POLL_S) or session.needs_recovery or time.monotonic() > self._deadline_s
+        ):
             pass
         session.segment.enter(phase)

@@ -62,7 +62,9 @@ def distribution_of(tensor: Tensor) -> Distribution:
     return (list(map(repr, tensor.placements)), list(tensor.shape)) if isinstance(tensor, DTensor) else None
 
 
-def _fitted(current: Tensor | None, parameter: Any, spec: Shape, on_host: bool, wanted: Distribution) -> Tensor:
+def _fitted(
+    current: Tensor | None, parameter: Any, spec: Shape, on_host: bool, wanted: Distribution
+) -> Tensor:
     dtype, shape = dtype_named(spec[0]), spec[1]
     like = local_part(parameter)
     device = torch.device("cpu") if on_host else like.device
@@ -76,8 +78,16 @@ def _fitted(current: Tensor | None, parameter: Any, spec: Shape, on_host: bool, 
     if wanted is None:
         return local
     names, size = wanted
-    candidates = (*parameter.placements, Replicate(), Partial("sum"), Partial("avg"), *map(Shard, range(len(size))))
+    candidates = (
+        *parameter.placements,
+        Replicate(),
+        Partial("sum"),
+        Partial("avg"),
+        *map(Shard, range(len(size))),
+    )
     known = {repr(one): one for one in candidates}
     whole = torch.empty(size, device="meta")
     placements = [known[name] for name in names]
-    return DTensor.from_local(local, parameter.device_mesh, placements, shape=whole.shape, stride=whole.stride())
+    return DTensor.from_local(
+        local, parameter.device_mesh, placements, shape=whole.shape, stride=whole.stride()
+    )

@@ -55,7 +55,9 @@ class Rescue:
             pieces = self._capture.pieces(self._capture.tensors(), state.state_tensors, copy=False)
         else:
             state, pieces = self._as_replica(state, rank)
-        return write_part(session.checkpoints.directory / name, self._capture.part(rank, state, pieces, record))
+        return write_part(
+            session.checkpoints.directory / name, self._capture.part(rank, state, pieces, record)
+        )
 
     def _as_replica(self, state: SavedState, rank: int) -> tuple[SavedState, list[Piece]]:
         """Return what a replacement would copy from this worker. The rank's record corrects it when it is loaded."""

@@ -69,7 +69,9 @@ def _check_objects(protected: Protected, saved: SavedState, record: Mapping[str,
     _check_names("the optimizer", saved.optimizers, protected.optimizers)
     for name, optimizer in protected.optimizers.items():
         if (kind := type(optimizer).__name__) != saved.optimizers[name]:
-            raise UsageError(f"{name} is {saved.optimizers[name]} in the checkpoint, but {kind} in the script")
+            raise UsageError(
+                f"{name} is {saved.optimizers[name]} in the checkpoint, but {kind} in the script"
+            )
         if (count := len(saved.values["groups"][name])) != len(optimizer.param_groups):
             raise UsageError(
                 f"{name} has {count} parameter groups in the checkpoint, but "
@@ -90,7 +92,9 @@ def _check_names(
 
 
 def _load_tensors(reader: PartReader, protected: Protected, saved: SavedState) -> None:
-    derived = {optimizer_state.state_name(*one[:3]) for one in saved.state_tensors}.union(saved.gradients or ())
+    derived = {optimizer_state.state_name(*one[:3]) for one in saved.state_tensors}.union(
+        saved.gradients or ()
+    )
     specs = {name: spec for name, spec in reader.specs.items() if name not in derived}
     targets = _model_targets(reader, protected, specs, saved.omitted)
     owned = {(owner, name) for owner, _, name, _ in optimizer_state.owned_parameters(protected)}
