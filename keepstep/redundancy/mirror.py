@@ -144,6 +144,7 @@ class Mirror:
         self,
         lineage: Lineage,
         optimizer: Optimizer | None,
+        extra: bytes = b"",
         *,
         attachments: Mapping[str, Tensor] | None = None,
     ) -> bool:
@@ -151,6 +152,7 @@ class Mirror:
 
         Args:
             optimizer: The first to step. None if the step has no update.
+            extra: Returned by `extras`, if the rank dies before it begins the next step.
             attachments: Flat uint8 tensors by checksum, which stay while `lineage` is reachable.
         """
         self._next = None
@@ -159,7 +161,7 @@ class Mirror:
         )
         self._unhook()
         if self._lineage is not None and lineage.step == self._lineage.step + 1:
-            self._guarded(lambda: self._log_update(lineage, optimizer, attachments or {}))
+            self._guarded(lambda: self._log_update(lineage, optimizer, extra, attachments or {}))
         return bool(self.coverage.covered_on) and self._next is not None
 
     def before_optimizer(self, optimizer: Optimizer) -> None:
@@ -266,7 +268,7 @@ class Mirror:
     # ---- the update -----------------------------------------------------------------------------
 
     def _log_update(
-        self, lineage: Lineage, optimizer: Optimizer | None, attachments: Mapping[str, Tensor]
+        self, lineage: Lineage, optimizer: Optimizer | None, extra: bytes, attachments: Mapping[str, Tensor]
     ) -> None:
         shard = self._shard()
         contents, observer = shard.contents(), self._observer
@@ -292,7 +294,7 @@ class Mirror:
                 lineage,
                 self._gradients,
                 gradients_of(shard, names),
-                self._codec.encode(list(prediction.settings.items())),
+                self._codec.encode((list(prediction.settings.items()), extra)),
                 replayable=prediction.complete or not self._resumes_script,
                 attachments=attachments,
             )

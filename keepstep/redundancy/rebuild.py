@@ -63,6 +63,20 @@ def reachable(reader: MirrorReader) -> dict[Lineage, bool]:
     return {recipe.lineage: bool(recipe.state) for recipe in read_index(reader.entries)[0]}
 
 
+def extras(reader: MirrorReader, lineage: Lineage, codec: Codec) -> tuple[bytes | None, bytes | None]:
+    """Return what the rank gave to `begin_step` for `lineage`, or else what it gave to `log_update`.
+
+    Raises:
+        MirrorError: If the mirror cannot be read.
+    """
+    for recipe in read_index(reader.entries)[0]:
+        if recipe.lineage == lineage and recipe.state:
+            return codec.decode(bytes(reader.read(recipe.state)))[2], None
+        if recipe.lineage == lineage and recipe.updates:
+            return None, codec.decode(bytes(reader.read(recipe.updates[-1].settings)))[1]
+    return None, None
+
+
 def rebuild(
     reader: MirrorReader, lineage: Lineage, shard: Shard, codec: Codec, *, before_update: bool = False
 ) -> Rebuilt:
@@ -171,7 +185,7 @@ class _Replay:
             raise RebuildError(
                 f"the update of step {update.step} can be applied only by the script's optimizer"
             )
-        gradients, steps = self._gradients(update), self._value(update.settings)
+        gradients, steps = self._gradients(update), self._value(update.settings)[0]
         for owner, settings in steps:
             shared = len(steps) > 1  # an optimizer may overwrite gradients that a later one uses too
             own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}

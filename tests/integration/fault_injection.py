@@ -179,9 +179,10 @@ def run_scenarios(
     more += ["--workers", str(loaders)] if loaders else []
     path = os.environ["PATH"] if tools is None else f"{tools}:{os.environ['PATH']}"
     quoted = "[" + ", ".join(f'"{fault}"' for fault in faults) + "]"
+    script, *flags = arguments if arguments[0].endswith(".py") else (SCRIPT, *arguments)
     with LaunchedJob(
-        SCRIPT,
-        [*arguments, *more],
+        script,
+        [*flags, *more],
         ranks=ranks,
         spares=spares,
         run_dir=result.run_dir,

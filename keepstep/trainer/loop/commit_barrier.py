@@ -25,6 +25,8 @@ from keepstep.trainer.loop.scalers import Scalers
 from keepstep.trainer.loop.step_hooks import BarrierHook
 from keepstep.trainer.loop.warmup import Warmup
 from keepstep.trainer.migration.source import MigrationSource
+from keepstep.trainer.mirroring.rank_mirror import RankMirror
+from keepstep.trainer.parallel.zero import is_zero
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome
 from keepstep.trainer.recovery.state_sync import StateExchange
@@ -45,7 +47,9 @@ class BarrierLoop(Protocol):
     in_block: bool
     checkpointer: Checkpointer
 
-    def before_barrier(self, final_barriers: int) -> None: ...
+    def before_barrier(self, final_barriers: int, optimizer: torch.optim.Optimizer | None) -> None: ...
+
+    def begin_update(self) -> None: ...
 
     def recover(self) -> Outcome: ...
 
@@ -66,7 +70,9 @@ class CommitBarrier:
         recorder: Recorder,
         exchange: StateExchange,
         warmup: Warmup,
+        mirror: RankMirror,
     ) -> None:
+        self._mirror = mirror
         self._session = session
         self._loop = loop
         self._progress = progress
@@ -77,9 +83,10 @@ class CommitBarrier:
         self._warmup = warmup
         self._prefetch = BufferPrefetch(recorder.own_buffers)
         self.passed = False  # in the current block
+        self._logged: object = None  # the inner optimizer whose update the barrier has already logged
         self._known: set[int] = set()
         self._registration = RegistrationChecker(session.protected)
-        self.hook = BarrierHook(self._before_update, self._unrestorable_tensors)
+        self.hook = BarrierHook(self._before_update, self._unrestorable_tensors, self._after_late_hooks)
         self.scalers = Scalers(session.protected)
         self.scalers.install(lambda: loop.in_block, self.reach, session.unsupported)
         install_backward_hooks(session.protected.parameters().values(), session.groups)
@@ -115,12 +122,16 @@ class CommitBarrier:
             self._check_registered(optimizer)
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
-            self.reach()
+            self.reach(optimizer=optimizer)
             return None
-        wrapped = self._with_barrier(closure)
+        wrapped = self._with_barrier(optimizer, closure)
         if len(args) > 1:
             return (args[0], wrapped, *args[2:]), kwargs
         return args, {**kwargs, "closure": wrapped}
+
+    def _after_late_hooks(self, optimizer: torch.optim.Optimizer) -> None:
+        if self._loop.in_block and self.passed:
+            self._mirror.before_optimizer(optimizer)
 
     def _check_registered(self, optimizer: torch.optim.Optimizer) -> None:
         try:
@@ -131,7 +142,7 @@ class CommitBarrier:
         except UsageError as error:
             self._session.unsupported(str(error))
 
-    def _with_barrier(self, closure: Any) -> Any:
+    def _with_barrier(self, optimizer: torch.optim.Optimizer, closure: Any) -> Any:
         calls = 0
 
         def run() -> Any:
@@ -144,24 +155,32 @@ class CommitBarrier:
                 )
             with torch.enable_grad():
                 loss = closure()
-            self.reach()
+            self.reach(optimizer=optimizer)
             return loss
 
         return run
 
     # ---- the barrier ----------------------------------------------------------------------------
 
-    def reach(self, final_barriers: int | None = None) -> None:
+    def reach(
+        self, final_barriers: int | None = None, optimizer: torch.optim.Optimizer | None = None
+    ) -> None:
         """Pass the barrier, once per block. Raises StepInterrupted if the step must be retried.
 
         For a barrier after the last step, `final_barriers` is the number of such barriers including this one.
+        `optimizer` is the one that is about to update, if any.
         """
-        if self.passed:
-            return  # a wrapped optimizer, or a later optimizer in the same block
+        if self.passed:  # a wrapped optimizer, or a later optimizer in the same block
+            if optimizer is not None and optimizer is not self._logged:
+                self._mirror.before_optimizer(optimizer)
+            self._logged = None
+            return
+        self._logged = getattr(optimizer, "optim", None) if is_zero(optimizer) else None
         session = self._session
         if not session.warming_up:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
-            self._pass(self._progress.final_barriers if final_barriers is None else final_barriers)
+            self._pass(self._progress.final_barriers if final_barriers is None else final_barriers, optimizer)
+            self._loop.begin_update()
             if session.machine.generation is generation:  # do not count time spent in a recovery
                 session.segment.count_barrier(time.monotonic_ns() - began_ns)
         else:
@@ -169,12 +188,12 @@ class CommitBarrier:
         self.passed = True
         self.hook.barrier_passed()
 
-    def _pass(self, final_barriers: int) -> None:
+    def _pass(self, final_barriers: int, optimizer: torch.optim.Optimizer | None) -> None:
         session, loop = self._session, self._loop
         if isinstance(session.fabric, NcclFabric):
-            prepared = self._prepare_on_device(session.fabric, final_barriers)
+            prepared = self._prepare_on_device(session.fabric, final_barriers, optimizer)
         elif prepared := session.groups.finish_outstanding():
-            loop.before_barrier(final_barriers)
+            loop.before_barrier(final_barriers, optimizer)
         if prepared:
             if self._migration_source.active:
                 self._migration_source.request_switch()
@@ -205,7 +224,9 @@ class CommitBarrier:
             return
         loop.interrupt(outcome)
 
-    def _prepare_on_device(self, fabric: NcclFabric, final_barriers: int) -> bool:
+    def _prepare_on_device(
+        self, fabric: NcclFabric, final_barriers: int, optimizer: torch.optim.Optimizer | None
+    ) -> bool:
         """Wait for the GPU, once per step, and write the record.
 
         Returns False if GPU work failed or was aborted: such a rank must not enter the barrier.
@@ -227,7 +248,7 @@ class CommitBarrier:
         if not groups.finish_outstanding():
             return False
         with self._prefetch.reading(copy):
-            self._loop.before_barrier(final_barriers)
+            self._loop.before_barrier(final_barriers, optimizer)
         return True
 
     def _signal(self, pending: int, final_barriers: int) -> int | None:

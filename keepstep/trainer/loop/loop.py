@@ -13,7 +13,9 @@ from collections.abc import Callable
 from types import CodeType
 from typing import Any
 
-from keepstep.core.worker.events import BlockEnded, ServeState
+from torch.optim import Optimizer
+
+from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.trainer.checkpointing.checkpointer import Checkpointer
 from keepstep.trainer.cuda import timing
@@ -25,9 +27,12 @@ from keepstep.trainer.loop.commit_barrier import CommitBarrier
 from keepstep.trainer.loop.digests import DigestWriter
 from keepstep.trainer.loop.reports import Reports
 from keepstep.trainer.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
+from keepstep.trainer.loop.torn_updates import UpdateGuard
 from keepstep.trainer.loop.warmup import Warmup
 from keepstep.trainer.migration.source import MigrationSource
 from keepstep.trainer.migration.target import MigrationTarget
+from keepstep.trainer.mirroring.rank_mirror import RankMirror
+from keepstep.trainer.mirroring.rebuilding import Rebuilder
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import Outcome, Recovery, report_resumed
@@ -46,6 +51,7 @@ from keepstep.wire.shared_memory import Phase
 ALL_FINAL_BARRIERS = 1 << 30  # another rank has passed all final barriers
 _BLOCK_ENDED = BlockEnded()
 
+TORN = "a failure interrupted the collectives of an update"
 LATE_CHANGE = (
     "this rank's own state changes between optimizer.step() and the next step. If the rank fails in that interval, "
     "one step's change can be lost and the incident is not marked bit-exact. Where possible, make the change "
@@ -87,6 +93,8 @@ class Loop:
             set_position=self.set_position,
             step_start=self._rewind_for_good,
         )
+        self.mirror = RankMirror(session, self.recorder)
+        self._guard = UpdateGuard(session, self.mirror)
         self.recovery = Recovery(
             session,
             self.exchange.receive,
@@ -95,6 +103,9 @@ class Loop:
             progress=progress,
             faults=faults,
             migration_source=migration_source,
+            rebuilding=Rebuilder(
+                session, self.mirror, self.recorder, self.exchange.replicas, faults, self.set_position
+            ),
         )
         migration_target = MigrationTarget(session, self.recorder, faults, self.set_position)
         self.warmup = Warmup(
@@ -115,6 +126,7 @@ class Loop:
             recorder=self.recorder,
             exchange=self.exchange,
             warmup=self.warmup,
+            mirror=self.mirror,
         )
         if session.device_type == "cuda":
             timing.install(session, self.barrier)
@@ -165,6 +177,8 @@ class Loop:
         while True:
             session.segment.enter(Phase.BETWEEN)
             self._recover_and_rewind()
+            if self._guard.zero.due and not self._repeat_broadcasts():
+                continue
             if self._just_promoted:  # the rank's state is restored, and no step has run yet
                 self._just_promoted = False
                 self._on_promoted()
@@ -200,6 +214,15 @@ class Loop:
             self._replay = deque(self._served)
         if self._replay:
             self._offer(self._start_cursor)
+
+    def _repeat_broadcasts(self) -> bool:
+        """Refresh the parameters that other ranks own. Returns False if a failure interrupted that."""
+        self._offer(self._start_cursor if self._served else self._position())
+        self.exchange.await_copies()
+        self._weight_checker.forget()
+        with contextlib.suppress(StepInterrupted):
+            self._guard.zero.repeat()
+        return not self._guard.zero.due
 
     def _restore_step_start(self) -> None:
         self._weight_checker.before_retry()
@@ -295,6 +318,10 @@ class Loop:
         ):
             self._described = True
             describe_state(session, self.recorder)
+            if session.directory.mirrors_pending:
+                self.mirror.assignment.await_decision()
+        self.mirror.begin_step()
+        self._guard.check_mirrored()
         if self.recorder.late_changes and not self._warned_late and machine.step_count > FINGERPRINT_STEP:
             self._warned_late = True
             session.log(LATE_CHANGE)
@@ -327,6 +354,7 @@ class Loop:
         """Move the loop to `step`, with the data cursor and final barrier count of its state record."""
         self.progress.final_barriers = final_barriers
         self._weight_checker.forget()
+        self.mirror.forget()
         self._trailing.clear()
         self._served.clear()
         self._replay.clear()
@@ -362,6 +390,8 @@ class Loop:
             if error is None and self.barrier.passed:
                 self.warmup.committed()
             return isinstance(error, StepInterrupted)
+        if self.barrier.passed and self._discard_torn_update(error):
+            return error is not None
         if error is not None:
             return self._handle_block_error(error)
         if not self._clones_batches and self._served and self._served[-1].is_changed():
@@ -375,6 +405,22 @@ class Loop:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
         session.groups.set_state(place=Place.OUTSIDE)
         return False
+
+    def begin_update(self) -> None:
+        """Called once the commit barrier is passed."""
+        self._guard.begin_update()
+
+    def _discard_torn_update(self, error: BaseException | None) -> bool:
+        """Give up this rank's state and return True if a failure has interrupted the update's collectives."""
+        session = self.session
+        if not self._guard.end_update() or not isinstance(error, Exception | StepInterrupted | None):
+            return False
+        session.groups.set_state(place=Place.OUTSIDE)
+        session.groups.poison(TORN, report=False)
+        session.dispatch(UpdateTorn(reason=TORN))
+        session.dispatch(_BLOCK_ENDED)
+        self.recorder.forget()
+        return True
 
     def _handle_block_error(self, error: BaseException) -> bool:
         session = self.session
@@ -395,7 +441,7 @@ class Loop:
             return True
         return False
 
-    def before_barrier(self, final_barriers: int) -> None:
+    def before_barrier(self, final_barriers: int, optimizer: Optimizer | None) -> None:
         """Back up the state record and write the report. Called once all of this rank's collectives have
         succeeded.
         """
@@ -410,6 +456,7 @@ class Loop:
         if self.reports.waiting:
             assert session.rank is not None
             self.reports.flush(session.rank, after.step - 1, session.generation_number)
+        self.mirror.before_barrier(optimizer, final=final_barriers > 0)
         session.backup.wait_for_backup()
         if self._faults.ordered:
             self._faults.at("gate")
@@ -419,7 +466,11 @@ class Loop:
         self.reports.drop()
         self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
         self.recovery.in_step = bool(self._served)
-        return self.recovery.run()
+        self.mirror.end_step()
+        outcome = self.recovery.run()
+        self.mirror.assignment.follow()
+        self._guard.zero.recovered()
+        return outcome
 
     def interrupt(self, outcome: Outcome) -> None:
         """Unwind the block with StepInterrupted, after a recovery that did not commit the step."""
@@ -464,9 +515,10 @@ class Loop:
             # A guard such as `step.number > 0 and run.live` is never evaluated in a warm-up.
             self.warmup.ran_unguarded_aside |= "live" not in caller.co_names
             return
-        if self.exchange.offers:  # an evaluation may swap other weights in
+        if self.exchange.offers or self.mirror.active:  # an evaluation may swap other weights in
             self.session.segment.enter(Phase.WAITING)
             self.exchange.await_copies()
+            self.mirror.flush()
         self.session.segment.enter(Phase.ASIDE)
         self.session.groups.set_state(place=place)
         self._faults.at("aside")
@@ -501,6 +553,9 @@ class Loop:
         self._replay.clear()
         self.barrier.passed = False
         self._offer(self._position())
+        if self._guard.zero.due:
+            self._repeat_broadcasts()  # the barrier below recovers from a failure
+        self.mirror.begin_step()
         steps = self._steps_done
         first = self.progress.final_barriers == 0
         session.segment.loop_exit_step = steps
@@ -513,6 +568,8 @@ class Loop:
             session.segment.step = session.machine.step_count
             session.groups.set_state(place=Place.CLOSING)
             self._serve_remaining_targets()
+            self.mirror.end_step()
+            self.mirror.flush()  # the script may now change its weights
         except StepInterrupted:
             session.segment.loop_exit_step = None
             session.groups.set_state(place=Place.OUTSIDE)
@@ -538,9 +595,11 @@ class Loop:
     def _serve_remaining_targets(self) -> None:
         """Keep a finished rank available as a source until its targets have copied the state."""
         session = self.session
-        while session.needs_recovery or session.serving is not None:
+        while session.needs_recovery or session.serving is not None or self._guard.zero.due:
             if session.needs_recovery:
                 self.recover()
             elif session.serving is not None:
                 self._offer(self._position())
                 self.exchange.await_copies()
+            else:
+                self._repeat_broadcasts()

@@ -14,7 +14,6 @@ from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.promotion import send_replay_log
 from keepstep.trainer.runtime import timeouts
-from keepstep.trainer.state import shard
 from keepstep.trainer.state.manifest import Manifest
 from keepstep.wire.shared_memory import Phase
 
@@ -42,7 +41,7 @@ def describe_state(session: Session, recorder: Recorder) -> None:
     assert session.rank is not None
     send_replay_log(session, whole=True)
     protected, step = session.protected, session.machine.step_count
-    split = session.machine.shard != shard.shard_identity(protected.parameters())
+    split = session.machine.shard != protected.identity()
     replica_set = session.machine.shard if split else ""
     manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
     state_bytes = sum(tensor.nbytes for tensor in protected.tensors().values())
@@ -66,7 +65,7 @@ def describe_state(session: Session, recorder: Recorder) -> None:
             rank=session.rank,
             step=step,
             shard=session.machine.shard,
-            place=shard.describe(protected.parameters()),
+            place=protected.describe(),
             parts=manifest.parts(),
         )
     )

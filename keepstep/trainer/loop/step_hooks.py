@@ -39,13 +39,18 @@ class BarrierHook:
     Args:
         barrier: The hook that enters the commit barrier.
         weights: Returns the tensors that an interrupted step cannot restore.
+        after_late_hooks: Called after the script's hooks, if they ran after the barrier.
     """
 
     def __init__(
-        self, barrier: Callable[[Optimizer, Any, Any], Any], weights: Callable[[], Iterable[Tensor]]
+        self,
+        barrier: Callable[[Optimizer, Any, Any], Any],
+        weights: Callable[[], Iterable[Tensor]],
+        after_late_hooks: Callable[[Optimizer], None] = lambda optimizer: None,
     ) -> None:
         self._barrier = barrier
         self._weights = weights
+        self._after_late_hooks = after_late_hooks
         self._barrier_first: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._appended: weakref.WeakKeyDictionary[Optimizer, RemovableHandle] = weakref.WeakKeyDictionary()
         self._before: list[Any] | None = None
@@ -63,6 +68,10 @@ class BarrierHook:
             self._appended.pop(optimizer).remove()
         global_hooks = self.handle.hooks_dict_ref() or {}
         hooks_follow = optimizer._optimizer_step_pre_hooks or next(reversed(global_hooks)) != self.handle.id
+        if hooks_follow and optimizer in self._barrier_first:
+            self._appended[optimizer] = optimizer.register_step_pre_hook(
+                lambda one, *_: self._after_late_hooks(one)
+            )
         if not hooks_follow or optimizer in self._barrier_first:
             return self._barrier(optimizer, args, kwargs)
         self._before = self._sample_weights() if self._steps < OBSERVED_STEPS else None

@@ -209,6 +209,11 @@ class Recorder:
         """Return the newest record in self-contained form."""
         return encode_record(self._written, self._flags, self._annex)
 
+    def record_of(self, step: int, lineage: str, max_bytes: int) -> bytes:
+        """Return the newest record if it is for this step, self-contained and small, and otherwise no bytes."""
+        usable = self._written_key == (step, lineage) and not self._chunks
+        return self._payload if usable and len(self._payload) <= max_bytes else b""
+
     def own_buffers(self) -> dict[str, Tensor]:
         """Return the buffers that forward modifies, without copying them."""
         buffers = self._protected.buffers() if self._recorded_buffers else {}

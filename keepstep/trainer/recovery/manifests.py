@@ -62,8 +62,12 @@ def build_manifest(
 
 
 def state_checksums(session: Session) -> dict[str, int]:
-    """Return a checksum of each protected tensor, and one of all non-tensor values under the key ""."""
-    tensors = session.protected.tensors()
+    """Return a checksum of each protected tensor, and one of all non-tensor values under the key "".
+
+    Parameters that other ranks broadcast are left out: a migration target receives them after it has joined.
+    """
+    copied = session.protected.copied_names()
+    tensors = {name: one for name, one in session.protected.tensors().items() if name not in copied}
     sums = device_checksums(tensors)
     for name, tensor in tensors.items():
         if name not in sums:

@@ -18,7 +18,7 @@ from keepstep.errors import UsageError
 from keepstep.trainer.data.samplers import set_sampler_rank
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.distributed.replay_log import ReplayLog
-from keepstep.trainer.parallel import resets
+from keepstep.trainer.parallel import resets, zero
 from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.parallel.wrappers import with_wrappers
 from keepstep.trainer.recovery.spare_check import device_of, held_bytes
@@ -154,6 +154,8 @@ class Promotion:
                 f"{rank}: init(symmetric=True) needs the same model on every rank, not the stages of a "
                 "pipeline"
             )
+        for optimizer in self._session.protected.partitioned:
+            zero.adopt_rank(optimizer)
         set_rank_environment(rank, provisional=True)
         if self._on_rank_change is not None:
             self._on_rank_change(old, rank)

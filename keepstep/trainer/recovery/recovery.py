@@ -12,7 +12,7 @@ import json
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 import torch.distributed as dist
 
@@ -25,6 +25,7 @@ from keepstep.core.worker.events import (
     Connect,
     Connected,
     LoadCheckpoint,
+    RebuildState,
     ReceiveState,
     RedoStep,
     SafePointReached,
@@ -62,12 +63,26 @@ class Outcome(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class TransferResult:
-    """The result of a state transfer."""
+    """The result of a state transfer, or of a rebuild that `replayed` updates from the node `mirror`."""
 
     bytes: int
     seconds: float
     sources: tuple[int, ...]
     bit_exact: bool
+    mirror: str = ""
+    replayed: int = 0
+
+
+class Rebuilding(Protocol):
+    """The steps of a recovery that concern mirrors."""
+
+    def before_rendezvous(self, store: AgentStore) -> None: ...
+
+    def before_vote(self) -> None: ...
+
+    def after_vote(self) -> None: ...
+
+    def rebuild(self, action: RebuildState) -> TransferResult: ...
 
 
 def open_fabric(session: Session, generation: Generation) -> None:
@@ -178,6 +193,8 @@ def report_received(session: Session, generation: Generation, copied: TransferRe
             bytes=copied.bytes,
             sources=copied.sources,
             bit_exact=copied.bit_exact,
+            mirror=copied.mirror,
+            replayed=copied.replayed,
         )
     )
 
@@ -251,7 +268,9 @@ class Recovery:
         progress: Progress,
         faults: Faults,
         migration_source: MigrationSource,
+        rebuilding: Rebuilding,
     ) -> None:
+        self._rebuilding = rebuilding
         self._progress = progress
         self._faults = faults
         self._migration_source = migration_source
@@ -281,7 +300,7 @@ class Recovery:
                     attempt(
                         session, lambda generation, action: self._serve(action), self._generation(), action
                     )
-                case ReceiveState():
+                case ReceiveState() | RebuildState():
                     if attempt(session, self._copy, self._generation(), action):
                         return Outcome.RECEIVED
                 case RedoStep():
@@ -324,6 +343,7 @@ class Recovery:
         self._eager_setup.publish(session.store)
         if self._replicas is not None:
             self._replicas.before_rendezvous(session.store)
+        self._rebuilding.before_rendezvous(session.store)
         rendezvous(session, generation)
         if self._replicas is not None:
             self._replicas.after_rendezvous(session.store)
@@ -332,6 +352,7 @@ class Recovery:
             for group in session.groups:
                 connect_group(session, group)
             self._eager_setup.create_communicators(session.store)
+        self._rebuilding.before_vote()
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
@@ -343,11 +364,14 @@ class Recovery:
         self._faults.at("vote")
         if exchange_votes(session, generation, vote, connect_s=self._connect_s, in_step=self.in_step):
             self._progress.resumption_due = True
+            self._rebuilding.after_vote()
             report_inexact(session, "; ".join(session.protected.inexact_reasons()))
 
-    def _copy(self, generation: Generation, action: ReceiveState) -> None:
+    def _copy(self, generation: Generation, action: ReceiveState | RebuildState) -> None:
         session = self._session
-        copied = self._receive(action)
+        copied = (
+            self._receive(action) if isinstance(action, ReceiveState) else self._rebuilding.rebuild(action)
+        )
         report_received(session, generation, copied)
         report_inexact(session, "; ".join(session.protected.inexact_reasons()))
         if not copied.bit_exact:

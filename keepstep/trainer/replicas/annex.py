@@ -176,6 +176,15 @@ class Annex:
         """Return the names whose values a snapshot holds in full."""
         return {*serialization.from_bytes(own)[1], *self._samples.whole} if own else set()
 
+    def inherit(self, own: bytes) -> None:
+        """Take over what the lost rank had learned, from its last snapshot."""
+        self._at_barrier = {}
+        if own:
+            _, _, _, late, reasons = serialization.from_bytes(own)
+            self._late.update(late)
+            for reason in reasons:
+                self._protected.mark_inexact(reason)
+
     def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
         """Correct state that was copied from a replica with the lost rank's snapshot.
 
@@ -189,11 +198,8 @@ class Annex:
         """
         if not own:
             return {}
-        barrier, objects, sampled, late, reasons = serialization.from_bytes(own)
-        for reason in reasons:
-            self._protected.mark_inexact(reason)
-        self._late.update(late)
-        self._at_barrier = {}
+        barrier, objects, sampled, late, _ = serialization.from_bytes(own)
+        self.inherit(own)
         base_objects, base_sampled = {}, self._samples.take()
         if barrier and base:
             _, base_objects, base_sampled, _, _ = serialization.from_bytes(base)

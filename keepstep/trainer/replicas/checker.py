@@ -113,7 +113,8 @@ class ReplicaChecker:
             if step == CONTRIBUTE_STEP:
                 self._sets.contribute(session.store, session.rank, session.machine.shard, self._table())
             elif step == DERIVE_STEP:
-                self._sets.derive(session.store, session.world_size, MAX_PER_RANK_BYTES)
+                redundancy = session.link.welcome.redundancy
+                self._sets.derive(session.store, session.world_size, MAX_PER_RANK_BYTES, redundancy)
         except (ProtectionError, TimeoutError) as error:
             session.log(f"replica sets are derived from parameter names and shapes only: {error}")
         if step >= DERIVE_STEP:
@@ -143,7 +144,8 @@ class ReplicaChecker:
             outcome = (
                 f"ranks {numbers(own.ranks)} are replicas"
                 if own.ranks[1:]
-                else f"this rank has no replica: {FIX}"
+                else "this rank has no replica"
+                + (f": {FIX}" if session.link.welcome.redundancy == "off" else "")
             )
             session.log(f"state such as {list_names(own.split_by)} differs between ranks; {outcome}")
 
@@ -230,6 +232,12 @@ class ReplicaChecker:
     def after_load(self) -> None:
         """Call after the state was loaded from a checkpoint."""
         self._inventory.watch_frozen()
+
+    def after_rebuild(self, annex: bytes) -> None:
+        """Call after the rank's own state was restored from its mirror, which needs no correction."""
+        self._annex.inherit(annex)
+        self._inventory.watch_frozen()
+        self._bases = {}
 
     def after_copy(self, step: int, annex: bytes, source: dict[str, Any]) -> None:
         """Correct the copy with the lost rank's annex, after its record is loaded."""

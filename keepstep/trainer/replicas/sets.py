@@ -5,10 +5,13 @@ from __future__ import annotations
 import dataclasses
 import json
 
-from keepstep.core.replicas.comparison import ReplicaSet, Table, decode_all, derive_sets, encode
+from keepstep.core.replicas.comparison import Kind, ReplicaSet, Table, decode_all, derive_sets, encode
 from keepstep.trainer.distributed.store import AgentStore
 
 _SETS = "replicas/sets"
+# The share of a rank's bytes above which trained state that differs between ranks (experts) is mirrored. A record
+# is inexact if the rank dies during its update, but a mirror also holds everything that has a replica.
+_MIRRORED_SHARE = {"off": 1.0, "auto": 1 / 8, "mirror": 0.0}
 
 
 class ReplicaSets:
@@ -29,12 +32,12 @@ class ReplicaSets:
         """Publish this rank's checksums. The next commit barrier makes them visible to all ranks."""
         store.set(f"replicas/table/{rank}", shard.encode() + b" " + encode(table))
 
-    def derive(self, store: AgentStore, world_size: int, per_rank_bytes: int) -> None:
+    def derive(self, store: AgentStore, world_size: int, per_rank_bytes: int, redundancy: str) -> None:
         """Learn the sets, one step after `contribute`. The first rank to arrive computes them for all."""
         if store.add("replicas/arrived", 1) == 1:
             encoded = b""
             try:
-                encoded = _derive(store, world_size, per_rank_bytes)
+                encoded = _derive(store, world_size, per_rank_bytes, _MIRRORED_SHARE[redundancy])
             finally:
                 store.set(_SETS, encoded)
         self._encoded = store.get(_SETS)
@@ -50,7 +53,7 @@ class ReplicaSets:
             self._encoded = store.get(_SETS)
 
 
-def _derive(store: AgentStore, world_size: int, per_rank_bytes: int) -> bytes:
+def _derive(store: AgentStore, world_size: int, per_rank_bytes: int, mirrored_share: float) -> bytes:
     shards: dict[bytes, dict[int, bytes]] = {}
     for rank in range(world_size):
         shard, _, table = store.get_within(f"replicas/table/{rank}", 0).partition(b" ")
@@ -60,6 +63,17 @@ def _derive(store: AgentStore, world_size: int, per_rank_bytes: int) -> bytes:
         if len(tables) == 1:
             sets.append(ReplicaSet(tuple(tables)))
         elif len(set(tables.values())) > 1:
-            sets += derive_sets(decode_all(tables), per_rank_bytes)
+            decoded = decode_all(tables)
+            found = derive_sets(decoded, per_rank_bytes)
+            if any(_trained_share(decoded[one.ranks[0]], one.per_rank) > mirrored_share for one in found):
+                found = derive_sets(decoded, 0)
+            sets += found
     rows = [dataclasses.astuple(dataclasses.replace(one, split_by=one.split_by[:3])) for one in sets]
     return json.dumps(rows).encode() if rows else b""
+
+
+def _trained_share(table: Table, names: tuple[str, ...]) -> float:
+    """Return the share of the table's bytes that belongs to trained state among `names`."""
+    entries = [table[name] for name in names if name in table]
+    trained_bytes = sum(one.bytes for one in entries if one.kind >= Kind.TRAINED)
+    return trained_bytes / max(1, sum(one.bytes for one in table.values()))

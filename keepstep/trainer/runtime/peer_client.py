@@ -57,6 +57,11 @@ class PeerDirectory:
             self._peers, self._backups = announce.peers, announce.backups_of(self._identity.node)
             self._mirror_nodes, self.mirrors_pending = announce.mirrors, announce.mirrors_pending
 
+    @property
+    def has_mirrors(self) -> bool:
+        """Whether any rank of the job is mirrored."""
+        return bool(self._mirror_nodes)
+
     def mirror_node(self, rank: int) -> str:
         """Return the node that is to hold the mirror of `rank`, or "" if the rank is not mirrored."""
         return self._mirror_nodes.get(rank, "")

@@ -60,7 +60,6 @@ from keepstep.trainer.runtime.error_classifier import shorten_error
 from keepstep.trainer.runtime.error_origin import caller_location
 from keepstep.trainer.runtime.peer_client import PeerDirectory
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.state.shard import shard_identity
 from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
 from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Phase, WorkerSegment
@@ -74,7 +73,8 @@ AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
 
 IN_OPTIMIZER = (
     "{name} during optimizer.step() (in the optimizer or a step hook), after the step was committed: a failure there "
-    "could not be repaired exactly. For protection, communicate before optimizer.step()."
+    "could not be repaired exactly. For protection, communicate before optimizer.step(), or use "
+    "--redundancy mirror."
 )
 
 
@@ -112,6 +112,7 @@ class Session:
         self.device_type = "cpu"
         self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
         self.on_announce: Callable[[], None] = lambda: None  # runs on the listener thread
+        self.on_abort: list[Callable[[], None]] = []  # unblock other waits of the training thread
         self._subscribers: dict[type, Callable[[Any], None]] = {}
         self.fabric: GlooFabric | None = None
         self.store: AgentStore | None = None
@@ -318,6 +319,8 @@ class Session:
         if self.store is not None:
             self.store.abort()
         self.backup.interrupt()
+        for callback in self.on_abort:
+            callback()
 
     def next_action(self) -> WorkerAction:
         """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
@@ -423,7 +426,7 @@ class Session:
 
     def learn_shard(self) -> None:
         """Derive this rank's shard identity from its protected parameters."""
-        shard = shard_identity(self.protected.parameters())
+        shard = self.protected.identity()
         with self.lock:
             self.machine.shard = shard
             if self.machine.has_state:

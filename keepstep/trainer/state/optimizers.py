@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
+from keepstep.trainer.parallel.zero import is_zero
 from keepstep.trainer.state.containers import IMMUTABLE, copy_state
 from keepstep.trainer.state.tensors import dtype_named, in_memory_order, local_part
 
@@ -25,6 +26,8 @@ def optimizer_parts(name: str, optimizer: Optimizer) -> dict[str, Optimizer]:
     Raises:
         UsageError: If a wrapper's `state_dict()` has an entry that is in neither `state` nor `param_groups`.
     """
+    if is_zero(optimizer) and isinstance(local := getattr(optimizer, "optim", None), Optimizer):
+        return {name: optimizer, f"{name}.optim": local}  # all parameters; this rank's state
     inner = getattr(optimizer, "optimizer", None)
     if not isinstance(inner, Optimizer):
         return {name: optimizer}

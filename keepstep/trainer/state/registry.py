@@ -15,6 +15,7 @@ from torch.nn import Parameter
 from torch.optim import Optimizer
 
 from keepstep.errors import UsageError
+from keepstep.trainer.parallel import zero
 from keepstep.trainer.parallel.wrappers import find_wrappers, reshard, with_wrappers
 from keepstep.trainer.rank_state.buffers import Buffers
 from keepstep.trainer.rank_state.diverged import DIVERGED, Diverged
@@ -32,6 +33,7 @@ from keepstep.trainer.state.optimizers import (
     optimizer_parts,
 )
 from keepstep.trainer.state.parameter_names import ParameterNames
+from keepstep.trainer.state.shard import describe, shard_identity
 from keepstep.trainer.state.tensors import in_memory_order, local_part, storage_key, versions
 from keepstep.trainer.validation import unsupported
 
@@ -192,6 +194,27 @@ class Protected:
         """Return the optimizers' parameters by name, with DTensors intact as `shard_identity` requires."""
         names = self._parameter_names()
         return {names[id(parameter)]: parameter for _, parameter in self._parameters()}
+
+    @property
+    def partitioned(self) -> list[Any]:
+        """The registered `ZeroRedundancyOptimizer` objects."""
+        return list(filter(zero.is_zero, self.optimizers.values()))
+
+    def copied_names(self) -> set[str]:
+        """Return the names of the parameters that other ranks update and broadcast to this one."""
+        names = self._parameter_names()
+        return {names[id(one)] for one in zero.copied_parameters(self.partitioned)}
+
+    def identity(self) -> str:
+        """Return a hash that is equal on the ranks that hold the same shard and optimizer partition."""
+        names = self._parameter_names()
+        owned = [one for optimizer in self.partitioned for one in zero.owned_parameters(optimizer)]
+        return shard_identity(self.parameters() | {f"{names[id(one)]}/owned": one for one in owned})
+
+    def describe(self) -> str:
+        """Describe this rank's shard for users."""
+        partitions = {f"optimizer partition {one.rank} of {one.world_size}" for one in self.partitioned}
+        return ", ".join([describe(self.parameters()), *sorted(partitions)])
 
     def spec(self) -> dict[str, Shape]:
         """Return the dtype and local shape of each of `tensors()`, for `ensure` on another worker."""

@@ -15,6 +15,7 @@ from torch.optim import LBFGS, Optimizer
 from torch.optim.swa_utils import AveragedModel
 
 from keepstep.errors import UsageError
+from keepstep.trainer.parallel.zero import is_zero
 from keepstep.trainer.state.containers import IMMUTABLE
 from keepstep.trainer.state.tensors import storage_key
 
@@ -34,20 +35,24 @@ def check_per_rank_object(name: str, value: Any) -> None:
     """Raise UsageError for an object that cannot be per-rank state."""
     if isinstance(value, Optimizer):
         check_optimizer(name, value)
+    if is_zero(value):
+        raise UsageError(
+            f"run.protect(per_rank={{{name!r}: ...}}): a ZeroRedundancyOptimizer cannot be per-rank state. "
+            "Register it as run.protect(optimizer=...)."
+        )
 
 
 def check_optimizer(name: str, optimizer: Optimizer) -> None:
-    """Raise UsageError for an optimizer whose step cannot be retried or whose state has no replica."""
+    """Raise UsageError for an optimizer whose step cannot be retried."""
     if isinstance(optimizer, LBFGS):
         raise UsageError(
             f"run.protect({name}=...): LBFGS is not supported. It evaluates the model several times "
             "per step, so the step cannot be retried. Use an optimizer with one evaluation per step."
         )
-    if type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+    if is_zero(optimizer) and getattr(optimizer, "_overlap_with_ddp", False):
         raise UsageError(
-            f"run.protect({name}=...): ZeroRedundancyOptimizer is not supported. Each rank holds a "
-            "different part of its state, so there is no replica to recover from. Use fully_shard "
-            "with a 2-D mesh (HSDP) instead."
+            f"run.protect({name}=...): ZeroRedundancyOptimizer(overlap_with_ddp=True) is not supported. It "
+            "updates during backward, before all ranks reach the commit barrier. Use overlap_with_ddp=False."
         )
 
 

@@ -128,6 +128,12 @@ def test_generation_announced_between_copy_and_its_report_is_joined(
     monkeypatch.setattr(recovery.Recovery, "_connect", connect)
     with pytest.raises(UsageError):
         recovery.Recovery(
-            session, receive, Mock(), progress=Progress(), faults=Mock(), migration_source=Mock()
+            session,
+            receive,
+            Mock(),
+            progress=Progress(),
+            faults=Mock(),
+            migration_source=Mock(),
+            rebuilding=Mock(),
         ).run()
     assert entered == [NEWER]

@@ -1,0 +1,1 @@
+"""Mirror a rank that has no replica, and rebuild it from its mirror."""
