@@ -11,6 +11,7 @@ from pathlib import Path
 
 MANIFEST = "manifest.json"
 DRAFT = "manifest.draft"  # written by the last rank, and turned into the manifest by the commit
+PROGRESS = "progress.json"  # beside the checkpoints
 SUMS = "SHA256SUMS"
 DCP_METADATA = ".metadata"
 DCP_METADATA_CLAIM = ".metadata.claim"

@@ -19,6 +19,7 @@ from keepstep.errors import KeepstepError
 SECRET_VARIABLE = "KEEPSTEP_CHECKPOINT_SECRET"
 KEY_FILE = "signing-key"
 _KEY_BYTES = 32
+_MIN_SECRET_CHARS = 16
 _USE_SECRET = f"If the file system keeps no owners or modes, set {SECRET_VARIABLE} instead"
 
 
@@ -29,6 +30,10 @@ class UntrustedError(KeepstepError):
 def signing_key(directory: Path, *, create: bool = False) -> bytes:
     """Return the key for the checkpoints in `directory`. Raises UntrustedError or OSError."""
     if secret := os.environ.get(SECRET_VARIABLE):
+        if len(secret) < _MIN_SECRET_CHARS:
+            raise UntrustedError(
+                f"{SECRET_VARIABLE} is too short: it needs at least {_MIN_SECRET_CHARS} characters"
+            )
         return hmac.digest(os.fsencode(secret), b"checkpoint", "sha256")
     path = directory / KEY_FILE
     if create and not os.path.lexists(path):

@@ -5,13 +5,17 @@ If it can, the script runs in the sandbox and sees the files as it did in its fi
 
 from __future__ import annotations
 
+import contextlib
+import json
 import os
 import sys
 import threading
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
+from keepstep.checkpoint import layout
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.checkpoints.types import CheckpointSpec
@@ -24,8 +28,11 @@ from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.header import Header
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
+from keepstep.transparent.sandbox.history import agent_start_ns
 
 _MAX_REASON_CHARS = 1500
+_MAX_PROGRESS_BYTES = 1 << 20
+_UNRECORDED_NS = 15 * 10**9  # a job may have run for this long after it last recorded its progress
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +73,7 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
         record, values = (header.verify(one, blobs[one]) for one in (headers.RECORD, headers.VALUES))
     except (UntrustedError, OSError) as error:
         _reject(f"{error}. {reader.how_to_load}")
-    history = sandbox.resumed_history(header.history.encode(), header.saved_ns)
+    history = sandbox.resumed_history(header.history.encode(), _pauses(directory, header.saved_ns))
     _stored = StoredRank(reader, key, header, record, values, history)
     if changes := identity.Observer(launch.original()).changes(header.identity):
         abandon(identity.explain(changes))
@@ -76,6 +83,21 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
         abandon(f"the script cannot be started in a sandbox: {str(error).rstrip('.')}")
     sandbox.load_history(history)
     sandbox.wake(rank)
+
+
+def _pauses(directory: Path, saved_ns: int) -> list[tuple[int, int]]:
+    """Return when no job was running, since the save. Files from those times are inputs, and are not hidden."""
+    runs = [(agent_start_ns(), time.time_ns())]
+    errors = (OSError, ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
+    with contextlib.suppress(*errors), open(directory / layout.PROGRESS, "rb") as file:
+        times_s = json.loads(file.read(_MAX_PROGRESS_BYTES))["runs"].values()
+        runs += [(int(float(first) * 1e9), int(float(last) * 1e9)) for first, last in times_s]
+    pauses, idle_ns = [], saved_ns + _UNRECORDED_NS
+    for first_ns, last_ns in sorted(runs):
+        if first_ns > idle_ns:
+            pauses.append((idle_ns, first_ns))
+        idle_ns = max(idle_ns, last_ns + _UNRECORDED_NS)
+    return pauses
 
 
 def take() -> StoredRank | None:

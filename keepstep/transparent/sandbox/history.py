@@ -13,7 +13,7 @@ import stat
 import sys
 import time
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,7 +39,7 @@ class History:
         directories: Those that the rank created, or made sure of, before that commit point.
         host: Its `host_identity`.
         written: The files that it had open for writing at that commit point.
-        pauses: From when until when the job was not running, before it resumed from a checkpoint.
+        pauses: From when until when the job was not running. None unless it has resumed from a checkpoint.
     """
 
     started_ns: int
@@ -48,7 +48,7 @@ class History:
     directories: tuple[str, ...] = ()
     host: str = ""
     written: tuple[str, ...] = ()
-    pauses: tuple[tuple[int, int], ...] = ()
+    pauses: tuple[tuple[int, int], ...] | None = None
 
     def encode(self) -> bytes:
         fields = [self.started_ns, self.first_commit_ns, sorted(self.preceding), self.directories, self.host]
@@ -59,17 +59,17 @@ class History:
         """Raises ValueError."""
         started_ns, first_commit_ns, preceding, directories, host, written, pauses = json.loads(data)
         paths = (frozenset(preceding), tuple(directories), host, tuple(written))
-        return cls(started_ns, first_commit_ns, *paths, tuple((start, end) for start, end in pauses))
+        return cls(started_ns, first_commit_ns, *paths, None if pauses is None else tuple(map(tuple, pauses)))
 
-    def resumed(self, ended_ns: int) -> History:
-        """Return the history for a job that continues from a checkpoint. The earlier one ran until `ended_ns`."""
-        pause = (ended_ns, max(ended_ns, _agent_start_ns()))
+    def resumed(self, pauses: Iterable[tuple[int, int]]) -> History:
+        """Return the history for a job that continues from a checkpoint."""
+        latest = sorted({*(self.pauses or ()), *pauses})[-_MAX_PAUSES:]
         # Without a host, the directories are created again: even on this one, they may have been cleaned up.
-        return dataclasses.replace(self, host="", pauses=(*self.pauses, pause)[-_MAX_PAUSES:])
+        return dataclasses.replace(self, host="", pauses=tuple(latest))
 
     def was_staged(self, born_ns: int, modified_ns: int) -> bool:
         """Whether a file was put here for a later job: during a pause, or as a copy of one older than the job."""
-        if not self.pauses:
+        if self.pauses is None:
             return False
         return modified_ns < self.started_ns or any(start < born_ns < end for start, end in self.pauses)
 
@@ -90,7 +90,7 @@ class History:
             with open(path, "rb") as file:
                 return cls.decode(file.read())
         except (OSError, ValueError):
-            return cls(_agent_start_ns())
+            return cls(agent_start_ns())
 
 
 class Recorder:
@@ -146,7 +146,8 @@ def _published_path() -> str | None:
     return os.path.join(os.path.dirname(segment), "sandbox-history") if segment else None
 
 
-def _agent_start_ns() -> int:
+def agent_start_ns() -> int:
+    """Return when this node's agent started."""
     path = _published_path()
     return (path and kernel.birth_time_ns(os.path.dirname(path))) or _process_start_ns()
 

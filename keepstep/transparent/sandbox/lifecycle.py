@@ -145,9 +145,9 @@ def load_history(data: bytes) -> None:
         _current.view.hiding.history.publish()
 
 
-def resumed_history(data: bytes, ended_ns: int) -> bytes:
-    """Continue a result of `record_first_commit` in a later job. The earlier one has run until `ended_ns`."""
-    return History.decode(data).resumed(ended_ns).encode()
+def resumed_history(data: bytes, pauses: Sequence[tuple[int, int]]) -> bytes:
+    """Continue a result of `record_first_commit` in a later job. No job was running during `pauses`."""
+    return History.decode(data).resumed(pauses).encode()
 
 
 def reveal() -> None:

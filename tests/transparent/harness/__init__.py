@@ -5,10 +5,20 @@
 See `Job` for how a script is launched, and `Kill` and `Call` for what can happen to it.
 """
 
-from tests.transparent.harness.checks import assert_equivalent, check
+from tests.transparent.harness.checks import assert_continues, assert_equivalent, check
 from tests.transparent.harness.job import Job
 from tests.transparent.harness.outcome import Outcome
-from tests.transparent.harness.plan import CATCH_UP, EXIT, RESTORE, STEP, WARM_UP, Call, Kill, random_kills
+from tests.transparent.harness.plan import (
+    CATCH_UP,
+    EXIT,
+    RESTORE,
+    STEP,
+    WARM_UP,
+    Call,
+    Kill,
+    Stop,
+    random_kills,
+)
 from tests.transparent.harness.runs import run_baseline, run_protected
 
 __all__ = [
@@ -21,6 +31,8 @@ __all__ = [
     "Job",
     "Kill",
     "Outcome",
+    "Stop",
+    "assert_continues",
     "assert_equivalent",
     "check",
     "random_kills",

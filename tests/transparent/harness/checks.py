@@ -7,7 +7,7 @@ from itertools import pairwise, zip_longest
 from pathlib import Path
 
 from tests.transparent.harness.job import Job
-from tests.transparent.harness.outcome import Outcome
+from tests.transparent.harness.outcome import Announcement, Outcome
 from tests.transparent.harness.plan import EXIT, OF_REPLACEMENT, STEP, Call, Kill
 from tests.transparent.harness.runs import run_baseline, run_protected
 
@@ -38,6 +38,28 @@ def assert_equivalent(baseline: Outcome, outcome: Outcome) -> None:
         ]
     if found:
         raise AssertionError("\n".join([*found, outcome.describe(), "--- in short", *found]))
+
+
+def assert_continues(baseline: Outcome, *runs: Outcome) -> None:
+    """Assert that jobs which resumed from checkpoints saw the baseline's weights, and that the last has its files."""
+    last = runs[-1]
+    found = [] if last.exit_code == 0 else [f"the last job exited with code {last.exit_code}"]
+    for run in runs:
+        found += [f"{run.folder.name} ended before {entry}" for entry in run.pending]
+        found += [f"{process} outlived {run.folder.name}" for process in run.leftovers]
+    for rank in range(baseline.job.ranks):
+        expected = baseline.weights(rank, STEP)
+        seen = {(one.step, one.weights) for run in runs for one in run.announcements if _is_step(one, rank)}
+        if wrong := seen ^ set(enumerate(expected)):
+            found.append(f"the weights of rank {rank} differ or are missing before step {min(wrong)[0]}")
+        if not set(baseline.weights(rank, EXIT)) <= set(last.weights(rank, EXIT)):
+            found.append(f"the final weights of rank {rank} differ")
+    if found := [*found, *_file_differences(baseline, last)]:
+        raise AssertionError("\n".join([*found, *(run.describe() for run in runs), "--- in short", *found]))
+
+
+def _is_step(seen: Announcement, rank: int) -> bool:
+    return seen.place == STEP and seen.rank == rank
 
 
 def _weight_differences(baseline: Outcome, outcome: Outcome) -> Iterator[str]:

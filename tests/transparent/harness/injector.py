@@ -15,17 +15,30 @@ import psutil
 
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome, SentKill
-from tests.transparent.harness.plan import CATCH_UP, EXIT, OF_REPLACEMENT, RESTORE, STEP, WARM_UP, Call, Kill
+from tests.transparent.harness.plan import (
+    CATCH_UP,
+    EXIT,
+    OF_REPLACEMENT,
+    RESTORE,
+    STEP,
+    WARM_UP,
+    Call,
+    Kill,
+    Stop,
+)
 
 FIRST_STEP_S = 0.02  # assumed until steps have been timed
 STEPS_SPANNED = 1.3  # a random kill may land this many step times after its commit point
 RESTORE_SPAN_S = 0.15
+SAVE_S = 60.0
 
 
 class Injector:
     """Decides, at each announcement, whether the next entry of the plan is due."""
 
-    def __init__(self, launch: Launch, outcome: Outcome, plan: Sequence[Kill | Call], seed: int) -> None:
+    def __init__(
+        self, launch: Launch, outcome: Outcome, plan: Sequence[Kill | Call | Stop], seed: int
+    ) -> None:
         self._launch, self._outcome = launch, outcome
         self._random = random.Random(seed)
         self._plan = outcome.pending = list(plan)
@@ -62,11 +75,13 @@ class Injector:
         if self._call is not None:
             self._call[1].result(self._launch.job.timeout_s)
 
-    def _consider(self, entry: Kill | Call, seen: Announcement) -> None:
+    def _consider(self, entry: Kill | Call | Stop, seen: Announcement) -> None:
         if isinstance(entry, Kill) and entry.at in OF_REPLACEMENT:
             self._consider_replacement(entry, seen)
         elif seen.warming_up or seen.step < entry.step or not self._has_recovered():
             return
+        elif isinstance(entry, Stop):
+            self._stop(entry)
         elif isinstance(entry, Call):
             threads = ThreadPoolExecutor(1)
             self._call = entry, threads.submit(entry.function, self._launch.run_dir)
@@ -85,6 +100,14 @@ class Injector:
             self._kill(seen)
         elif entry.at == RESTORE and seen.warming_up and seen.place == STEP:
             self._arm(seen, RESTORE_SPAN_S)
+
+    def _stop(self, entry: Stop) -> None:
+        directory, deadline_s = self._launch.job.checkpoints, time.monotonic() + SAVE_S
+        while entry.saved is not None and not any(directory.glob(f"step-{entry.saved:09d}-*/manifest.json")):
+            assert time.monotonic() < deadline_s, f"step {entry.saved} was not saved"
+            time.sleep(0.02)
+        del self._plan[0]
+        self._launch.send_signal(entry.number, launcher_only=entry.launcher_only)
 
     def _arm(self, seen: Announcement, span_s: float) -> None:
         self._armed, self.due_s = seen, time.monotonic() + self._random.uniform(0, span_s)

@@ -26,6 +26,7 @@ class Job:
         volatile: Patterns of output files that must exist, but whose content may differ.
         ignored: Patterns of output files that are not compared at all.
         unprivileged: Whether to run as an ordinary user, who must be able to enter the folder. Needs `preload=None`.
+        checkpoints: The job's --checkpoint-dir. A baseline has none.
         baseline: "torchrun", or "keepstep" for a run without kills. By default torchrun is used for up to two
             ranks. With more, the order of a reduction's additions differs between the two.
     """
@@ -43,6 +44,7 @@ class Job:
     volatile: Sequence[str] = ()
     ignored: Sequence[str] = ()
     unprivileged: bool = False
+    checkpoints: Path | None = None
     baseline: str | None = None
     timeout_s: float = 240.0
 

@@ -34,7 +34,7 @@ class Launch:
         self.outputs, self.run_dir = folder / "outputs", folder / "run"
         self.name = f"t{uuid.uuid4().hex[:12]}"  # also the probe's socket, which marks this run's processes
         self._commands: dict[str, subprocess.Popen[bytes]] = {}
-        self.outputs.mkdir(parents=True)
+        self.outputs.mkdir(parents=True, exist_ok=self.outputs.is_symlink())
         for name, content in job.inputs.items():
             (self.outputs / name).parent.mkdir(parents=True, exist_ok=True)
             (self.outputs / name).write_bytes(content)
@@ -59,6 +59,8 @@ class Launch:
         per_node = job.ranks // job.nodes
         common = ("--job", self.name, "--nproc-per-node", str(per_node), "--max-restarts", "1000")
         common += ("--drill-interval", "0")
+        if job.checkpoints is not None:
+            common += ("--checkpoint-dir", str(job.checkpoints))
         if job.nodes == 1:
             where = ("--spares", str(job.spares), "--log-dir", str(self.run_dir))
             self._start("launcher", [*KEEPSTEP, "run", *common, *where, *job.options, *job.command])
@@ -90,6 +92,13 @@ class Launch:
                     found.append(process)
         agent = self._commands[node].pid if node else None
         return sorted(found, key=lambda process: process.pid != agent)
+
+    def send_signal(self, number: int, *, launcher_only: bool) -> None:
+        launcher = self._commands["launcher"]
+        others = [] if launcher_only else [one for one in self.processes() if one.pid != launcher.pid]
+        for process in (launcher, *others):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(number)
 
     def leftovers(self) -> list[str]:
         """Describe the processes that are still running some time after the job has ended."""

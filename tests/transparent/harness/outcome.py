@@ -10,7 +10,7 @@ from typing import Any
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.store import LedgerReader
 from tests.transparent.harness.job import Job
-from tests.transparent.harness.plan import Call, Kill
+from tests.transparent.harness.plan import Call, Kill, Stop
 
 CONSOLE_LINES, LOG_LINES, LOG_FILES, LINE_CHARACTERS = 40, 20, 6, 400
 
@@ -57,7 +57,7 @@ class Outcome:
     exit_code: int | None = None
     announcements: list[Announcement] = field(default_factory=list)
     kills: list[SentKill] = field(default_factory=list)
-    pending: list[Kill | Call] = field(default_factory=list)
+    pending: list[Kill | Call | Stop] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import signal
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
@@ -47,6 +48,22 @@ class Call:
     step: int
     function: Callable[[Path], object]
     pace_s: float = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """Send a signal to all processes of the job once `step` steps are committed: by default, a power cut.
+
+    Attributes:
+        saved: First wait until the job's `checkpoints` directory has a complete checkpoint of this step.
+        launcher_only: Signal only the launcher, as Kubernetes does.
+    """
+
+    step: int
+    _: KW_ONLY
+    number: signal.Signals = signal.SIGKILL
+    saved: int | None = None
+    launcher_only: bool = False
 
 
 def random_kills(count: int, *, steps: int, ranks: int, seed: int = 0) -> list[Kill]:

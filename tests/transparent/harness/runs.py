@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import select
 import socket
@@ -15,7 +16,7 @@ from tests.transparent.harness.injector import Injector
 from tests.transparent.harness.job import Job
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome
-from tests.transparent.harness.plan import Call, Kill
+from tests.transparent.harness.plan import Call, Kill, Stop
 
 POLL_S = 0.1
 MESSAGE_BYTES = 4096
@@ -26,18 +27,31 @@ def run_baseline(folder: Path, job: Job) -> Outcome:
     """Run the job without kills in `folder`, and assert that it succeeds. See `Job.baseline`."""
     launcher = job.baseline or ("torchrun" if job.ranks <= 2 else "keepstep")
     start = {"torchrun": Launch.start_torchrun, "keepstep": Launch.start_keepstep}[launcher]
-    outcome = _run(folder, job, start, (), 0)
+    outcome = _run(folder, dataclasses.replace(job, checkpoints=None), start, (), 0)
     assert outcome.exit_code == 0, f"the baseline failed\n{outcome.describe()}"
     return outcome
 
 
-def run_protected(folder: Path, job: Job, plan: Sequence[Kill | Call] = (), *, seed: int = 0) -> Outcome:
-    """Run the job under Keepstep in `folder`, and carry out the plan. Nothing is asserted."""
+def run_protected(
+    folder: Path,
+    job: Job,
+    plan: Sequence[Kill | Call | Stop] = (),
+    *,
+    seed: int = 0,
+    after: Outcome | None = None,
+) -> Outcome:
+    """Run the job under Keepstep in `folder`, and carry out the plan. Nothing is asserted.
+
+    With `after`, it is a new job in the working directory of that run.
+    """
+    if after is not None:
+        folder.mkdir(parents=True)
+        (folder / "outputs").symlink_to(after.outputs.resolve())
     return _run(folder, job, Launch.start_keepstep, plan, seed)
 
 
 def _run(
-    folder: Path, job: Job, start: Callable[[Launch], None], plan: Sequence[Kill | Call], seed: int
+    folder: Path, job: Job, start: Callable[[Launch], None], plan: Sequence[Kill | Call | Stop], seed: int
 ) -> Outcome:
     launch = Launch(job, folder.absolute())
     outcome = Outcome(job, launch.folder)

@@ -88,3 +88,22 @@ def test_waking_shows_what_changed_while_the_spare_was_idle(site):
         assert Path("added").read_text() == Path("replaced").read_text() == "new\\n"
         assert not os.path.exists("removed")
     """)
+
+
+def test_files_that_were_staged_for_a_resumed_job_are_not_hidden(site):
+    run_rank(site)
+    site.run("""
+        time.sleep(0.02)  # file times are coarse
+        ended_ns = time.time_ns()
+        time.sleep(0.02)
+        job("mkdir data && touch data/shard-0")
+        time.sleep(0.02)
+        history = sandbox.resumed_history((BASE / "history").read_bytes(), [(ended_ns, time.time_ns())])
+        time.sleep(0.02)
+        job("touch -d 2001-01-01 copied.txt && touch written-by-the-resumed-job")
+        sandbox.enter()
+        sandbox.load_history(history)
+        sandbox.wake(0)
+        assert os.listdir("data") == ["shard-0"] and os.path.exists("copied.txt")
+        assert not any(map(os.path.exists, ("out", "snapshot.pt", "written-by-the-resumed-job")))
+    """)

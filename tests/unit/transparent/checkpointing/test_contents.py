@@ -1,0 +1,51 @@
+"""Storages are cut into named tensors without storing a byte twice, and are put together again."""
+
+from __future__ import annotations
+
+import sys
+
+import torch
+from torch import nn
+
+from keepstep.transparent.capture import CommitPoint
+from keepstep.transparent.checkpointing.contents import StoredOffering, split
+from keepstep.transparent.checkpointing.models import Models
+from keepstep.transparent.tensors.layout import Layout, Values
+
+
+class Trainer:
+    """Keeps a model without a wrapper, two of whose parameters are views of one buffer."""
+
+    def __init__(self) -> None:
+        self.model = nn.ModuleDict({"norm": nn.BatchNorm2d(2), "conv": nn.Conv2d(2, 2, 2)})
+        self.model["conv"].to(memory_format=torch.channels_last)
+        flat = torch.arange(7.0)
+        self.model["norm"].weight.data, self.model["norm"].bias.data = flat[1:3], flat[4:6]
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.9)
+
+    def step(self, models: Models) -> None:
+        for parameter in self.model.parameters():
+            parameter.grad = torch.ones_like(parameter)
+        models.note(CommitPoint(self.optimizer, sys._getframe()))
+        self.optimizer.step()
+
+
+def test_storages_round_trip_and_weights_have_their_names(monkeypatch) -> None:
+    monkeypatch.setattr(CommitPoint, "stack", lambda point: [point.caller])
+    trainer, models = Trainer(), Models()
+    trainer.step(models)
+    layout = Layout(Values({0: trainer.optimizer}))
+    pieces = {region.name: region.data.clone() for region in layout.regions}
+    found = split(pieces, layout, models.paths(layout))
+
+    exported = {path: found.tensors[name] for name, paths in found.paths.items() for path in paths}
+    weights = {path[1]: tensor for path, tensor in exported.items() if path[0] == "model"}
+    torch.testing.assert_close(weights, dict(trainer.model.state_dict()), rtol=0, atol=0)
+    assert ("optimizer", "state", "conv.bias", "momentum_buffer") in exported
+    assert [size for _, size in found.cuts["optimizer0/params/0"]] == [4, 8, 4, 8, 4]
+
+    stored = {name: tensor.contiguous() for name, tensor in found.tensors.items()}
+    offering = StoredOffering(found.cuts, {}, stored.items)
+    targets = {name: torch.zeros_like(piece) for name, piece in pieces.items()}
+    offering.download("", offering.manifest("", 0)[0], targets)
+    torch.testing.assert_close(targets, pieces)

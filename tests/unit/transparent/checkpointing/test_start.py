@@ -1,0 +1,138 @@
+"""Before the script starts, a snapshot must be authentic and belong to the same program."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import sys
+import types
+from pathlib import Path
+
+import pytest
+
+from keepstep.transparent.checkpointing import header as headers
+from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, Observer, ScriptIdentity, explain
+from keepstep.transparent.checkpointing.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, signing_key
+from keepstep.transparent.launch import Invocation
+
+ARGUMENTS = ("--lr", "0.1", "--config=run.yaml", "--results", "out.json")
+
+
+@pytest.fixture
+def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path / "project"
+    folder.mkdir()
+    for name in ("train.py", "layers.py", "run.yaml", "out.json"):
+        (folder / name).write_text(name)
+    for name in ("train", "layers"):
+        monkeypatch.setitem(sys.modules, f"users_{name}", module(__file__=str(folder / f"{name}.py")))
+    monkeypatch.setitem(sys.modules, "some_library", module(__version__="1.0"))
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    for name in (DESPITE_VARIABLE, SECRET_VARIABLE):
+        monkeypatch.delenv(name, raising=False)
+    return folder
+
+
+def module(**variables: str) -> types.ModuleType:
+    made = types.ModuleType("made")
+    vars(made).update(variables)
+    return made
+
+
+def observe(folder: Path, script: str = "train.py", arguments: tuple[str, ...] = ARGUMENTS) -> Observer:
+    observer = Observer(Invocation((sys.executable, "-u", script, *arguments), {}, str(folder)))
+    observer.note_modules(lambda one: one in (sys.modules["users_train"], sys.modules["users_layers"]))
+    return observer
+
+
+def changes(observer: Observer, saved: ScriptIdentity) -> list[str]:
+    return [change.text for change in observer.changes(saved)]
+
+
+def test_same_program_matches_after_it_has_moved_and_written_its_results(project: Path) -> None:
+    first = observe(project)
+    (project / "out.json").write_text("step 5")
+    saved = first.identity()
+    moved = project.rename(project.with_name("moved"))
+    assert changes(observe(moved), saved) == []
+
+
+def test_source_that_is_edited_during_the_job_counts_as_it_was_imported(project: Path) -> None:
+    first = observe(project)
+    (project / "layers.py").write_text("edited")
+    assert changes(observe(project), first.identity()) == [f"{project}/layers.py has changed"]
+
+
+def test_each_change_is_named(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    saved = observe(project).identity()
+    assert changes(observe(project, "other.py"), saved) == ["the script was train.py and is other.py"]
+    saved = dataclasses.replace(saved, python="x86_64 CPython 3.9.1", devices="64 ranks per node")
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    monkeypatch.setitem(sys.modules, "some_library", module(__version__="2.0"))
+    (project / "run.yaml").write_text("edited")
+    (project / "layers.py").unlink()
+    found = observe(project, arguments=("--lr", "0.2", *ARGUMENTS[2:])).changes(saved)
+    expected = [
+        "the world size was 2 and is 4",
+        "the job had 64 ranks per node",
+        "Python was x86_64 CPython 3.9.1",
+        f"{project}/layers.py is missing",
+        "the arguments had `--lr 0.1` and have `--lr 0.2`",
+        "run.yaml, which the arguments name, has changed",
+        "some_library was 1.0 and is 2.0",
+    ]
+    assert [change.text[: len(text)] for change, text in zip(found, expected, strict=True)] == expected
+    assert DESPITE_VARIABLE not in explain(found) and f"{DESPITE_VARIABLE}=arguments,versions" in explain(
+        found[4:]
+    )
+    monkeypatch.setenv(DESPITE_VARIABLE, "arguments, versions,")
+    assert observe(project, arguments=()).changes(saved) == found[:4]
+
+
+def test_header_needs_the_key_of_its_directory(project: Path, tmp_path: Path) -> None:
+    key = signing_key(project, create=True)
+    assert key == signing_key(project, create=True) != signing_key(tmp_path, create=True)
+    header = headers.Header(
+        rank=0,
+        step=5,
+        lineage="",
+        saved_ns=0,
+        identity=observe(project).identity(),
+        history="",
+        doubts=[],
+        contents={},
+        digests={headers.RECORD: headers.digest_of(b"code")},
+    )
+    signed = headers.sign(header, key)
+    assert headers.authenticate(signed, key) == header and header.verify(headers.RECORD, b"code") == b"code"
+    for data, other in (
+        (signed, signing_key(tmp_path)),
+        (signed.replace(b'"step": 5', b'"step": 6'), key),
+        (b"", key),
+    ):
+        with pytest.raises(UntrustedError, match="another key"):
+            headers.authenticate(data, other)
+    with pytest.raises(UntrustedError, match="does not match its signature"):
+        header.verify(headers.RECORD, b"other code")
+
+
+def test_key_that_others_can_access_is_rejected(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(UntrustedError, match="is missing"):
+        signing_key(project)
+    key = signing_key(project, create=True)
+    (project / KEY_FILE).chmod(0o640)
+    with pytest.raises(UntrustedError, match="chmod 600"):
+        signing_key(project)
+    monkeypatch.setenv(SECRET_VARIABLE, "a secret that is long enough")
+    assert signing_key(project) == signing_key(project / "elsewhere") != key
+    monkeypatch.setenv(SECRET_VARIABLE, "short")
+    with pytest.raises(UntrustedError, match="at least 16"):
+        signing_key(project)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_key_of_another_user_is_rejected(project: Path) -> None:
+    signing_key(project, create=True)
+    os.chown(project / KEY_FILE, 12345, 12345)
+    with pytest.raises(UntrustedError, match="belongs to user 12345"):
+        signing_key(project)
