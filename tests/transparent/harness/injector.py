@@ -13,6 +13,8 @@ from itertools import pairwise
 
 import psutil
 
+from keepstep.client.job import replicas_of
+from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome, SentKill
 from tests.transparent.harness.plan import (
@@ -126,6 +128,9 @@ class Injector:
         processes = [psutil.Process(victim.pid) for victim in victims]  # fails if one has already exited
         if kill.node:
             nodes = {victim.node for victim in victims}
+            if kill.backup:
+                rows = replicas_of(RunDirectory(self._launch.run_dir))["ranks"]
+                nodes |= {rows[victim.rank]["backup_nodes"][0] for victim in victims}
             victims += [one for one in self._holders.values() if one.node in nodes and one not in victims]
             processes = [process for node in nodes for process in self._launch.processes(node)]
         sent_s = time.monotonic()

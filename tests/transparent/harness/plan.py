@@ -28,6 +28,7 @@ class Kill:
         at: One of the constants above, or the name of a `mark()` in the script.
         by: The rank that must reach the place. The default is the first of `ranks`.
         node: Also kill the agents of these ranks, and everything that they started.
+        backup: With `node`, also kill the first backup node of each.
     """
 
     step: int = 0
@@ -36,6 +37,7 @@ class Kill:
     at: str = STEP
     by: int | None = None
     node: bool = False
+    backup: bool = False
 
 
 @dataclass(frozen=True, slots=True)
