@@ -33,6 +33,8 @@ from keepstep.wire import chunks
 from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.messages import PeerFetch
 from keepstep.wire.shared_memory import WorkerSegment
+from tests.support.certificates import Authority
+from tests.unit.agent.peers import cluster
 
 TOKEN = "t" * 32
 HOST = Path(__file__).parent / "backup_agent.py"
@@ -301,6 +303,23 @@ def test_stopped_backup_node_does_not_hold_up_the_other(
     assert rank.messages[1] == "per-rank state is backed up on b and c again"
     assert stopped.stored_record(rank.lineage(rank.step)) == payload
     rank.page.close()
+
+
+def test_large_upload_resumes_after_partial_writes_over_tls(
+    rank: Rank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls = Authority(tmp_path / "ca").issue("node")
+    rank.directory = PeerDirectory(rank.identity, tls.client())
+    pieces = stored_chunks(rank, 20, monkeypatch)
+
+    async def scenario(nodes: cluster.Cluster) -> None:
+        agents: Any = [SimpleNamespace(node=name, address=one.peers.address) for name, one in nodes.items()]
+        rank.announce(*agents, backup_node="b", second="c")
+        assert await asyncio.to_thread(rank.barrier, chunks.pack_index(pieces))
+        for node in nodes.values():
+            assert all(node.peers.backups.chunks.get(piece.digest) for piece in pieces)
+
+    cluster.run(tmp_path, scenario, "b", "c", tls=tls)
 
 
 def test_waiting_for_the_slower_node_takes_a_small_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
