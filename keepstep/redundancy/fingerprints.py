@@ -60,7 +60,8 @@ class PendingFingerprints:
         tensors: list[Tensor] = []
         self._described: dict[str, tuple[list[Any], int, int]] = {}
         for name in contents.tensors if names is None else names:
-            first, facts = len(tensors), []
+            first = len(tensors)
+            facts: list[Any] = []
             values: list[tuple[str, str, Any]] = [("", "", contents.tensors[name])]
             for owner, state in sorted(contents.states[name].items()):
                 values += [(owner, key, state[key]) for key in sorted(state)]

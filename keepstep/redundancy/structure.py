@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 import torch
@@ -31,13 +32,38 @@ def describe(shard: Shard, contents: Contents) -> dict[str, Any]:
                 if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
                     unusual.append((name, owner, key, _distribution(originals[key])))
     return {
-        "tensors": {name: f"{tuple(one.shape)} {one.dtype}" for name, one in contents.tensors.items()},
+        "tensors": {name: _outline(one) for name, one in contents.tensors.items()},
+        "groups": {
+            owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
+            for owner, optimizer in shard.optimizers.items()
+        },
         "shapes": shapes,
         "values": values,
         "unusual": unusual,
         "attributes": contents.attributes,
         "shared": contents.shared,
     }
+
+
+def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) -> Shard:
+    """Allocate the described shard as plain tensors. Its optimizers imitate those of the same name in `like`."""
+    tensors = {}
+    for name, outline in described["tensors"].items():
+        dtype, *shape = outline.split()
+        tensors[name] = torch.empty(list(map(int, shape)), dtype=dtype_named(dtype), device=device)
+    optimizers = {}
+    for owner, groups in described["groups"].items():
+        model = like.optimizers[owner]
+        optimizer = optimizers[owner] = object.__new__(type(model))
+        vars(optimizer).update(vars(model), state=defaultdict(dict))
+        optimizer.param_groups = [
+            {
+                **model.param_groups[min(number, len(model.param_groups) - 1)],
+                "params": [tensors[n] for n in names],
+            }
+            for number, names in enumerate(groups)
+        ]
+    return Shard(optimizers, tensors)
 
 
 def conform(contents: Contents, described: dict[str, Any]) -> None:
@@ -48,7 +74,7 @@ def conform(contents: Contents, described: dict[str, Any]) -> None:
     """
     for name, wanted in described["tensors"].items():
         one = contents.tensors.get(name)
-        if (found := "missing" if one is None else f"{tuple(one.shape)} {one.dtype}") != wanted:
+        if (found := "missing" if one is None else _outline(one)) != wanted:
             raise ValueError(f"{name} is {wanted} in the mirror but {found} on this worker")
     if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
         raise ValueError(f"this worker has no optimizer {missing[0]}")
@@ -58,7 +84,7 @@ def conform(contents: Contents, described: dict[str, Any]) -> None:
     for name, owner, key, dtype_name, on_host, *shape in described["shapes"]:
         parameter, dtype = contents.tensors[name], dtype_named(dtype_name)
         device = torch.device("cpu") if on_host else parameter.device
-        tensor = contents.states[name].get(owner, {}).get(key)
+        tensor: Any = contents.states[name].get(owner, {}).get(key)
         if not (
             is_bulk(tensor) and (list(tensor.shape), tensor.dtype, tensor.device) == (shape, dtype, device)
         ):
@@ -87,7 +113,8 @@ def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None
             for key, value in wanted.items():
                 if isinstance(value, Tensor):
                     usual = _distribution(parameter) if _is_like(parameter, key, value) else None
-                    distribution = unusual.get((name, owner, key), usual)
+                    distributed = isinstance(parameter, DTensor)
+                    distribution = unusual.get((name, owner, key), usual) if distributed else None
                     state[key] = _installed(state.get(key), value, parameter, distribution)
                 else:
                     state[key] = value
@@ -113,6 +140,10 @@ def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distri
     return DTensor.from_local(
         value, parameter.device_mesh, placements, shape=like.shape, stride=like.stride()
     )
+
+
+def _outline(tensor: Tensor) -> str:
+    return " ".join(map(str, (tensor.dtype, *tensor.shape)))
 
 
 def _placements(dimensions: int) -> list[Placement]:
