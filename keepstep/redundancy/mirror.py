@@ -125,6 +125,7 @@ class Mirror:
         self._observer.findings, self._observer.prediction = rebuilt.findings, None
         self._uplink.obsolete.add(rebuilt.node)
         self._rebuilt, self._lineage, self._next = rebuilt, None, None
+        self.coverage = replace(self.coverage, covered_on=rebuilt.node)
 
     def begin_step(self, lineage: Lineage, extra: bytes = b"") -> None:
         """Check the last update, and start sending this step's share of the snapshot.
@@ -215,9 +216,9 @@ class Mirror:
         assert lineage is not None
         applied, log.pending = log.pending, None
         log.working = applied if wrong is not None and applied and applied.layout == layout.digest else None
-        if log.working is not None and any(one.step >= lineage.step - 1 for one in self._uplink.reachable()):
-            self._uplink.discard_obsolete()
         oldest = lineage.step - (not self._resumes_script)  # another rank's snapshot may still be on its way
+        if log.working is not None and any(one.step >= oldest for one in self._uplink.reachable()):
+            self._uplink.discard_obsolete()
         log.withdraw(lambda other: not (other == lineage or oldest <= other.step < lineage.step))
         if wrong and not self._resumes_script:
             log.withdraw(lambda other: other == lineage)
@@ -326,10 +327,9 @@ class Mirror:
         # This hook runs before the script's own, whose changes a replay would not repeat.
         optimizer = shard.optimizers[owner]
         ended = functools.partial(self._observer.update_ended, owner)
-        optimizer._optimizer_step_post_hooks[_HOOK_KEY] = torch.compiler.disable(
-            lambda *_: self._guarded(ended)
-        )
-        optimizer._optimizer_step_post_hooks.move_to_end(_HOOK_KEY, last=False)
+        hooks: Any = optimizer._optimizer_step_post_hooks
+        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(ended))
+        hooks.move_to_end(_HOOK_KEY, last=False)
         self._hooked.append(optimizer)
 
     def _unhook(self) -> None:

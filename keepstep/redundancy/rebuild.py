@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -92,13 +93,39 @@ def rebuild(
     Raises:
         RebuildError: If the mirror cannot be read, does not fit the shard, or leads to other checksums.
     """
+    recipe, findings = _find(reader, lineage)
+    with _reading(reader):
+        return _Replay(reader, recipe, shard, codec).run(findings, before_update=before_update)
+
+
+def rebuild_copy(
+    reader: MirrorReader, lineage: Lineage, like: Shard, codec: Codec, *, before_update: bool = False
+) -> tuple[Shard, Rebuilt]:
+    """Like `rebuild`, but into new plain tensors, so that a rank can rebuild another rank's shard.
+
+    `like` is not changed. It provides the device, and optimizers with the same names and classes.
+    """
+    recipe, _ = _find(reader, lineage)
+    with _reading(reader):
+        described = codec.decode(bytes(reader.read(recipe.state or recipe.updates[-1].state)))[0]
+        device = next((local(one).device for one in like.tensors.values()), torch.device("cpu"))
+        shard = structure.scratch_shard(described, like, device)
+    return shard, rebuild(reader, lineage, shard, codec, before_update=before_update)
+
+
+def _find(reader: MirrorReader, lineage: Lineage) -> tuple[Recipe, Findings]:
     recipes, findings = read_index(reader.entries)
-    recipe = next((one for one in recipes if one.lineage == lineage), None)
-    if recipe is None:
-        raise RebuildError(f"the mirror on {reader.node} does not reach step {lineage.step}")
+    for recipe in recipes:
+        if recipe.lineage == lineage:
+            return recipe, findings
+    raise RebuildError(f"the mirror on {reader.node} does not reach step {lineage.step}")
+
+
+@contextlib.contextmanager
+def _reading(reader: MirrorReader) -> Iterator[None]:
     try:
         with torch.no_grad():
-            return _Replay(reader, recipe, shard, codec).run(findings, before_update=before_update)
+            yield
     except RebuildError:
         raise
     except MirrorError as error:
@@ -187,10 +214,8 @@ class _Replay:
             )
         gradients, steps = self._gradients(update), self._value(update.settings)[0]
         for owner, settings in steps:
-            shared = len(steps) > 1  # an optimizer may overwrite gradients that a later one uses too
             own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}
-            inputs = {name: one.clone() for name, one in own.items()} if shared else own
-            apply_update(self._shard, owner, self._contents, self._codec.decode(settings), inputs)
+            apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
         return [owner for owner, _ in steps]
 
     def _gradients(self, update: Update) -> dict[str, Tensor]:

@@ -19,16 +19,14 @@ Distribution = tuple[list[str], list[int]] | None
 
 def describe(shard: Shard, contents: Contents) -> dict[str, Any]:
     """Return the shapes of bulk tensors and all other values, for `conform` and `install`."""
-    shapes, values, unusual = [], [], []
+    rows, unusual = [], []
     for name, states in contents.states.items():
         parameter = shard.tensors[name]
         for owner, state in states.items():
             originals = shard.optimizers[owner].state[parameter]
             for key, value in state.items():
-                if is_bulk(value):
-                    shapes.append((name, owner, key, str(value.dtype), value.is_cpu, *value.shape))
-                else:
-                    values.append((name, owner, key, value))
+                form = (str(value.dtype), value.is_cpu, *value.shape) if is_bulk(value) else (value,)
+                rows.append((name, owner, key, *form))
                 if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
                     unusual.append((name, owner, key, _distribution(originals[key])))
     return {
@@ -37,8 +35,7 @@ def describe(shard: Shard, contents: Contents) -> dict[str, Any]:
             owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
             for owner, optimizer in shard.optimizers.items()
         },
-        "shapes": shapes,
-        "values": values,
+        "state": rows,
         "unusual": unusual,
         "attributes": contents.attributes,
         "shared": contents.shared,
@@ -79,18 +76,10 @@ def conform(contents: Contents, described: dict[str, Any]) -> None:
     if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
         raise ValueError(f"this worker has no optimizer {missing[0]}")
     states: dict[str, dict[str, dict[str, Any]]] = {name: {} for name in contents.tensors}
-    for name, owner, key, value in described["values"]:
+    for name, owner, key, *form in described["state"]:
+        current = contents.states[name].get(owner, {}).get(key)
+        value = form[0] if len(form) == 1 else _fitted(current, contents.tensors[name], *form)
         states[name].setdefault(owner, {})[key] = value
-    for name, owner, key, dtype_name, on_host, *shape in described["shapes"]:
-        parameter, dtype = contents.tensors[name], dtype_named(dtype_name)
-        device = torch.device("cpu") if on_host else parameter.device
-        tensor: Any = contents.states[name].get(owner, {}).get(key)
-        if not (
-            is_bulk(tensor) and (list(tensor.shape), tensor.dtype, tensor.device) == (shape, dtype, device)
-        ):
-            like = parameter if list(parameter.shape) == shape else torch.empty(shape, device="meta")
-            tensor = torch.zeros_like(like, dtype=dtype, device=device)
-        states[name].setdefault(owner, {})[key] = tensor
     contents.states = states
     contents.attributes.update(described["attributes"])
     contents.shared.update(described["shared"])
@@ -108,16 +97,28 @@ def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None
                 optimizer.state.pop(parameter, None)
                 continue
             state = optimizer.state.setdefault(parameter, {})
-            for key in state.keys() - wanted.keys():
-                del state[key]
+            current = dict(state)
+            state.clear()  # keep the lost rank's order of keys, which shows in a saved state_dict
             for key, value in wanted.items():
                 if isinstance(value, Tensor):
                     usual = _distribution(parameter) if _is_like(parameter, key, value) else None
                     distributed = isinstance(parameter, DTensor)
                     distribution = unusual.get((name, owner, key), usual) if distributed else None
-                    state[key] = _installed(state.get(key), value, parameter, distribution)
+                    state[key] = _installed(current.get(key), value, parameter, distribution)
                 else:
                     state[key] = value
+
+
+def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *shape: int) -> Tensor:
+    dtype, device = dtype_named(dtype_name), torch.device("cpu") if on_host else parameter.device
+    if isinstance(current, Tensor) and (current.shape, current.dtype, current.device) == (
+        shape,
+        dtype,
+        device,
+    ):
+        return current
+    like = parameter if parameter.shape == shape else torch.empty(shape, device="meta")
+    return torch.zeros_like(like, dtype=dtype, device=device)
 
 
 def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distribution) -> Tensor:

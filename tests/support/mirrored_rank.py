@@ -44,7 +44,8 @@ def state_of(shard):
     def exact(value):
         if not isinstance(value, torch.Tensor):
             return copy.deepcopy(value)
-        return type(value).__name__, getattr(value, "placements", None), value.shape, to_bytes(local(value))
+        part = local(value).as_subclass(torch.Tensor)
+        return type(value).__name__, getattr(value, "placements", None), value.shape, to_bytes(part)
 
     found = {name: exact(tensor) for name, tensor in shard.tensors.items()}
     for owner, optimizer in shard.optimizers.items():

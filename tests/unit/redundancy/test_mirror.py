@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from keepstep.redundancy import uplink
-from keepstep.redundancy.rebuild import RebuildError, extras, reachable, read_content, rebuild_copy
+from keepstep.redundancy.rebuild import reachable, rebuild_copy
 from keepstep.redundancy.shard import Shard
 from keepstep.redundancy.sizing import GroupSize, estimate
 from keepstep.redundancy.staging import Staged
@@ -29,7 +29,7 @@ def unchecked(rank):
 def die_after_barrier(rank):
     """Log one more update and stop. Returns its lineage; the rank then applies it, as a reference."""
     rank.backward()
-    assert rank.mirror.log_update(rank.next_lineage, rank.optimizers[0], b"barrier")
+    assert rank.mirror.log_update(rank.next_lineage, rank.optimizers[0])
     rank.mirror.close()
     rank.update()
     return rank.next_lineage
@@ -155,8 +155,6 @@ def test_another_rank_rebuilds_a_copy_without_the_model(nodes):
     before = state_of(like)
     with rank.reader() as reader:
         assert reachable(reader)[lineage] is False
-        assert extras(reader, lineage, CODEC) == (None, b"barrier")
-        assert extras(reader, rank.lineage, CODEC)[0] == b"7"
         copy, _ = rebuild_copy(reader, lineage, like, CODEC)
     assert {key: one[1:] for key, one in state_of(copy).items()} == {
         key: one[1:] for key, one in state_of(rank.shard()).items()
@@ -164,22 +162,8 @@ def test_another_rank_rebuilds_a_copy_without_the_model(nodes):
     assert state_of(like) == before
 
 
-def test_contents_are_sent_once_and_dropped_when_unused(nodes, monkeypatch):
-    monkeypatch.setattr("keepstep.redundancy.log._CHUNK_BYTES", 100)
-    data, found = torch.arange(250, dtype=torch.uint8), torch.zeros(250, dtype=torch.uint8)
-    with unchecked(Rank(nodes, resumes_script=True)).start() as rank:
-        rank.contents = {"kept": data.clone(), "dropped": data}
-        rank.train(2).contents = {"kept": torch.zeros_like(data)}
-        rank.train(1).mirror.flush()
-        with rank.reader() as reader:
-            read_content(reader, "kept", found)
-            with pytest.raises(RebuildError, match="does not hold dropped"):
-                read_content(reader, "dropped", found)
-    assert torch.equal(found, data)
-
-
 @pytest.mark.parametrize(
-    ("state", "period", "memory", "traffic"), [(18, 6, 282, 54), (12, 2, 180, 72), (6, 1, 108, 72)]
+    ("state", "period", "memory", "traffic"), [(18, 6, 282, 54), (12, 3, 192, 60), (6, 1, 108, 72)]
 )
 def test_period_is_the_longest_within_three_times_the_state(state, period, memory, traffic):
     cost = estimate([GroupSize(state, 6)] * 6, keeps_last_update=False)  # Adam, momentum, plain SGD
