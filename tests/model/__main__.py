@@ -10,6 +10,7 @@ from tests.model.election import worlds as election
 from tests.model.election.model import ElectionModel
 from tests.model.explore import Model as AnyModel
 from tests.model.explore import explore
+from tests.model.mirrors import worlds as mirrors
 from tests.model.model import Model
 from tests.model.traces import save_trace
 from tests.model.transparent import worlds as transparent
@@ -34,9 +35,17 @@ def main(argv: list[str] | None = None) -> int:
     full = arguments.full or arguments.names
     worlds = {**QUICK, **(FULL if full else {})}
     transparent_worlds = {**transparent.QUICK, **(transparent.FULL if full else {})}
+    mirror_worlds = {**mirrors.QUICK, **(mirrors.FULL if full else {})}
     election_worlds = {**election.QUICK, **(election.FULL if full else {})}
     unknown = set(arguments.names).difference(
-        worlds, MUTANTS, transparent_worlds, transparent.MUTANTS, election_worlds, election.MUTANTS
+        worlds,
+        MUTANTS,
+        transparent_worlds,
+        transparent.MUTANTS,
+        election_worlds,
+        election.MUTANTS,
+        mirror_worlds,
+        mirrors.MUTANTS,
     )
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
@@ -51,6 +60,15 @@ def main(argv: list[str] | None = None) -> int:
         if wanted:
             model = Model(mutant.world, **mutant.options)
             wrong += report(f"without {name}", model, mutant.expected, name if arguments.save_traces else "")
+    for name, world in mirror_worlds.items():
+        if not arguments.names or name in arguments.names:
+            wrong += report(name, mirrors.model_of(world), "")
+    for name, mutant in mirrors.MUTANTS.items():
+        if name in arguments.names or (not arguments.names and (full or name not in mirrors.SLOW_MUTANTS)):
+            mutated = mirrors.model_of(mutant.world, **mutant.options)
+            wrong += report(
+                f"without {name}", mutated, mutant.expected, name if arguments.save_traces else ""
+            )
     for name, world in transparent_worlds.items():
         if not arguments.names or name in arguments.names:
             wrong += report(name, TransparentModel(world), "")
@@ -72,7 +90,7 @@ def report(name: str, model: AnyModel, expected: str, save_as: str = "") -> bool
     found = explore(model)
     right = expected in found.violation if expected else not found.violation
     print(f"{'' if right else 'WRONG: '}{name}: {time.monotonic() - began_s:.1f} s, {found}", flush=True)
-    if right and save_as in SLOW_MUTANTS:
+    if right and save_as in SLOW_MUTANTS | mirrors.SLOW_MUTANTS:
         save_trace(save_as, found.trace)
     return not right
 

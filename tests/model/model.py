@@ -11,6 +11,7 @@ every non-goal state has a move, training always resumes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanAnnounced, PlanDue
@@ -23,11 +24,14 @@ from tests.model.world import PLAN_KNOWN, Entry, Move, Process, State
 class Model(Controller):
     """Generates the initial state and the successors of each state."""
 
+    def empty_state(self) -> State:
+        return State()
+
     def start(self) -> State:
-        state = State()
+        state = self.empty_state()
         size = len(self.world.shards)
         w = self.world
-        state.budget = {
+        state.budget |= {
             "crash": w.crash,
             "zombie": w.zombie,
             "flaky": w.flaky,
@@ -48,16 +52,17 @@ class Model(Controller):
                 yield from self.worker_moves(state, x, process)
         yield from self.controller_moves(state)
 
+    def move(self, state: State, label: str, act: Callable[[State], object], fault: bool = False) -> Move:
+        """Apply `act` to a copy of the state. If it returns a string, that is added to the label."""
+        new = state.copy()
+        detail = act(new)
+        return (f"{label}: {detail}" if isinstance(detail, str) else label, new, fault)
+
     def worker_moves(self, state: State, x: int, process: Process) -> Iterator[Move]:
         machine, name = process.machine, f"w{x}"
         phase, generation = machine.phase, machine.generation
         world = self.world
-
-        def go(label: str, act: Callable[[State], object], fault: bool = False) -> Move:
-            new = state.copy()
-            detail = act(new)
-            return (f"{label}: {detail}" if isinstance(detail, str) else label, new, fault)
-
+        go = partial(self.move, state)
         if state.budget["crash"] and not (process.fenced and generation is None):
             yield go(f"CRASH {name}", lambda s: self.crash(s, x), True)
         for j, entry in enumerate(state.ledger):
@@ -114,7 +119,7 @@ class Model(Controller):
             if process.stage == "compute":
                 yield go(f"{name} contributes gradients of step {step}", lambda s: self.send(s, x))
             elif full(1):
-                yield go(f"{name} has complete gradients of step {step}", lambda s: self.complete(s, x))
+                yield from self.gradient_moves(state, x, go)
         if phase is P.GATE and full(2):
             yield go(
                 f"{name} passes the barrier of step {step} in g{generation.number}",
@@ -134,6 +139,10 @@ class Model(Controller):
                 yield go(f"{name} sees a failure", lambda s: self.fail(s, x))
             elif not cause and state.budget["flaky"]:
                 yield go(f"{name} sees a spurious failure", lambda s: self.fail(s, x, 1), True)
+
+    def gradient_moves(self, state: State, x: int, go: Callable) -> Iterator[Move]:
+        step = state.processes[x].machine.step_count
+        yield go(f"w{x} has complete gradients of step {step}", lambda s: self.complete(s, x))
 
     def deferred(self, process: Process) -> bool:
         """Return whether an interrupt would only be deferred, so that the search can skip it."""

@@ -139,6 +139,7 @@ class Entry:
                 v.attempt.generation if v.attempt else -1,
                 v.held_shard,
                 v.checkpoint,
+                v.mirrored,
             )
             for w, v in sorted(self.votes.items())
         )
@@ -160,7 +161,7 @@ class State:
         self._own: set[tuple[str, int]] = set()
 
     def copy(self) -> State:
-        other = object.__new__(State)
+        other = object.__new__(type(self))
         other.__dict__.update(self.__dict__)
         other.processes, other.ledger = list(self.processes), list(self.ledger)
         other.budget, other._own = dict(self.budget), set()

@@ -33,9 +33,12 @@ class TransparentModel(Workers):
         super().__init__(world, rules)
         self._generations: dict[str, Generation] = {}
 
+    def empty_state(self) -> State:
+        return State(self.world)
+
     def start(self) -> State:
         """Return the state right after a commit point, since a failure during setup restarts the job."""
-        state = State(self.world)
+        state = self.empty_state()
         self.append(state, Generation(number=0, ranks=tuple(self.ranks), fresh=True))
         state.exchanges[0] = Exchange(logs=frozenset((rank, 0) for rank in self.ranks))
         for x in self.ranks:

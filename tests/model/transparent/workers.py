@@ -26,7 +26,7 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.invariants import Invariants
-from tests.model.transparent.world import Exchange, Machines, Record, Result, Rules, State, World
+from tests.model.transparent.world import Exchange, Machines, Record, Result, Rules, State, Update, World
 
 
 class Workers(Invariants):
@@ -107,7 +107,7 @@ class Workers(Invariants):
         worker = state.worker(x)
         if (rank := rank_of(worker)) is not None:
             stale = course is Course.KEEP and worker.stale and self.rules.stale_donor
-            if stale or (course is Course.RECEIVE and worker.stage != "warm"):
+            if stale or (course in (Course.RECEIVE, Course.REBUILD) and worker.stage != "warm"):
                 self.restart(state, x)
                 return f"{course}@{plan.target}, so it exits"
             keeps = course is Course.KEEP or not self.rules.roll_is_empty
@@ -125,12 +125,14 @@ class Workers(Invariants):
 
     def restore(self, state: State, x: int, source: int) -> None:
         """Restore the rank's snapshot, and copy the tensors of `source` as of the plan's step."""
+        self.restore_with(state, x, state.worker(source).updates)
+
+    def restore_with(self, state: State, x: int, updates: tuple[Update, ...]) -> None:
         worker = state.worker(x)
         rank = rank_of(worker)
         plan = self.decide(state.exchanges[number_of(worker)].votes)
         assert rank is not None
         assert plan.lineage is not None
-        updates = state.worker(source).updates
         predecessors = {generation.ranks[rank] for generation in state.ledger} - {x}
         records = [one for y in sorted(predecessors) for one in state.records[y]]
         record = next((one for one in reversed(records) if one.lineage == plan.lineage.digest), None)

@@ -171,7 +171,7 @@ class State:
         self.bad = ""
 
     def copy(self) -> State:
-        other = object.__new__(State)
+        other = object.__new__(type(self))
         other.__dict__.update(self.__dict__)
         other.workers, other.records, other.ledger = self.workers[:], self.records[:], self.ledger[:]
         other.exchanges, other.budget = self.exchanges[:], dict(self.budget)

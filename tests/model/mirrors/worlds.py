@@ -1,0 +1,130 @@
+"""The worlds with mirrors (quick and full), and mutants, which show that each rule is necessary."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from keepstep.core.types import RecoveryPlan, Vote
+from keepstep.core.worker.events import UpdateTorn
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.core.worker.recovery_plan import compute_plan
+from tests.model.mirrors.model import MirrorModel, MirrorRules, MirrorWorld
+from tests.model.mirrors.transparent import TransparentMirrorModel, TransparentMirrorRules
+from tests.model.transparent.world import World as TransparentWorld
+from tests.model.transparent.worlds import UNREPLICATED
+from tests.model.worlds import Mutant
+
+ONE = MirrorWorld(shards="a", spares=1, steps=3, crash=1)
+TWO = MirrorWorld(shards="ab", spares=1, steps=2, crash=1)
+BLACKOUT = MirrorWorld(shards="ab", spares=2, steps=2, blackout=1)
+MISSED = replace(ONE, steps=4, missed=1)
+RELOCATED = replace(ONE, spares=2, crash=2, relocate=True)
+SNAPSHOTS = replace(TWO, snapshots=(0,))
+RETRIED = replace(TWO, steps=1, flaky=1, missed=1)
+ZOMBIE = replace(TWO, crash=0, zombie=1)
+MIGRATED = replace(ONE, spares=2, steps=2, plan=1, relocate=True)
+THREE_GROUPS = replace(ONE, groups=3, relocate=True)
+MOVED_ZOMBIE = replace(ZOMBIE, relocate=True)
+SHARD_GROUP = replace(UNREPLICATED, crash=1)
+BOTH = replace(SHARD_GROUP, crash=2)
+ALONE = TransparentWorld(shards="a", segment=(), steps=2, crash=1, flaky=1, fine=True)
+
+AnyWorld = MirrorWorld | TransparentWorld
+QUICK: dict[str, AnyWorld] = {
+    "mirrors: a crash": TWO,
+    "mirrors: all ranks crash": BLACKOUT,
+    "mirrors: a missed acknowledgement, a crash": MISSED,
+    "mirrors: a lost mirror, a crash": replace(ONE, steps=4, lost=1),
+    "mirrors: a crash during or after a rebuild": replace(TWO, spares=2, steps=1, crash=2),
+    "mirrors: two crashes, new mirror nodes": RELOCATED,
+    "mirrors: full snapshots, a crash": SNAPSHOTS,
+    "mirrors: three groups, a new mirror node": THREE_GROUPS,
+    "mirrors: a zombie": ZOMBIE,
+    "mirrors: migration, a crash": MIGRATED,
+    "transparent mirrors: a crash, every phase": replace(SHARD_GROUP, steps=2, fine=True),
+    "transparent mirrors: two crashes": BOTH,
+    "transparent mirrors: one rank, a retried step, a crash": ALONE,
+    "transparent mirrors: one rank, migration, a crash": replace(ALONE, flaky=0, plan=1),
+}
+FULL: dict[str, AnyWorld] = {
+    "mirrors: a retried step, a missed acknowledgement, a crash": RETRIED,
+    "mirrors: a zombie, new mirror nodes": MOVED_ZOMBIE,
+    "transparent mirrors: two crashes, two steps": replace(BOTH, steps=2),
+    "transparent mirrors: a crash and a spurious failure": replace(SHARD_GROUP, flaky=1, fine=True),
+    "transparent mirrors: migration, a crash": replace(SHARD_GROUP, plan=1),
+    "mirrors: two crashes, two steps, new mirror nodes": replace(TWO, spares=2, crash=2, relocate=True),
+    "mirrors: a lost mirror and a missed acknowledgement": replace(TWO, steps=4, lost=1, missed=1),
+    "mirrors: all ranks crash, and one more": replace(BLACKOUT, spares=3, crash=1, relocate=True),
+    "mirrors: full snapshots, two crashes": replace(SNAPSHOTS, spares=2, crash=2, relocate=True),
+    "mirrors: a zombie and a crash": replace(ZOMBIE, spares=2, crash=1, relocate=True),
+    "mirrors: migration of a shard, a crash": replace(TWO, spares=2, plan=1, relocate=True),
+    "mirrors: replicas, two crashes": replace(TWO, shards="aa", spares=2, crash=2),
+    "mirrors: controller crash, every phase": replace(TWO, controller=1, fine=True),
+}
+
+
+def model_of(world: AnyWorld, **options: Any) -> MirrorModel | TransparentMirrorModel:
+    return (
+        MirrorModel(world, **options)
+        if isinstance(world, MirrorWorld)
+        else TransparentMirrorModel(world, **options)
+    )
+
+
+class WithoutStaleLookup(WorkerMachine):
+    """Looks its mirror up only if it has no state at all."""
+
+    @property
+    def needs_mirror(self) -> bool:
+        return super().needs_mirror and not self.has_state
+
+
+class WithoutTear(WorkerMachine):
+    """Commits an update although a collective failed inside it."""
+
+    def step(self, event: Any) -> Any:
+        return [] if isinstance(event, UpdateTorn) else super().step(event)
+
+
+def without_mirror_steps(votes: Sequence[Vote]) -> RecoveryPlan:
+    """Consider only the steps that a live worker holds."""
+    live = {vote.step for vote in votes}
+    return compute_plan([replace(v, mirrored=tuple(m for m in v.mirrored if m.step in live)) for v in votes])
+
+
+def without_mirror_tag(votes: Sequence[Vote]) -> RecoveryPlan:
+    """Accept a mirror that reaches the right step, regardless of its lineage."""
+    live = {vote.step: vote.lineage for vote in votes if vote.lineage is not None}
+    return compute_plan([replace(v, mirrored=tuple(live.get(m.step, m) for m in v.mirrored)) for v in votes])
+
+
+def _without(world: Any, expected: str, **rules: bool) -> Mutant:
+    kind = MirrorRules if isinstance(world, MirrorWorld) else TransparentMirrorRules
+    return Mutant(world=world, expected=expected, options={"mirror_rules": kind(**rules)})
+
+
+UNREACHABLE, LOST = "the mirrors do not reach", "is lost although every rank was covered"
+MUTANTS = {
+    "acknowledge": _without(TWO, UNREACHABLE, acknowledge=False),
+    "report": _without(MISSED, UNREACHABLE, report=False),
+    "atomic base": _without(TWO, UNREACHABLE, atomic_base=False),
+    "keep published": _without(SNAPSHOTS, UNREACHABLE, keep_published=False),
+    "keep gradients": _without(TWO, UNREACHABLE, keep_gradients=False),
+    "no gaps": _without(MISSED, "holds only in part", no_gaps=False),
+    "keep old mirror": _without(RELOCATED, UNREACHABLE, keep_old=False),
+    "whole first": _without(THREE_GROUPS, UNREACHABLE, whole_first=False),
+    "late lookup": _without(ZOMBIE, UNREACHABLE, late_lookup=False),
+    "fence mirror": _without(MOVED_ZOMBIE, UNREACHABLE, fence=False),
+    "live vote": _without(SNAPSHOTS, LOST, live_vote=False),
+    "stale lookup": Mutant(world=MIGRATED, expected=LOST, options={"machine": WithoutStaleLookup}),
+    "torn update": Mutant(world=SNAPSHOTS, expected="holds only in part", options={"machine": WithoutTear}),
+    "mirror steps": Mutant(world=BLACKOUT, expected=LOST, options={"decide": without_mirror_steps}),
+    "mirror tag": Mutant(world=RETRIED, expected="but holds", options={"decide": without_mirror_tag}),
+    "check record": _without(SHARD_GROUP, "finds no snapshot", check_record=False),
+    "log again": _without(ALONE, "is lost although", log_again=False),
+    "keep before": _without(ALONE, "is lost although", keep_before=False),
+}
+# Searched only with --full. The tests replay their saved counterexamples (tests/model/traces).
+SLOW_MUTANTS = frozenset({"fence mirror", "mirror tag"})
