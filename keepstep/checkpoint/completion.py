@@ -6,6 +6,7 @@ import hashlib
 import json
 import os
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -31,7 +32,8 @@ def complete_if_last(path: Path, world_size: int) -> None:
         (path / layout.DCP_METADATA_CLAIM).touch(exist_ok=False)
     except FileExistsError:
         return
-    export, shared = Export(), {}
+    export = Export()
+    shared: dict[str, Any] = {}
     files: dict[str, FileSum] = {}
     ranges: dict[str, list[Range]] = {}
     needed: set[str] = set()

@@ -472,7 +472,7 @@ class Run:
         patch_pipeline_schedules()
         if not session.warming_up:
             _end_setup(session)
-            self._loop.checkpointer.resume()
+            self._loop.resume()
         session.groups.close_loop = self._close_loop
         return watch_unregistered(self._iterate(worker, self._loop, unprotected), session, loader)
 

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.names import module_paths
-from keepstep.checkpoint.pieces import KeyPath, Piece, stage
+from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import Part
-from keepstep.trainer.checkpointing.optimizer_state import state_name, state_tensors
+from keepstep.trainer.checkpointing.optimizer_state import distribution_of, state_name, state_tensors
+from keepstep.trainer.checkpointing.outline import Outline, TensorOutline
 from keepstep.trainer.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
 from keepstep.trainer.distributed import ddp
 from keepstep.trainer.rank_state import rng
@@ -19,7 +21,7 @@ from keepstep.trainer.rank_state.gradients import SUFFIX
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.state.registry import Protected
-from keepstep.trainer.state.tensors import storage_key
+from keepstep.trainer.state.tensors import local_part, storage_key
 
 UNPROTECTED = "protection was off when it was saved, so it may lack state"
 
@@ -28,6 +30,12 @@ def model_tensors(protected: Protected) -> dict[str, Tensor]:
     """Return the parameters, buffers and registered tensors, without optimizer state."""
     state = {state_name(*described[:3]) for described, _ in state_tensors(protected)}
     return {name: tensor for name, tensor in protected.whole_tensors().items() if name not in state}
+
+
+def state_path(owner: str, parameter: str, key: str, parameter_paths: Sequence[KeyPath]) -> KeyPath:
+    """Return the path of optimizer state, as in `get_optimizer_state_dict`. ZeRO's is registered as NAME.optim."""
+    name = parameter_paths[0][-1] if parameter_paths else parameter
+    return owner.removesuffix(".optim"), "state", name, str(key)
 
 
 class Capture:
@@ -51,10 +59,15 @@ class Capture:
         return paths
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return all tensors to save, without copying them."""
+        """Return all tensors to save, without copying them.
+
+        With ZeRO, a parameter is saved only by its owner, because a failure may have left the copies stale.
+        """
         protected = self._protected
         state = {state_name(*described[:3]): tensor for described, tensor in state_tensors(protected)}
-        return model_tensors(protected) | state | self._gradients()
+        copied = protected.copied_names()
+        owned = {name: tensor for name, tensor in model_tensors(protected).items() if name not in copied}
+        return owned | state | self._gradients()
 
     def _gradients(self) -> dict[str, Tensor]:
         if not self._recorder.gradients.reused:
@@ -74,7 +87,30 @@ class Capture:
             gradients=list(self._gradients()) if self._recorder.gradients.reused else None,
             buckets=ddp.known_layouts(),
             position=(cursor, final_barriers, rng.capture()),
+            omitted=sorted(protected.copied_names()),
             inexact=[UNPROTECTED] if self._session.checks.disabled else [],
+        )
+
+    def outline(self) -> Outline:
+        """Return the structure of the state."""
+        protected, state = self._protected, self.state(None, 0)
+        paths = self._module_paths() | self._first_paths
+        names = {id(parameter): name for name, parameter in protected.parameters().items()}
+        return Outline(
+            shard=self._session.machine.shard,
+            tensors={
+                name: _outline(one, paths.get(name, [])) for name, one in model_tensors(protected).items()
+            },
+            parameter_groups={
+                owner: [[names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
+                for owner, optimizer in protected.optimizers.items()
+            },
+            buffers=list(protected.buffers()),
+            omitted=state.omitted,
+            optimizers=state.optimizers,
+            registered=state.registered,
+            state_tensors=state.state_tensors,
+            buckets=state.buckets,
         )
 
     def pieces(
@@ -91,9 +127,7 @@ class Capture:
         for owner, parameter, key, _, _ in described:
             name = state_name(owner, parameter, key)
             groups[name] = f"state of {owner}"
-            # The layout of `get_optimizer_state_dict`. ZeRO's inner optimizer is registered as NAME.optim.
-            plain = paths[parameter][0][-1] if parameter in paths else parameter
-            paths[name] = [(owner.removesuffix(".optim"), "state", plain, str(key))]
+            paths[name] = [state_path(owner, parameter, key, paths.get(parameter, ()))]
         groups |= dict.fromkeys(
             [*self._recorder.recorded_buffers, *self._protected.diverged.known], "per rank"
         )
@@ -111,3 +145,16 @@ class Capture:
             pieces=pieces,
             blobs={VALUES_BLOB: state.to_bytes(), RECORD_BLOB: record or b""},
         )
+
+
+def _outline(tensor: Tensor, paths: list[KeyPath]) -> TensorOutline:
+    local = local_part(tensor)
+    return TensorOutline(
+        dtype=str(local.dtype),
+        shape=tuple(local.shape),
+        strides=torch.empty_like(local, device="meta").stride(),  # dense, also for an expanded tensor
+        on_host=local.is_cpu,
+        distribution=distribution_of(tensor),
+        paths=paths,
+        position=locate(tensor, local.shape),
+    )

@@ -18,6 +18,7 @@ from keepstep.trainer.checkpointing.capture import Capture
 from keepstep.trainer.checkpointing.rescue import Rescue
 from keepstep.trainer.checkpointing.resume import load_part
 from keepstep.trainer.loop.warmup import steps_needed
+from keepstep.trainer.mirroring.rank_mirror import RankMirror
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.state_sync import SetPosition
 from keepstep.trainer.replicas.checker import ReplicaChecker
@@ -39,6 +40,7 @@ class Checkpointer:
         session: Session,
         recorder: Recorder,
         replicas: ReplicaChecker,
+        mirror: RankMirror,
         *,
         set_position: SetPosition,
         step_start: StepStart,
@@ -54,15 +56,17 @@ class Checkpointer:
         if self._control.enabled:
             self._capture = Capture(session, recorder)
             self._first_step = steps_needed()  # before it, DDP has not chosen its buckets
-            self._control.rescuer = Rescue(session, self._capture, replicas, step_start, self._first_step)
+            self._control.rescuer = Rescue(
+                session, self._capture, replicas, mirror, step_start, self._first_step
+            )
 
     # ---- resuming -------------------------------------------------------------------------------
 
-    def resume(self) -> None:
-        """Load the checkpoint that the job starts from, if any. Does not return if it cannot be loaded."""
+    def resume(self) -> bool:
+        """Load the checkpoint that the job starts from. Returns False if there is none, and never if it fails."""
         session, control = self._session, self._control
         if session.warming_up or (path := control.to_load) is None:
-            return
+            return False
         assert session.rank is not None
         try:
             reader = PartReader(path, session.rank, world_size=session.world_size, mode=MODEL_AWARE)
@@ -76,8 +80,18 @@ class Checkpointer:
         control.loaded(reader.step, reader.lineage)
         if reasons := "; ".join(session.protected.inexact_reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
+        return True
 
     # ---- saving ---------------------------------------------------------------------------------
+
+    def add_outline(self) -> None:
+        """Describe the rank's state in its replay log, before that is sent for the last time."""
+        replay_log = self._session.groups.replay_log
+        if self._control.enabled and replay_log is not None:
+            try:
+                replay_log.outline = self._capture.outline().to_bytes()
+            except Exception as error:  # training continues
+                self._session.log(f"warning: no other rank can save this one: {describe_error(error)}")
 
     def encode(self, pending: int, *, final: bool) -> int:
         """Return this rank's contribution to the commit barrier, which may request a save."""

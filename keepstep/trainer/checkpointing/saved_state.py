@@ -39,7 +39,7 @@ class SavedState:
     state_tensors: list[StateTensor]
     gradients: list[str] | None
     buckets: dict[str, list[list[int]]]
-    position: tuple[dict[str, Any] | None, int, dict[str, Any]]
+    position: tuple[dict[str, Any] | None, int, dict[str, Any]] = field(default_factory=lambda: (None, 0, {}))
     omitted: list[str] = field(default_factory=list)
     replica: dict[str, Any] | None = None
     inexact: list[str] = field(default_factory=list)

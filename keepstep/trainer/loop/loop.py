@@ -86,14 +86,15 @@ class Loop:
         self.recorder.on_record = session.backup.send
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
         self._weight_checker = WeightMutationChecker(session)
+        self.mirror = RankMirror(session, self.recorder)
         self.checkpointer = Checkpointer(
             session,
             self.recorder,
             self.exchange.replicas,
+            self.mirror,
             set_position=self.set_position,
             step_start=self._rewind_for_good,
         )
-        self.mirror = RankMirror(session, self.recorder)
         self._guard = UpdateGuard(session, self.mirror)
         self.recovery = Recovery(
             session,
@@ -162,6 +163,11 @@ class Loop:
         return self.session.machine.step_count - self.progress.final_barriers
 
     # ---- iteration ------------------------------------------------------------------------------
+
+    def resume(self) -> None:
+        """Load the checkpoint that the job starts from, if any. Call once, before the first step."""
+        if self.checkpointer.resume():
+            self._guard.zero.recovered()  # a rank saves only its own partition
 
     def next_step(self) -> Step:
         """Return the next step. Raises StopIteration when training is over."""
@@ -317,6 +323,7 @@ class Loop:
             machine.step_count - session.checkpoints.start_step, self.progress.resumption_due
         ):
             self._described = True
+            self.checkpointer.add_outline()
             describe_state(session, self.recorder)
             if session.directory.mirrors_pending:
                 self.mirror.assignment.await_decision()

@@ -120,9 +120,9 @@ class ValueTracker:
                 stateful.restore(self._objects[name], serialization.from_bytes(data))
         self._protected.modes.restore(serialization.from_bytes(values.items[MODES]))
         gradients = fit_gradients(self._protected.parameters(), set(values.gradients or ()))
-        left = serialization.from_bytes(values.items[GRADIENTS]) if GRADIENTS in values.items else _ZEROED
+        left = leftover_gradients(values)
         for name, gradient in gradients.items():
-            gradient.zero_() if left == _ZEROED else gradient.copy_(left[name])
+            gradient.zero_() if left is None else gradient.copy_(left[name])
         self._recorder.gradients.reused = values.gradients is not None
         self._late.update(values.late)
         self.forget()
@@ -145,6 +145,12 @@ class ValueTracker:
     def _items(self) -> dict[str, bytes]:
         items = {name: serialization.to_bytes(stateful.view(one)) for name, one in self._objects.items()}
         return items | {MODES: serialization.to_bytes(self._protected.modes.snapshot())}
+
+
+def leftover_gradients(values: Values) -> dict[str, torch.Tensor] | None:
+    """Return the gradients with which the step starts, or None if they are zero."""
+    left = serialization.from_bytes(values.items[GRADIENTS]) if GRADIENTS in values.items else _ZEROED
+    return None if left == _ZEROED else left
 
 
 def _all_zero(tensors: Mapping[str, torch.Tensor]) -> bool:
