@@ -1,8 +1,11 @@
-"""Save checkpoints and resume from the newest one, in case every machine fails at once.
+"""Resume a sharded job after every machine has failed, and load its weights with plain PyTorch.
 
-keepstep run --nproc-per-node 2 --spares 1 examples/checkpoints.py
+keepstep run --nproc-per-node 2 --checkpoint-dir build/checkpoints --checkpoint-every 100steps examples/checkpoints.py
 
-Run it again with more --steps, or after killing the whole job, and it resumes from the last checkpoint.
+Kill the job and run the same command again: it resumes from the newest checkpoint, bit for bit. The training code
+has no checkpoint logic. To evaluate a checkpoint in one process:
+
+python examples/checkpoints.py --evaluate build/checkpoints/step-...
 """
 
 from __future__ import annotations
@@ -11,70 +14,62 @@ import argparse
 from pathlib import Path
 
 import torch
-import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
 import torch.nn.functional as F  # noqa: N812
-from torch.nn.parallel import DistributedDataParallel
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import keepstep
 
 
-def newest(folder: Path) -> int:
-    """Return the step count of the newest checkpoint, or 0 if there is none."""
-    return max((int(path.stem) for path in folder.glob("*.pt")), default=0)
+def make_model() -> nn.Module:
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(8, 128), nn.GELU(), nn.Linear(128, 1))
 
 
-def batch_of(step: int, rank: int) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return a batch that depends only on the step and rank, so that it is the same after a restart."""
-    generator = torch.Generator().manual_seed(1000 * step + rank)
-    x = torch.randn(64, 32, generator=generator)
-    return x, x.sin().sum(1, keepdim=True)
+def make_data(seed: int) -> TensorDataset:
+    x = torch.randn(4096, 8, generator=torch.Generator().manual_seed(seed))
+    return TensorDataset(x, x.sin().sum(1, keepdim=True))
+
+
+def train(steps: int) -> None:
+    run = keepstep.init(backend="auto")
+    model = make_model().to(run.device)
+    fully_shard(model, mesh=init_device_mesh(run.device.type, (run.world_size,)))
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    run.protect(model=model, optimizer=optimizer)  # these names are also the checkpoint's keys
+
+    data = make_data(seed=1)
+    loader = DataLoader(data, 64, sampler=DistributedSampler(data, run.world_size, run.rank))
+    for step in run.steps(loader, until=steps):  # step.number continues after a resume
+        with step as (x, y):
+            loss = F.mse_loss(model(x.to(run.device)), y.to(run.device))
+            loss.backward()
+            run.report(loss=loss.item())
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def evaluate(checkpoint: Path) -> None:
+    """Load the shards into an unsharded model. PyTorch unpickles the checkpoint's metadata, so it must be trusted."""
+    model = make_model()
+    dcp.load({"model": model.state_dict()}, checkpoint_id=checkpoint, no_dist=True)
+    x, y = make_data(seed=2).tensors
+    with torch.no_grad():
+        print(f"held-out loss: {F.mse_loss(model(x), y):.4f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--folder", type=Path, default=Path("build/checkpoints"))
     parser.add_argument("--steps", type=int, default=1000)
-    parser.add_argument("--every", type=int, default=100)
+    parser.add_argument("--evaluate", type=Path, metavar="CHECKPOINT", help="evaluate instead of training")
     args = parser.parse_args()
-    run = keepstep.init(backend="auto")
-
-    # A replacement worker starts later and may find a newer file. Keepstep replays this all-reduce, so it
-    # gets the same result as the original workers.
-    agreed = torch.tensor(newest(args.folder), device=run.device)
-    dist.all_reduce(agreed, dist.ReduceOp.MIN)
-    begun = int(agreed)
-
-    torch.manual_seed(0)
-    net = torch.nn.Sequential(torch.nn.Linear(32, 128), torch.nn.GELU(), torch.nn.Linear(128, 1)).to(
-        run.device
-    )
-    model = DistributedDataParallel(net)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-    if (file := args.folder / f"{begun}.pt").exists():
-        saved = torch.load(file, map_location=run.device)
-        net.load_state_dict(saved["model"])
-        optimizer.load_state_dict(saved["optimizer"])
-    run.protect(model=model, optimizer=optimizer)
-
-    def save(done: int) -> None:
-        args.folder.mkdir(parents=True, exist_ok=True)
-        draft = args.folder / f"{done}.draft"
-        torch.save({"model": net.state_dict(), "optimizer": optimizer.state_dict()}, draft)
-        draft.rename(args.folder / f"{done}.pt")  # atomic, so a crash leaves no partial checkpoint
-
-    for step in run.steps(until=args.steps - begun):
-        done = begun + step.number
-        with step.aside():
-            if done % args.every == 0 and step.number and run.rank == 0 and run.live:
-                save(done)
-        with step:
-            x, y = (tensor.to(run.device) for tensor in batch_of(done, run.rank))
-            loss = F.mse_loss(model(x), y)
-            loss.backward()
-            run.report(loss=loss.item(), done=done)
-            optimizer.step()
-            optimizer.zero_grad()
-    run.finish(lambda: save(args.steps))
+    if args.evaluate:
+        evaluate(args.evaluate)
+    else:
+        train(args.steps)
 
 
 if __name__ == "__main__":

@@ -128,7 +128,7 @@ def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distri
             if part.data_ptr() != value.data_ptr():
                 part.copy_(value)
             return current
-    if distribution is None or not isinstance(parameter, DTensor):  # or another rank rebuilds it to save it
+    if distribution is None:
         return value
     names, shape = distribution
     if distribution == _distribution(parameter):

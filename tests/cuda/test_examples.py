@@ -19,7 +19,7 @@ def test_gpt_recovers_exactly(lane: Lane) -> None:
 
 def test_checkpoint_holds_gpu_tensors_and_is_resumed(lane: Lane, tmp_path: Path) -> None:
     for steps in ("3", "6"):
-        job = lane.run([str(EXAMPLES / "checkpoints.py"), "--folder", str(tmp_path), "--steps", steps])
+        job = lane.run([str(EXAMPLES / "own_checkpoints.py"), "--folder", str(tmp_path), "--steps", steps])
         assert job.status == 0, job.output
     assert [line.values["done"] for line in job.reports.lines[0]] == [3, 4, 5]
     devices: set[str] = set()

@@ -105,7 +105,6 @@ class Capture:
                 owner: [[names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
                 for owner, optimizer in protected.optimizers.items()
             },
-            buffers=list(protected.buffers()),
             omitted=state.omitted,
             optimizers=state.optimizers,
             registered=state.registered,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -15,11 +14,11 @@ from keepstep.checkpoint.pieces import Piece
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Lineage
 from keepstep.redundancy.client import MirrorReader
-from keepstep.redundancy.rebuild import extras, rebuild
+from keepstep.redundancy.rebuild import extras, rebuild_copy
 from keepstep.redundancy.shard import Shard
 from keepstep.trainer.checkpointing.capture import state_path
 from keepstep.trainer.checkpointing.optimizer_state import state_name
-from keepstep.trainer.checkpointing.outline import Outline, TensorOutline
+from keepstep.trainer.checkpointing.outline import Outline
 from keepstep.trainer.checkpointing.saved_state import SavedState, StateTensor
 from keepstep.trainer.mirroring.codec import CODEC
 from keepstep.trainer.mirroring.rebuilding import UNCERTAIN
@@ -50,67 +49,52 @@ def mirrored_values(reader: MirrorReader, lineage: Lineage, own: ValueTracker) -
 
 
 class ScratchRank:
-    """The state of another rank in plain tensors.
+    """The state of another rank at `lineage`, in plain tensors on this worker's device.
 
     Args:
         own_optimizers: This worker's optimizers, which supply the code for the replay.
-        device: This worker's device.
+
+    Attributes:
+        inexact: Why the state may differ from the rank's, or "".
+
+    Raises:
+        CheckpointError, RebuildError: If the mirror cannot be replayed here.
     """
 
-    def __init__(self, outline: Outline, own_optimizers: Iterable[Optimizer], device: torch.device) -> None:
+    def __init__(
+        self, reader: MirrorReader, lineage: Lineage, outline: Outline, own_optimizers: Iterable[Optimizer]
+    ) -> None:
         self._outline = outline
-        self._device = device
-        self._own_optimizers = {type(one).__name__: one for one in own_optimizers}
-        self._tensors: dict[str, Tensor] = {}
-        self._optimizers: dict[str, Optimizer] = {}
-
-    def rebuild(self, reader: MirrorReader, lineage: Lineage, values: Values) -> str:
-        """Replay the mirror. Returns why the result may be inexact, or "". Raises RebuildError."""
-        outline = self._outline
-        skipped = {*outline.omitted, *outline.buffers}
-        self._tensors = {
-            name: self._empty(one) for name, one in outline.tensors.items() if name not in skipped
-        }
-        for name, (dtype, shape) in values.buffers.items():
-            tensor = self._empty(outline.tensors[name]) if name in outline.tensors else None
-            if tensor is None or (str(tensor.dtype), in_memory_order(tensor).shape) != (dtype, shape):
-                device = self._device if tensor is None else tensor.device
-                tensor = torch.empty(shape, dtype=dtype_named(dtype), device=device)
-            self._tensors[name] = tensor
-        self._optimizers = {
-            owner: self._optimizer(kind, outline.parameter_groups[owner])
-            for owner, kind in outline.optimizers.items()
-            if kind != _ZERO
-        }
-        return rebuild(reader, lineage, Shard(self._optimizers, self._tensors), CODEC).inexact
-
-    def _empty(self, like: TensorOutline) -> Tensor:
-        device = torch.device("cpu") if like.on_host else self._device
-        return torch.empty_strided(like.shape, like.strides, dtype=dtype_named(like.dtype), device=device)
-
-    def _optimizer(self, kind: str, names: list[list[str]]) -> Optimizer:
-        """Return an optimizer of this class for the scratch tensors. The mirror has its hyperparameters."""
-        groups = [{"params": [self._tensors[name] for name in group]} for group in names]
-        if (like := self._own_optimizers.get(kind)) is None:
-            if not isinstance(standard := getattr(torch.optim, kind, None), type):
-                raise CheckpointError(f"its updates cannot be replayed here, because this rank has no {kind}")
-            return standard(groups)
-        optimizer = object.__new__(type(like))
-        vars(optimizer).update(vars(like), state=defaultdict(dict))
-        optimizer.param_groups = [like.defaults | group for group in groups]
-        return optimizer
+        by_class = {type(one).__name__: one for one in own_optimizers}
+        classes = {owner: kind for owner, kind in outline.optimizers.items() if kind != _ZERO}
+        if missing := sorted(set(classes.values()) - by_class.keys()):
+            raise CheckpointError(
+                f"this rank has no {missing[0]} with which to replay the other rank's updates"
+            )
+        like = Shard({owner: by_class[kind] for owner, kind in classes.items()})
+        shard, rebuilt = rebuild_copy(reader, lineage, like, CODEC)
+        self.inexact = rebuilt.inexact
+        self._optimizers = shard.optimizers
+        self._tensors = {name: one for name, one in shard.tensors.items() if id(one) not in shard.names}
+        for owner, optimizer in shard.optimizers.items():  # a mirror knows parameters only by their position
+            for names, group in zip(outline.parameter_groups[owner], optimizer.param_groups, strict=True):
+                self._tensors.update(zip(names, group["params"], strict=True))
 
     def part(
         self, values: Values, record: bytes, inexact: list[str], buckets: dict[str, list[list[int]]]
     ) -> tuple[SavedState, list[Piece]]:
-        """Return what the rank itself would have saved. Call after `rebuild`."""
+        """Return what the rank itself would have saved."""
         outline = self._outline
         pieces = [self._piece(name, tensor) for name, tensor in self._tensors.items()]
         pieces += [self._piece(name, tensor) for name, tensor in decode_record(record)["buffers"].items()]
         described, plain = self._optimizer_state(pieces)
         left = leftover_gradients(values)
         for name in values.gradients or ():
-            gradient = self._empty(outline.tensors[name.removesuffix(SUFFIX)]).zero_()
+            like = outline.tensors[name.removesuffix(SUFFIX)]
+            gradient = torch.empty_strided(
+                like.shape, like.strides, dtype=dtype_named(like.dtype), device="cpu"
+            )
+            gradient.zero_()
             if left is not None:
                 in_memory_order(gradient).copy_(left[name])
             pieces.append(Piece(name, gradient, group="gradients"))
@@ -157,7 +141,7 @@ class ScratchRank:
                         continue
                     usual = like.distribution if value.shape == like.shape and key != "step" else None
                     distribution = known.get((owner, name, key), usual)  # it may be newer than the outline
-                    described.append((owner, name, key, value.is_cpu, distribution))
+                    described.append((owner, name, key, value.is_cpu or like.on_host, distribution))
                     position = like.position if distribution == like.distribution else None
                     paths = (state_path(owner, name, key, like.paths),)
                     pieces.append(Piece(state_name(owner, name, key), value, paths, owner, position))

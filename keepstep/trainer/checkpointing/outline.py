@@ -34,7 +34,6 @@ class Outline:
     Attributes:
         shard: Equal on replicas.
         parameter_groups: The parameter names of each optimizer, by group.
-        buffers: Those of `tensors` that a module may replace.
         omitted: Those of `tensors` that other ranks broadcast.
 
     The other attributes are those of `SavedState`.
@@ -43,7 +42,6 @@ class Outline:
     shard: str
     tensors: dict[str, TensorOutline]
     parameter_groups: dict[str, list[list[str]]]
-    buffers: list[str]
     omitted: list[str]
     optimizers: dict[str, str]
     registered: list[str]

@@ -21,7 +21,6 @@ from keepstep.trainer.distributed.replay_log import ReplayLog
 from keepstep.trainer.mirroring.rank_mirror import RankMirror
 from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import SUFFIX
-from keepstep.trainer.recovery.spare_check import device_of
 from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.session import Session
 from keepstep.wire.messages import WHOLE
@@ -107,8 +106,8 @@ class Rescue:
             record = values.record if values.record and values.at_start else record or values.record
             if not record:
                 raise CheckpointError(f"the per-rank state of rank {rank} at step {lineage.step} is lost")
-            scratch = ScratchRank(outline, session.protected.optimizers.values(), device_of(session))
-            inexact += filter(None, [scratch.rebuild(reader, lineage, values), self._mirror.surprise])
+            scratch = ScratchRank(reader, lineage, outline, session.protected.optimizers.values())
+            inexact += filter(None, [scratch.inexact, self._mirror.surprise])
         finally:
             for one in readers:
                 one.close()

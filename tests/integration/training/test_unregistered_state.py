@@ -108,7 +108,7 @@ def test_suggested_fixes_make_recovery_exact(tmp_path: Path) -> None:
     [
         "digits.py",
         "gpt.py --steps 6 --parallel hsdp",
-        "checkpoints.py --steps 6",
+        "own_checkpoints.py --steps 6",
         "tensorboard_logging.py --steps 6",
     ],
 )
