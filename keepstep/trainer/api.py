@@ -268,7 +268,8 @@ class Run:
         session = self._session
         if session is None or session.groups.observing or session.checks.failing:
             return False
-        return session.job_protected and not (self._looped and session.world_size == 1)
+        alone = session.world_size == 1 and session.link.welcome.redundancy == "off"
+        return session.job_protected and not (self._looped and alone)
 
     @property
     def live(self) -> bool:

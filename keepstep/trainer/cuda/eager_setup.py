@@ -16,9 +16,11 @@ from keepstep.trainer.cuda.group import NcclGroup
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
 
+_KNOWN = "batched-sends/known"  # set by the ranks that survived
+
 
 class EagerSetup:
-    """Tracks the groups on which any rank has used batched sends."""
+    """Tracks the groups on which any rank has used batched sends. If no rank survives, any group may need them."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
@@ -26,7 +28,10 @@ class EagerSetup:
 
     def remember(self) -> None:
         """Call before the inner groups are dropped."""
-        self._keys.update(key for key, inner in self._groups() if inner.has_batched_sends)
+        groups = list(self._groups())
+        self._keys.update(key for key, inner in groups if inner.has_batched_sends)
+        if groups and self._session.machine.has_state:
+            self._keys.add(_KNOWN)
 
     def publish(self, store: dist.Store) -> None:
         """Call before the members meet, so that all of them read the same keys afterwards."""
@@ -36,7 +41,7 @@ class EagerSetup:
     def create_communicators(self, store: dist.Store) -> None:
         """Call once all groups are connected. Raises RuntimeError, or what the store raises."""
         for key, inner in self._groups():
-            if store.check([key]):
+            if store.check([key]) or not store.check([_KNOWN]):
                 self._keys.add(key)
                 inner.create_communicator()
 

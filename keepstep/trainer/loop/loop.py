@@ -86,7 +86,7 @@ class Loop:
         self.recorder.on_record = session.backup.send
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
         self._weight_checker = WeightMutationChecker(session)
-        self.mirror = RankMirror(session, self.recorder)
+        self.mirror = RankMirror(session, self.recorder, self.exchange.replicas)
         self.checkpointer = Checkpointer(
             session,
             self.recorder,
@@ -104,9 +104,7 @@ class Loop:
             progress=progress,
             faults=faults,
             migration_source=migration_source,
-            rebuilding=Rebuilder(
-                session, self.mirror, self.recorder, self.exchange.replicas, faults, self.set_position
-            ),
+            rebuilding=Rebuilder(session, self.mirror, self.recorder, faults, self.set_position),
         )
         migration_target = MigrationTarget(session, self.recorder, faults, self.set_position)
         self.warmup = Warmup(
@@ -522,10 +520,9 @@ class Loop:
             # A guard such as `step.number > 0 and run.live` is never evaluated in a warm-up.
             self.warmup.ran_unguarded_aside |= "live" not in caller.co_names
             return
-        if self.exchange.offers or self.mirror.active:  # an evaluation may swap other weights in
+        if self.exchange.offers:  # an evaluation may swap other weights in
             self.session.segment.enter(Phase.WAITING)
             self.exchange.await_copies()
-            self.mirror.flush()
         self.session.segment.enter(Phase.ASIDE)
         self.session.groups.set_state(place=place)
         self._faults.at("aside")
@@ -576,7 +573,7 @@ class Loop:
             session.groups.set_state(place=Place.CLOSING)
             self._serve_remaining_targets()
             self.mirror.end_step()
-            self.mirror.flush()  # the script may now change its weights
+            self.mirror.flush()  # the process may exit now
         except StepInterrupted:
             session.segment.loop_exit_step = None
             session.groups.set_state(place=Place.OUTSIDE)

@@ -76,12 +76,13 @@ class ZeroBroadcasts:
 
     def _run(self, broadcast: Callable[[], None]) -> None:
         groups = self._session.groups
-        place = groups.place
+        place, faked = groups.place, groups.poisoned_collectives
         groups.set_state(place=Place.ASIDE)
         try:
             broadcast()
         finally:
             groups.set_state(place=place)
+            groups.poisoned_collectives = faked  # these do not tear the update
 
 
 class _UseWatch(TorchDispatchMode):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Collection
+from dataclasses import replace
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -13,9 +14,11 @@ from keepstep.redundancy.rebuild import Rebuilt
 from keepstep.redundancy.shard import Shard
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.mirroring.assignment import MirrorAssignment
+from keepstep.trainer.mirroring.job_facts import JobFacts
 from keepstep.trainer.mirroring.values import Values, ValueTracker
 from keepstep.trainer.parallel import zero
 from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.state import serialization
 
@@ -35,7 +38,8 @@ class RankMirror:
         active: Whether the current step is mirrored.
     """
 
-    def __init__(self, session: Session, recorder: Recorder) -> None:
+    def __init__(self, session: Session, recorder: Recorder, replicas: ReplicaChecker) -> None:
+        self.facts = JobFacts(replicas)
         self._session = session
         self._recorder = recorder
         self._protected = session.protected
@@ -131,7 +135,7 @@ class RankMirror:
 
     def _capture(self, take: Callable[..., Values], lineage: Lineage, **options: bool) -> Values | None:
         try:
-            return take(lineage, **options)
+            return replace(take(lineage, **options), job=self.facts.pack())
         except serialization.UnpackableError as error:
             self.forget()
             reason = (

@@ -20,7 +20,6 @@ from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.recovery.state_sync import SetPosition
-from keepstep.trainer.replicas.checker import ReplicaChecker
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.state import serialization
@@ -40,14 +39,12 @@ class Rebuilder:
         session: Session,
         mirror: RankMirror,
         recorder: Recorder,
-        replicas: ReplicaChecker,
         faults: Faults,
         set_position: SetPosition,
     ) -> None:
         self._session = session
         self._mirror = mirror
         self._recorder = recorder
-        self._replicas = replicas
         self._faults = faults
         self._set_position = set_position
         self._lookup = MirrorLookup(session, mirror.assignment, self._usable)
@@ -96,7 +93,7 @@ class Rebuilder:
         self._mirror.adopt(rebuilt)
         if rebuilt.inexact:
             session.protected.mark_inexact(rebuilt.inexact, once=True)
-        self._load_rank_state(lineage, record)
+        self._load_rank_state(lineage, values, record)
         session.dispatch(CopyCompleted())
         session.segment.step = session.machine.step_count
         seconds = time.monotonic() - started_s
@@ -105,18 +102,20 @@ class Rebuilder:
         )
 
     def _usable(self, reader: MirrorReader) -> list[Lineage]:
-        """Return the lineages for which the mirror has the tensors, and it or a survivor has the values.
+        """Return the lineages for which the mirror has the tensors, and the values and the record can be found.
 
         Uncertain values are only accepted if the ranks cannot repeat the step instead.
         """
-        lineages, store = reachable(reader), self._session.store
-        assert store is not None
-        usable = [lineage for lineage, complete in lineages.items() if complete]
-        for lineage in [lineage for lineage, complete in lineages.items() if not complete]:
+        session, usable = self._session, list[Lineage]()
+        assert session.store is not None and session.rank is not None
+        for lineage in sorted(reachable(reader), key=lambda one: one.step):
             if (found := self._find_values(reader, lineage)) is None:
                 continue
+            values, uncertain = found
             has_earlier = any(one.step == lineage.step - 1 for one in usable)
-            if not found[1] or not has_earlier or store.check([_CANNOT_GO_BACK]):
+            if uncertain and has_earlier and not session.store.check([_CANNOT_GO_BACK]):
+                continue
+            if values.record or session.link.fetch("record", session.rank, lineage=lineage.digest).data:
                 usable.append(lineage)
         return usable
 
@@ -159,8 +158,8 @@ class Rebuilder:
             raise ProtectionError(f"the per-rank state of step {lineage.step} is lost")
         return data
 
-    def _load_rank_state(self, lineage: Lineage, data: bytes) -> None:
+    def _load_rank_state(self, lineage: Lineage, values: Values, data: bytes) -> None:
         record = self._recorder.load(data)
-        self._replicas.after_rebuild(record["annex"])
+        self._mirror.facts.restore(values.job, record["annex"])
         self._set_position(lineage.step, record["cursor"], record["closed"], own=True)
         rng.restore(record["rng"])

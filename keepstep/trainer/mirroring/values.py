@@ -35,6 +35,7 @@ class Values:
         late: The objects that this rank has changed after a barrier.
         gradients: Names of the gradients that are not None, if the script reuses its gradients.
         buffers: The dtype and shape of each mirrored buffer, since a module may replace one.
+        job: What a replacement otherwise learns from surviving ranks. See `JobFacts`.
         at_start: Taken at the start of a step.
         final: Taken at a barrier after the last step, which no update follows.
         record: The rank's state record, if it is small. It is used when all backups of the record are lost.
@@ -47,6 +48,7 @@ class Values:
     at_start: bool = False
     final: bool = False
     record: bytes = b""
+    job: bytes = b""
 
     def to_bytes(self) -> bytes:
         return serialization.to_bytes([getattr(self, one.name) for one in fields(self)])

@@ -40,7 +40,7 @@ class ReplicaChecker:
         self._inventory = Inventory(session.protected)
         self._annex = Annex(session.protected, self._inventory)
         self._sets = ReplicaSets()
-        self._knows_set = False
+        self._knows_set = self._lacks_sets = False
         self._period = session.link.welcome.replica_check_steps
         self._in_annex: set[str] = set()  # objects that differ and are small enough for the annex
         self._bases: dict[int, bytes] = {}  # step count -> the annex from before that update
@@ -155,10 +155,19 @@ class ReplicaChecker:
 
     def after_rendezvous(self, store: AgentStore) -> None:
         """Let a replacement learn which ranks it may copy from. Call in a recovery, before the vote."""
-        if not self._knows_set:
+        if not self._knows_set or self._lacks_sets:
             self._sets.adopt(store)
-            self._join_set()
-            self._protected.diverged.pending.extend(self.excluded)
+            self._inherit_set()
+
+    @property
+    def encoded_sets(self) -> bytes:
+        """The job's replica sets, for `after_rebuild` on a replacement."""
+        return self._sets.encoded
+
+    def _inherit_set(self) -> None:
+        self._lacks_sets = not self._sets.encoded  # there are none, or no rank survived to publish them
+        self._join_set()
+        self._protected.diverged.pending.extend(self.excluded)
 
     # ---- state that differs by design -----------------------------------------------------------
 
@@ -233,8 +242,11 @@ class ReplicaChecker:
         """Call after the state was loaded from a checkpoint."""
         self._inventory.watch_frozen()
 
-    def after_rebuild(self, annex: bytes) -> None:
+    def after_rebuild(self, annex: bytes, encoded_sets: bytes) -> None:
         """Call after the rank's own state was restored from its mirror, which needs no correction."""
+        if self._lacks_sets:
+            self._sets.encoded = encoded_sets
+            self._inherit_set()
         self._annex.inherit(annex)
         self._inventory.watch_frozen()
         self._bases = {}

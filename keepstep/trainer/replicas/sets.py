@@ -9,7 +9,7 @@ from keepstep.core.replicas.comparison import Kind, ReplicaSet, Table, decode_al
 from keepstep.trainer.distributed.store import AgentStore
 
 _SETS = "replicas/sets"
-# The share of a rank's bytes above which trained state that differs between ranks (experts) is mirrored. A record
+# Trained state that differs between ranks (experts) is mirrored above this share of all trained state. A record
 # is inexact if the rank dies during its update, but a mirror also holds everything that has a replica.
 _MIRRORED_SHARE = {"off": 1.0, "auto": 1 / 8, "mirror": 0.0}
 
@@ -18,11 +18,11 @@ class ReplicaSets:
     """All replica sets that do not simply follow from parameter names, shapes and mesh coordinates."""
 
     def __init__(self) -> None:
-        self._encoded = b""
+        self.encoded = b""
 
     def of(self, rank: int) -> ReplicaSet | None:
         """Return the set of `rank`, or None if it has replicas and all ranks with its structure are equal."""
-        for fields in json.loads(self._encoded or b"[]"):
+        for fields in json.loads(self.encoded or b"[]"):
             if rank in fields[0]:
                 return ReplicaSet(*map(tuple, fields))
         return None
@@ -40,17 +40,17 @@ class ReplicaSets:
                 encoded = _derive(store, world_size, per_rank_bytes, _MIRRORED_SHARE[redundancy])
             finally:
                 store.set(_SETS, encoded)
-        self._encoded = store.get(_SETS)
+        self.encoded = store.get(_SETS)
 
     def publish(self, store: AgentStore) -> None:
         """Publish the sets to a new generation, before its rendezvous."""
-        if self._encoded:
-            store.set(_SETS, self._encoded)
+        if self.encoded:
+            store.set(_SETS, self.encoded)
 
     def adopt(self, store: AgentStore) -> None:
         """Read the sets that the survivors published, after the rendezvous."""
         if store.check([_SETS]):
-            self._encoded = store.get(_SETS)
+            self.encoded = store.get(_SETS)
 
 
 def _derive(store: AgentStore, world_size: int, per_rank_bytes: int, mirrored_share: float) -> bytes:
@@ -73,7 +73,6 @@ def _derive(store: AgentStore, world_size: int, per_rank_bytes: int, mirrored_sh
 
 
 def _trained_share(table: Table, names: tuple[str, ...]) -> float:
-    """Return the share of the table's bytes that belongs to trained state among `names`."""
-    entries = [table[name] for name in names if name in table]
-    trained_bytes = sum(one.bytes for one in entries if one.kind >= Kind.TRAINED)
-    return trained_bytes / max(1, sum(one.bytes for one in table.values()))
+    """Return the share of the trained bytes that belongs to `names`."""
+    trained = {name: one.bytes for name, one in table.items() if one.kind >= Kind.TRAINED}
+    return sum(trained.get(name, 0) for name in names) / max(1, sum(trained.values()))
