@@ -13,6 +13,7 @@ import os
 import signal
 from typing import Any
 
+from keepstep.agent.checkpoints import CheckpointService
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.client import ControllerConnection, ProtocolMismatchError
 from keepstep.agent.control.failover import RaftFollower
@@ -123,6 +124,7 @@ class Agent:
         )
         self._adoption = Adoption(config, self._workers, self._announcements, self._peers)
         self._backfill = BackfillRunner(run_dir, self._controller.send)
+        self._checkpoints = CheckpointService(config.node, self._controller.send, self._notify)
         self.draining = NodeDrainer(self._workers, self._announcements, self._controller.send, self.leave)
         self._suspects = SuspectReporter(
             self._diagnostics.worker_dumps, self._workers.published, self._controller.send
@@ -226,6 +228,7 @@ class Agent:
         self._health_filter.judged_above = spec.judged_above
         self._backfill.begin(segments, spec.fill_grace_s, guarded=config.embedded)
         self._peers.world_size = spec.world_size
+        self._checkpoints.begin(spec)
         self._diagnostics.redactor.learn(spec.env)
         console = self._console_router.open(spec, config.run_dir.absolute())
         if console is not None:
@@ -318,6 +321,8 @@ class Agent:
                     self._tasks.spawn(self._suspects.kill(worker, action))
             case _ if isinstance(action, act.FOR_BACKFILL_JOBS):
                 self._backfill.execute(action)
+            case _ if isinstance(action, act.FOR_CHECKPOINT_SERVICE):
+                self._checkpoints.execute(action)
             case Probe():
                 self._peers.probe(action, self._controller.send)
             case Ask():
@@ -411,10 +416,26 @@ class Agent:
 
     def drain(self, reason: str, grace_s: float) -> None:
         """Wait up to `grace_s` seconds for this node's ranks to migrate, then leave the job."""
+        self._checkpoints.draining(reason)
         self._tasks.spawn(self.draining.run(self._config.node, reason, grace_s))
 
     def leave(self, reason: str, *, hard: bool = False, forward: signal.Signals | None = None) -> None:
         """Leave the job permanently and stop this node's workers with `forward` (SIGTERM by default).
+
+        If the job saves checkpoints and is stopping as a whole, the node stays until it has saved.
+        """
+        needed = self._checkpoints.staying or not self.draining.empty
+        if self._checkpoints.enabled and needed and not hard and self._stopping is None:
+            self._tasks.spawn(self._leave_after_checkpoint(reason, forward))
+        else:
+            self._leave_now(reason, hard, forward)
+
+    async def _leave_after_checkpoint(self, reason: str, forward: signal.Signals | None) -> None:
+        await self._checkpoints.before_leaving(reason)
+        self._leave_now(reason, False, forward)
+
+    def _leave_now(self, reason: str, hard: bool, forward: signal.Signals | None) -> None:
+        """Stop the workers, and notify the controller.
 
         The controller is normally notified first, so that it replaces the ranks immediately. If the script
         handles the signal, the controller is notified last, because recovery would abort the collectives of a
@@ -438,6 +459,10 @@ class Agent:
 
     def _forward(self, worker: Worker, number: int, grace_s: float) -> None:
         wrapper = self._spec is not None and self._spec.launch == "program"
+        if self._checkpoints.enabled:
+            self._workers.send_to(
+                worker.number, act.DeliverSignal(worker=worker.number, signal=signal.Signals(number).name)
+            )
         self._workers.forward(worker, number, grace_s, wrapper=wrapper)
 
     def _stop(self, hard: bool, number: int = signal.SIGTERM, grace_s: float | None = None) -> None:
@@ -461,6 +486,7 @@ class Agent:
             self._workers.kill_all()
             await asyncio.gather(self._workers.end_all(), self._backfill.end_all())
             await self._tasks.finish(DUMP_TIMEOUT_S)
+        await self._checkpoints.close()
         self._suspects.close()
         await self._tasks.cancel()
         await self._peers.close()

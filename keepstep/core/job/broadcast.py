@@ -38,7 +38,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     for number in replacements.values():
         state.members.workers[number].stage = WorkerStage.RUNNING
     if generation.fresh:
-        state.restarting, state.published, state.setup_over = False, 0, False
+        state.restarting, state.published, state.setup_over = False, generation.start_step, False
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""

@@ -7,11 +7,14 @@ caller's clock and must not decrease.
 
 from __future__ import annotations
 
-import signal
 from collections.abc import Iterable
 from typing import Any
 
 from keepstep.core.actions import Action, Persist, ReturnMachine
+from keepstep.core.checkpoints.last_save import stop_requested
+from keepstep.core.checkpoints.resuming import check_mode
+from keepstep.core.checkpoints.rules import handle_checkpoint_event
+from keepstep.core.checkpoints.signals import stop_if_all_signalled
 from keepstep.core.detection.agents import agent_joined, expire_absent_nodes, node_lost
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.detection.node_failure import (
@@ -31,6 +34,7 @@ from keepstep.core.events import (
     BackupMissed,
     BackupRegained,
     CensusTaken,
+    CheckpointEvent,
     DrillFinished,
     Event,
     FailureReported,
@@ -114,13 +118,10 @@ from keepstep.core.scheduling.spare_checks import (
     state_size_learned,
 )
 from keepstep.core.state.job_config import JobConfig
-from keepstep.core.state.job_state import JobState, PendingExit
+from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
-from keepstep.exit_codes import EXIT_USAGE
 
 __all__ = ["JobConfig", "JobMachine"]
-
-STOP_EXIT_CODES = {one.name: 128 + one.value for one in signal.Signals}
 
 
 class JobMachine:
@@ -228,6 +229,7 @@ class JobMachine:
                 handle_replica_event(state, event, now_s)
             case ModeChosen():
                 mode_chosen(state, event, now_s)
+                check_mode(state, event, now_s)
             case CensusTaken():
                 census_taken(state, event)
             case DrillFinished():
@@ -252,6 +254,7 @@ class JobMachine:
                 handle_request(state, event, now_s)
             case LeaveAnnounced():
                 leave_announced(state, event, now_s)
+                stop_if_all_signalled(state, now_s)
             case MigrationSourceStopped():
                 source_stopped(state, event, now_s)
             case MigrationSourceReady():
@@ -262,6 +265,8 @@ class JobMachine:
                 backfill_ended(state, event)
             case _ if isinstance(event, PreemptionEvent):
                 handle_preemption_event(state, event, now_s)
+            case _ if isinstance(event, CheckpointEvent):
+                handle_checkpoint_event(state, event, now_s)
             case SignalSeen():
                 signal_seen(state, event, now_s)
             case NetworkRated():
@@ -269,7 +274,7 @@ class JobMachine:
             case PersistFailed():
                 self._persist_failed(event)
             case StopRequested():
-                self._stop_requested(event, now_s)
+                stop_requested(state, event, now_s)
             case Ticked():
                 pass
 
@@ -303,6 +308,8 @@ class JobMachine:
             state.begun = True
             config = state.config
             body = {"job": config.job, "world_size": config.world_size, "spares": config.spares}
+            if config.checkpoints is not None:
+                body["checkpoint_dir"] = config.checkpoints.directory
             state.persist("job", {**body, "max_restarts": config.max_restarts, "observe": config.observe})
 
     # ---- nodes and workers ----------------------------------------------------------------------
@@ -324,7 +331,12 @@ class JobMachine:
     def _warm_up_spares(self) -> None:
         """Tell spares to warm up, unless a rank is vacant and they are about to be assigned to it."""
         state = self.state
-        if state.over is None and not state.restarting and not state.finishing and state.waiting is None:
+        if (
+            state.over is None
+            and not state.restarting
+            and not state.finishing
+            and not (state.waiting or state.checkpoints.last)
+        ):
             state.warm_up_spares()
 
     def _worker_exited(self, event: WorkerExited, now_s: float) -> None:
@@ -402,24 +414,6 @@ class JobMachine:
                 "error",
             )
 
-    def _stop_requested(self, event: StopRequested, now_s: float) -> None:
-        state = self.state
-        if state.stopping is not None and not event.hard:
-            return
-        grace_s = 0.0 if event.hard else state.config.stop_grace_s
-        until_s = now_s + grace_s + state.config.exit_wait_s
-        if state.stopping is not None:
-            state.stopping.until_s = until_s
-        elif event.refusal:
-            state.stopping = PendingExit(
-                exit_code=EXIT_USAGE, reason=event.refusal, until_s=until_s, by="usage"
-            )
-        else:
-            code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
-            state.stopping = PendingExit(exit_code=code, reason=reason, until_s=until_s, by="stop")
-        for worker in state.members.alive():
-            state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")
-
 
 def _is_expected_stall(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
     """Return whether an apparent hang is expected because a vacant rank is waiting for a spare to start or warm up.
@@ -427,7 +421,7 @@ def _is_expected_stall(state: JobState, event: WorkerSuspected, now_s: float) ->
     Surviving ranks are then blocked in collectives, and some are one collective behind the others. If one is
     really hung, its agent reports it again in the next generation.
     """
-    waits = (state.waiting is not None and bool(state.gone())) or awaits_replacement(
+    waits = (bool(state.waiting or state.checkpoints.last) and bool(state.gone())) or awaits_replacement(
         state, event.worker, now_s
     )
     return waits and event.evidence.get("state") != STOPPED

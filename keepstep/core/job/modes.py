@@ -20,9 +20,15 @@ def mode_chosen(state: JobState, event: ModeChosen, now_s: float) -> None:
         )
         state.end(EXIT_USAGE, reason, now_s, by="usage")
         return
-    launch.mode, launch.init_called = event.mode, True
+    set_mode(state, event.mode, now_s)
+
+
+def set_mode(state: JobState, mode: str, now_s: float) -> None:
+    """Record the mode of a job that has none yet."""
+    launch = state.members.launch
+    launch.mode, launch.init_called = mode, True
     drills = {"drill_interval_s": state.config.drill_interval_s} if state.transparent else {}
-    state.persist("note", {"about": "mode", "mode": event.mode, **drills})
+    state.persist("note", {"about": "mode", "mode": mode, **drills})
     if state.transparent:
         state.log(
             "transparent mode: the script calls init_process_group, and is protected at each optimizer.step()"

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from keepstep.core.actions import EndJob, Persist
+from keepstep.core.checkpoints.rules import restore_checkpoint_note
 from keepstep.core.policy.actions import lift_quarantine, restore_decision
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.scheduling.migration import clear_drain
@@ -71,10 +72,12 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     if generation.number != len(state.generations):
         raise ValueError(f"generation {generation.number} follows {len(state.generations) - 1} in the ledger")
     state.generations.append(generation)
-    state.published_before = 0 if generation.fresh else int(body.get("published", 0))
+    state.published_before = generation.start_step if generation.fresh else int(body.get("published", 0))
     state.all_members.update(generation.members)
     if generation.fresh:
-        state.restarting, state.published, state.setup_over = False, 0, False
+        state.restarting, state.published, state.setup_over = False, generation.start_step, False
+        state.checkpoints.loading = set(generation.ranks) if generation.checkpoint else None
+        state.checkpoints.started |= not generation.checkpoint
         state.replicas = ReplicaTable(state.config.world_size)
         state.forget_shards()
         state.divergence = ""
@@ -109,7 +112,9 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             state.link(node, Link.DISCONNECTED)  # until it joins again
             state.members.apply_labels(node)
         case "restart":
-            state.restarting, state.setup_over = True, False
+            state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()
+        case "checkpoint":
+            restore_checkpoint_note(state, body)
         case "drain":
             state.moves.draining[str(body["node"])] = str(body["reason"])
             if body["by"] == "its agent":

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from keepstep.core.checkpoints.saving import is_committing
 from keepstep.core.detection.step_mismatch import diagnose_truncation
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.job.observe_mode import observe_hardware
@@ -45,7 +46,8 @@ def advance_shutdown(state: JobState, now_s: float) -> None:
 def _end_or_restart(state: JobState, ending: PendingExit, code: int, now_s: float) -> None:
     """End the job for a script's error. In transparent mode --max-restarts covers that too, as in torchrun."""
     training = not state.restarting and not state.finishing
-    if not (state.transparent and training and may_restart_all(state, now_s)):
+    requested = state.transparent and not state.config.default_restart_budget
+    if not (requested and training and may_restart_all(state, now_s)):
         state.end(code, ending.reason, now_s, by=ending.by)
         return
     state.ending, state.last_exit_code = None, code
@@ -131,6 +133,9 @@ def advance_finish(state: JobState, now_s: float) -> None:
             state.status_until_s = now_s + state.config.exit_wait_s
         if now_s < state.status_until_s:
             return
+    if is_committing(state):
+        state.status_until_s = None
+        return
     if state.final_step and (mismatch := diagnose_truncation(rank_workers, state.final_step)):
         state.end(EXIT_USAGE, mismatch, now_s, by="usage")
         return

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
+from keepstep.core.checkpoints.rules import checkpoint_status
 from keepstep.core.recovery.backups import ranks_without_backup
 from keepstep.core.recovery.protection import protection
 from keepstep.core.scheduling.spare_checks import passed_all_checks
@@ -86,6 +87,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "mirrors": _mirrors(state),
         "observe": state.config.observe,
         "protection_mode": members.launch.mode or None,
+        "checkpoints": checkpoint_status(state),
         "verification": _verification(state),
         "protection": {
             "on": protection_status.on,

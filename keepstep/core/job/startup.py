@@ -5,6 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
+from keepstep.core.checkpoints.resuming import (
+    candidates_are_known,
+    checkpoint_to_load,
+    generation_started,
+    prepare_rollback,
+)
 from keepstep.core.job.broadcast import start_generation
 from keepstep.core.job.first_start import (
     assign_ranks,
@@ -15,7 +21,7 @@ from keepstep.core.job.first_start import (
     supervise,
 )
 from keepstep.core.policy.fallback import reuse_quarantined_slots
-from keepstep.core.recovery.restart_budget import may_restart_all
+from keepstep.core.recovery.restart_budget import may_restart_all, needs_explicit_limit
 from keepstep.core.recovery.waiting import wait_for
 from keepstep.core.scheduling.backfill import describe_evictions, reclaim_all
 from keepstep.core.scheduling.placement import store_node
@@ -34,17 +40,25 @@ def restart_all_ranks(state: JobState, resolution: str, reason: str, now_s: floa
     if not may_restart_all(state, now_s):
         counted, limit = state.restarts.counted, state.config.max_restarts
         why = f"the job has already been restarted {counted} times (max restarts {limit})"
-        if state.transparent and state.config.default_restart_budget:
+        if needs_explicit_limit(state):
             why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
         state.end(state.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
-    state.restarts.note(0, now_s)
+    # With checkpoints, only a job that gets past this step counts as healthy again.
+    state.restarts.note(state.published if state.config.checkpoints else 0, now_s)
     if state.transparent:
         state.start_failures = 0  # those of spares may be due to the sandbox
     state.members.launch.restart_count += 1
     body = {"reason": reason, "resolution": resolution, "at_s": now_s, "counted": state.restarts.counted}
     state.persist("note", {"about": "restart", **body})
-    state.log(f"{reason}: restarting all ranks from the start of the script", "warning")
+    origin = "the newest checkpoint" if state.checkpoints.saved_step else "the start of the script"
+    state.log(f"{reason}: restarting all ranks from {origin}", "warning")
+    discard_ranks(state, reason, now_s)
+
+
+def discard_ranks(state: JobState, reason: str, now_s: float) -> None:
+    """Kill the workers that hold state. A fresh generation follows."""
+    prepare_rollback(state)
     state.restarting, state.published, state.setup_over = True, 0, False
     state.failure_report = state.waiting = state.gather_until_s = None
     reclaim_all(state, "all ranks are restarting", now_s)
@@ -63,6 +77,13 @@ def advance_startup(state: JobState, now_s: float) -> None:
     if missing_nodes > 0 and not state.generations:
         what = f"{missing_nodes} of {state.config.nodes} nodes to join"
         wait_for(state, what, now_s, times_out=True)
+        return
+    if not candidates_are_known(state, now_s):
+        state.idle_until_s = None
+        if state.checkpoints.node or state.over is not None:
+            state.waiting = None
+        else:
+            wait_for(state, "a node that can read the checkpoint directory", now_s, times_out=True)
         return
     if state.transparent and not state.members.active_count() and state.members.alive_count():
         wait_for(state, "the previous workers to exit", now_s, times_out=True, skip_first_log=True)
@@ -84,8 +105,10 @@ def advance_startup(state: JobState, now_s: float) -> None:
         if chosen:
             numbers = [worker.number for worker in chosen]
             store = store_node(state, frozenset(numbers).__contains__)
-            generation = fresh_generation(state.generations, numbers, store)
-            start_generation(state, generation, f"{size} workers are ready: all ranks start at step 0", now_s)
+            generation = fresh_generation(state.generations, numbers, store, checkpoint_to_load(state))
+            reason = f"{size} workers are ready: all ranks start at step {generation.start_step}"
+            start_generation(state, generation, reason, now_s)
+            generation_started(state, generation, now_s)
             for worker in state.members.active():
                 if worker.number in state.members.launch.ranks and not state.is_member(worker.number):
                     state.kill(worker.number, "a spare has taken the rank that it was started with")

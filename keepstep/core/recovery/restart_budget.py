@@ -27,15 +27,21 @@ def renew_budget(state: JobState, now_s: float) -> None:
 
 
 def may_restart_all(state: JobState, now_s: float) -> bool:
-    """Return whether all ranks may start again from the top of the script.
-
-    An unmodified script may not expect that, so in transparent mode it takes an explicit limit, as in torchrun.
-    """
+    """Return whether all ranks may start again, from a checkpoint or the top of the script."""
     renew_budget(state, now_s)
     config = state.config
-    if state.transparent and config.default_restart_budget:
+    if needs_explicit_limit(state):
         return False
     return state.restarts.counted < config.max_restarts or config.observe
+
+
+def needs_explicit_limit(state: JobState) -> bool:
+    """Return whether only --max-restarts would allow a restart, as in torchrun.
+
+    An unmodified script may not expect to start again from step 0.
+    """
+    has_checkpoint = state.checkpoints.saved_step or state.start_step
+    return state.transparent and state.config.default_restart_budget and not has_checkpoint
 
 
 def may_start_worker(state: JobState) -> bool:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from keepstep.core.checkpoints.last_save import give_up
+from keepstep.core.checkpoints.rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.detection.node_failure import may_explain_report, watch_deadlines
 from keepstep.core.job.broadcast import broadcast_changes, start_generation
 from keepstep.core.job.observe_mode import observe
@@ -54,7 +56,10 @@ def advance(state: JobState, now_s: float) -> None:
     """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
     if state.over is not None:
         return
-    _advance(state, now_s)
+    advance_checkpoints(state, now_s)
+    if state.over is None:
+        _advance(state, now_s)
+        advance_checkpoints(state, now_s)  # for a generation that has just started or ended
     enforce_protection(state, now_s)
     broadcast_changes(state, now_s)
     publish_protection(state)
@@ -67,6 +72,8 @@ def _advance(state: JobState, now_s: float) -> None:
             advance_startup(state, now_s)
     elif state.finishing or all_exited_cleanly(state):
         advance_finish(state, now_s)
+    elif state.checkpoints.last is not None:
+        pass  # nothing is recovered or started during the job's last save
     elif state.config.observe and not state.restarting:
         if state.failure_report is not None or state.gone():
             observe(state, now_s, held=may_explain_report(state, now_s))
@@ -98,6 +105,8 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         deadlines = [end.until_s for end in (state.stopping, state.ending) if end is not None]
     elif state.finishing or all_exited_cleanly(state):
         deadlines = [state.status_until_s, state.release_at_s]
+    elif state.checkpoints.last is not None:
+        deadlines = []
     elif state.config.observe and not state.restarting:
         deadlines = [state.gather_until_s]
         if state.failure_report is not None:
@@ -119,6 +128,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
     deadlines += watch_deadlines(state, now_s) if state.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
+    deadlines += checkpoint_deadlines(state)
     due = [mark for mark in (*deadlines, state.absent_until_s, state.broadcast.due_s) if mark is not None]
     return max(now_s, min(due)) if due else None
 
@@ -214,11 +224,20 @@ def _name_ranks(ranks: Sequence[int]) -> str:
 
 def _give_up(state: JobState, why: str, now_s: float) -> None:
     """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
-    if state.transparent and state.incident is not None and may_restart_all(state, now_s):
+    restarts = state.transparent or state.checkpoints.saved_step > 0
+    if restarts and state.incident is not None and may_restart_all(state, now_s):
         count_lost_steps(state)
         _restart(state, "rollback", f"{state.incident.reason}; protection is off ({why})", now_s)
     else:
         end_unprotected(state, why, now_s)
+
+
+def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
+    """Like `_give_up`, but with checkpoints the survivors save the last step and the job ends."""
+    if state.config.checkpoints is None or state.incident is None:
+        _give_up(state, why, now_s)
+    else:
+        give_up(state, state.last_exit_code or 1, f"{state.incident.reason}; {why}", now_s)
 
 
 def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
@@ -294,10 +313,12 @@ def _acquire_workers(
     if len(starting) >= missing:
         what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
     elif state.transparent and state.start_failures >= state.config.start_failure_limit:
-        _give_up(state, f"the last {state.start_failures} workers died while starting", now_s)
+        _give_up_without_spare(state, f"the last {state.start_failures} workers died while starting", now_s)
         return
     elif state.transparent and not state.config.spares and not may_start_worker(state):
-        _give_up(state, f"there is no spare, and the restart limit is reached (max restarts {limit})", now_s)
+        _give_up_without_spare(
+            state, f"there is no spare, and the restart limit is reached (max restarts {limit})", now_s
+        )
         return
     elif not may_start_worker(state):
         what = f"a spare for {ranks}: the restart limit is reached (max restarts {limit})"

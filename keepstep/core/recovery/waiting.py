@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from keepstep.core.checkpoints.last_save import give_up
 from keepstep.core.state.job_state import JobState, Waiting
 from keepstep.exit_codes import EXIT_TEMPFAIL
 
@@ -41,7 +42,7 @@ def wait_for(
             waiting.logged_s = now_s
     waited_s = now_s - waiting.since_s
     if waiting.until_s is not None and now_s >= waiting.until_s:
-        state.end(EXIT_TEMPFAIL, f"timed out after {waited_s:.0f} s waiting for {what}", now_s)
+        give_up(state, EXIT_TEMPFAIL, f"timed out after {waited_s:.0f} s waiting for {what}", now_s)
     elif now_s >= waiting.next_log_s:
         state.log(f"still waiting for {what} after {waited_s:.0f} s{limit}", "warning")
         waiting.logged_s, waiting.next_log_s = now_s, now_s + config.wait_log_interval_s

@@ -18,6 +18,7 @@ from keepstep.core.actions import (
     KillWorker,
     Log,
     Persist,
+    RecordProgress,
     Release,
     StandBy,
     StartWorker,
@@ -27,6 +28,8 @@ from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import BackfillQueue
+from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
+from keepstep.core.state.checkpoints import Checkpoints
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
@@ -171,6 +174,7 @@ class JobState:
     verification: Verification = field(default_factory=Verification)
     in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
     unrestorable: str = ""  # why no worker can restore a vacant rank
+    checkpoints: Checkpoints = field(default_factory=Checkpoints)
     policy: PolicyEngine = field(init=False)
     policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
@@ -189,9 +193,14 @@ class JobState:
         return self.members.launch.mode == TRANSPARENT
 
     @property
+    def start_step(self) -> int:
+        """The step of the checkpoint that the ranks last started from, or 0."""
+        return self.generations[-1].start_step if self.generations else 0
+
+    @property
     def setup_steps(self) -> int:
         """The published steps from which a lost rank is replaced."""
-        return TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps
+        return self.start_step + (TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps)
 
     def doubt(self) -> str:
         """Return why a recovery that began now would be unverified, or an empty string."""
@@ -343,6 +352,12 @@ class JobState:
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
         self.actions.append(Persist(kind=kind, body=body))
 
+    def note_checkpoint(self, event: str, **facts: Any) -> None:
+        """Persist and count a save, a resume or a rollback."""
+        note = {"about": CHECKPOINT_NOTE, "event": event, **facts}
+        self.checkpoints.totals.add(note)
+        self.persist("note", note)
+
     def start_worker(self, node: str, slot: int, reason: str) -> int:
         """Start one worker and return its number."""
         return self.start_workers([(node, slot)], reason)[0]
@@ -355,17 +370,17 @@ class JobState:
                 "note", {"about": "worker", "worker": new.number, "node": new.node, "slot": new.slot}
             )
         for new in started:
-            launch = self.members.launch
+            launch, bootstrap = self.members.launch, self._bootstrap(new.number)
             self.actions.append(
                 StartWorker(
                     worker=new.number,
                     node=new.node,
                     slot=new.slot,
                     reason=reason,
-                    rank=launch.ranks.get(new.number),
+                    rank=None if bootstrap == "restart" else launch.ranks.get(new.number),
                     master_addr=launch.master_addr,
                     restart_count=launch.restart_count,
-                    bootstrap=self._bootstrap(new.number),
+                    bootstrap=bootstrap,
                 )
             )
         return [new.number for new in started]
@@ -374,7 +389,7 @@ class JobState:
         launch = self.members.launch
         if not self.config.transparent or launch.mode == MODEL_AWARE:
             return ""
-        if not self.transparent or worker in launch.ranks:
+        if not self.transparent or (worker in launch.ranks and not self.checkpoints.found):
             return "rank"
         return "restart" if self.restarting else "spare"
 
@@ -440,10 +455,21 @@ class JobState:
     def close_incident(self, now_s: float, resolution: str | None = None) -> Incident | None:
         incident, self.incident = self.incident, None
         if incident is not None:
+            if resolution in ("unresolved", "unprotected") and self.config.checkpoints is not None:
+                incident.steps_lost = max(0, incident.steps_lost - self.checkpoints.saved_step)
             incident.close(now_s, resolution)
             self.persist("incident_closed", incident.body())
         self.same_map_streak = 0
         return incident
+
+    def _record_end(self, steps: int, finished: bool, now_s: float) -> None:
+        """Tell the next run in the checkpoint directory how this one ended."""
+        checkpoints = self.checkpoints
+        if checkpoints.node and checkpoints.loading is None:
+            progress = checkpoints.progress(
+                self.config.job, steps, "finished" if finished else "ended", now_s
+            )
+            self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
         """End the job immediately. `by` is "script" (script error), "usage" (usage error), "stop" or
@@ -453,7 +479,9 @@ class JobState:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
-        if exit_code == 0 and self.config.require_protection and steps < max(self.setup_steps, 1):
+        self._record_end(steps, self.finishing, now_s)
+        unprotected = steps < max(self.setup_steps, 1) and not self.start_step
+        if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"
             reason = f"--require-protection is set, and the job was never protected: {reason}"
         self.persist("end", {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by})

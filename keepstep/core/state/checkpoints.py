@@ -1,0 +1,201 @@
+"""What the controller knows about checkpoints. The rules that use it are in `keepstep.core.checkpoints`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
+
+NOTE = "checkpoint"  # `about` of the ledger's notes
+MAX_CLOSED_SAVES = 16
+
+
+@dataclass(slots=True, kw_only=True)
+class Save:
+    """A checkpoint that is being written.
+
+    Attributes:
+        trigger: "interval", "stop" or "rescue".
+        writers: The worker that writes each rank's part.
+        reported: The ranks whose write has ended, successfully or not.
+        committer: The node that was told to write the manifest.
+        error: Why it has failed. It stays open until the other ranks have stopped writing.
+    """
+
+    name: str
+    step: int
+    trigger: str
+    generation: int
+    writers: Sequence[int]
+    started_s: float
+    until_s: float
+    lineage: str | None = None
+    reported: set[int] = field(default_factory=set)
+    bytes: int = 0
+    stall_s: float = 0.0
+    committer: str = ""
+    repeat_s: float = 0.0
+    error: str = ""
+    members_version: int = -1  # when the writers were last checked
+
+
+@dataclass(slots=True, kw_only=True)
+class SaveRequest:
+    """A request that a rank has yet to signal in the commit barrier. It is repeated at `repeat_s`."""
+
+    token: int
+    generation: int
+    multiple_of: int
+    stop: bool
+    repeat_s: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class Rescue:
+    """Survivors that were asked what they could save. `offers` has their steps and lineages."""
+
+    asked: set[int]
+    until_s: float | None  # None once the writers are chosen
+    offers: dict[int, tuple[int, str]] = field(default_factory=dict)
+
+
+@dataclass(slots=True, kw_only=True)
+class LastSave:
+    """The save that precedes the job's exit.
+
+    Attributes:
+        signal: The stop signal to forward afterwards; empty if the job is giving up.
+        outcome: How the save ended, as a clause for the job's last line.
+    """
+
+    exit_code: int
+    reason: str
+    signal: str
+    until_s: float
+    rescue: Rescue | None = None
+    outcome: str = ""
+
+
+@dataclass(slots=True, kw_only=True)
+class Search:
+    """A pending listing of the checkpoint directory."""
+
+    token: int
+    until_s: float
+    node: str = ""
+    repeat_s: float = 0.0
+
+
+@dataclass(slots=True, kw_only=True)
+class CheckpointTotals:
+    """The checkpoint notes of a ledger, summed up. Live and finished jobs show the same numbers."""
+
+    saved: int = 0
+    failed: int = 0
+    resumes: int = 0
+    rollbacks: int = 0
+    steps_lost: int = 0  # in rollbacks and since the previous run
+    newest: Mapping[str, Any] | None = None  # the checkpoint that a rollback would load
+    resumed: Mapping[str, Any] | None = None  # the note about the previous run
+    last_error: str = ""  # unless a save has succeeded since
+
+    def add(self, note: Mapping[str, Any]) -> None:
+        """Count one note."""
+        match note.get("event"):
+            case "saved":
+                self.saved, self.newest, self.last_error = self.saved + 1, _without_kind(note), ""
+            case "failed":
+                self.failed, self.last_error = self.failed + 1, str(note["reason"])
+            case "resumed" | "rolled_back" as event:
+                self.steps_lost += int(note["steps_lost"])
+                self.newest = {"name": note["name"], "step": note["step"]} if note["name"] else None
+                if event == "resumed":
+                    self.resumes, self.resumed = self.resumes + 1, _without_kind(note)
+                else:
+                    self.rollbacks += 1
+
+    def body(self) -> dict[str, Any]:
+        """Return the JSON form used by the status."""
+        return {name: getattr(self, name) for name in self.__slots__}
+
+
+def _without_kind(note: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in note.items() if key not in ("about", "event")}
+
+
+@dataclass(slots=True, kw_only=True)
+class Checkpoints:
+    """The state of saving and resuming.
+
+    Attributes:
+        node: The node whose agent accesses the directory.
+        found: The candidates for the next fresh generation, newest first. None until they are listed.
+        rejected: Checkpoint -> why it is not loaded.
+        previous: The progress that the directory held when it was last listed.
+        reached: The committed steps before the current restart.
+        loading: The members that have yet to load the checkpoint. None once all ranks have started.
+        started: Whether the ranks of this run have ever started.
+        closed: Recent saves -> whether they were committed, to recognize repeated reports.
+        next_s: When the next save is due; None before the first is scheduled.
+        urgent: The next save does not wait for its step.
+        signalled: Worker -> when its deferred SIGTERM takes effect.
+        signalled_nodes: Node -> when it stops waiting for the others' signals.
+    """
+
+    totals: CheckpointTotals = field(default_factory=CheckpointTotals)
+    node: str = ""
+    search: Search | None = None
+    found: list[StoredCheckpoint] | None = None
+    rejected: dict[str, str] = field(default_factory=dict)
+    previous: TrainingProgress | None = None
+    reached: int = 0
+    loading: set[int] | None = field(default_factory=set)
+    started: bool = False
+    request: SaveRequest | None = None
+    saves: dict[str, Save] = field(default_factory=dict)
+    closed: dict[str, bool] = field(default_factory=dict)
+    next_s: float | None = None
+    urgent: bool = False
+    failures_in_a_row: int = 0
+    obstacle: str = ""
+    last: LastSave | None = None
+    signal: str = "SIGTERM"
+    signalled: dict[int, float] = field(default_factory=dict)
+    signalled_nodes: dict[str, float] = field(default_factory=dict)
+    trained_s: float = 0.0
+    losses: int = 0
+    recorded_s: float | None = None  # when the progress was last stored
+    recorded_step: int = -1
+    _token: int = 0
+
+    @property
+    def saved_step(self) -> int:
+        """The step that a rollback would return to."""
+        return 0 if self.totals.newest is None else int(self.totals.newest["step"])
+
+    def new_token(self, now_s: float) -> int:
+        """Return a request's identifier. It is based on the time, so that a new controller does not repeat one."""
+        self._token = max(self._token + 1, int(now_s * 1000))
+        return self._token
+
+    def close(self, name: str, *, committed: bool) -> None:
+        """Forget a save, except for its outcome."""
+        self.saves.pop(name, None)
+        self.closed[name] = committed
+        if len(self.closed) > MAX_CLOSED_SAVES:
+            del self.closed[next(iter(self.closed))]
+
+    def progress(self, job: str, step: int, state: str, now_s: float) -> TrainingProgress:
+        """Return the progress to store now."""
+        if self.recorded_s is not None:
+            self.trained_s += now_s - self.recorded_s
+        self.recorded_s, self.recorded_step = now_s, step
+        return TrainingProgress(
+            job=job,
+            step=max(step, self.saved_step),
+            state=state,
+            trained_s=self.trained_s,
+            losses=self.losses,
+        )
