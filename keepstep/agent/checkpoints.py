@@ -139,7 +139,7 @@ class CheckpointService:
                 if all(entry.name != name for entry in checkpoints.list_checkpoints(directory)):
                     checkpoints.discard(directory, name)
             case RecordProgress(progress=progress):
-                write_progress(directory, progress)
+                write_progress(directory, progress, self._spec.run)
         return None
 
     def _find(self, directory: Path, token: int) -> CheckpointsFound:

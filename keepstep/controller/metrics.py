@@ -23,6 +23,7 @@ from prometheus_client.core import (
 from prometheus_client.registry import Collector
 
 from keepstep import __version__
+from keepstep.controller.checkpoint_metrics import checkpoint_metrics
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
@@ -47,14 +48,19 @@ class EventCounters:
         self.step_seconds = 0.0
         self.entries_lost = 0
         self._published = 0
+        self._generation = -1
         self._published_s: float | None = None
 
     def on_event(self, event: evt.Event, actions: Iterable[act.Action], now_s: float) -> None:
         """Update the committed step count and the step time histogram from progress events."""
         if isinstance(event, evt.Progressed | evt.NodeProgressed):
             self._progressed(event.published, now_s)
-        elif any(isinstance(action, act.Announce) and action.generation.fresh for action in actions):
-            self._published, self._published_s = 0, None  # the job restarts
+        else:
+            for action in actions:
+                if isinstance(action, act.Announce) and action.generation.number > self._generation:
+                    self._generation = action.generation.number
+                    if action.generation.fresh:  # the job starts or restarts
+                        self._published, self._published_s = action.generation.start_step, None
 
     def _progressed(self, published: int, now_s: float) -> None:
         steps = published - self._published
@@ -102,6 +108,7 @@ class JobMetrics:
         yield from self._step_metrics(snapshot)
         yield from _worker_metrics(snapshot)
         yield from _incident_metrics(list(self._incidents()), snapshot)
+        yield from checkpoint_metrics(snapshot)
         yield from self._controller_metrics(snapshot)
         yield from self.network()
 

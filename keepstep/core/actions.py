@@ -260,12 +260,14 @@ class SaveCheckpoint:
 class RescueCheckpoint:
     """Tell a survivor to give up training, and to write the parts of `ranks` into checkpoint `name`.
 
-    The first request has no name, and is answered by `CheckpointOffered`.
+    The first request has no name, and is answered by `CheckpointOffered`. `replicas` are those of `ranks`
+    whose shard the worker holds.
     """
 
     worker: int
     name: str = ""
     ranks: tuple[int, ...] = ()
+    replicas: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

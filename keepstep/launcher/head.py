@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import itertools
 import logging
 import os
 import signal
@@ -44,6 +43,7 @@ from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher import failover
 from keepstep.launcher.addresses import advertised, check_ports_free
+from keepstep.launcher.archive import archive_previous_run
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
@@ -51,7 +51,7 @@ from keepstep.launcher.prober import build_prober
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
-from keepstep.ledger.store import Ledger, LedgerReader, LedgerWriteFailed
+from keepstep.ledger.store import Ledger, LedgerWriteFailed
 from keepstep.platforms.slurm.preemption import Slurm
 from keepstep.wire.auth import read_token
 from keepstep.wire.messages import JobSpec
@@ -74,8 +74,8 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
     if options.network is not None:
         warnings += network_warnings(options.policy)
     run_dir = RunDirectory(options.run_dir)
-    if options.reusable_name and (archive := _archive_finished_run(run_dir, options)) is not None:
-        warnings = [*warnings, f"the previous run with this --rdzv-id was moved to {archive}"]
+    if (moved := archive_previous_run(run_dir, options)) is not None:
+        warnings = [*warnings, moved]
     resumed = _open_existing_run(options, run_dir)
     try:
         sock = bind(*_listen_address(options, resumed))
@@ -117,24 +117,6 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
         if over:
             run_dir.withdraw_address()
         sock.close()
-
-
-def _archive_finished_run(run_dir: RunDirectory, options: RunOptions) -> Path | None:
-    """Rename the directory to NAME.1, NAME.2, ... if its run has ended or cannot be resumed. Raises UsageError."""
-    if not run_dir.ledger.exists():
-        return None
-    with LedgerReader(run_dir.ledger) as ledger:
-        ended = any(entry.kind == "end" for entry in ledger.entries())
-    if not ended:
-        if options.workers_may_outlive:
-            return None
-        # A single-node job dies with its launcher, which writes no end when it is killed.
-        Ledger(run_dir.ledger).close()  # raises while that launcher is still running
-    names = (Path(f"{run_dir.path}.{number}") for number in itertools.count(1))
-    try:
-        return run_dir.path.rename(next(name for name in names if not name.exists()))
-    except OSError as error:
-        raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
 
 
 def _open_existing_run(options: RunOptions, run_dir: RunDirectory) -> resume.ResumedRun | None:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import time
 from pathlib import Path
+from typing import Any
 
 from keepstep.checkpoint import layout
 from keepstep.core.checkpoints.types import TrainingProgress
@@ -16,19 +17,34 @@ from keepstep.inputs.files import read_text
 
 FILE_NAME = "progress.json"
 MAX_BYTES = 1 << 16
+MAX_RUNS = 256
+_DAMAGE = (OSError, UsageError, ValueError, KeyError, TypeError, OverflowError)
 _STATES = ("running", "ended", "finished")
 
 
-def write_progress(directory: Path, progress: TrainingProgress) -> None:
-    """Replace the file atomically. Raises OSError."""
-    body = {**dataclasses.asdict(progress), "updated_unix_s": time.time()}
-    layout.write_atomically(directory / FILE_NAME, json.dumps(body, indent=2).encode() + b"\n")
+def write_progress(directory: Path, progress: TrainingProgress, run: str) -> None:
+    """Replace the file atomically. "runs" has the first and last Unix time of each recent run. Raises OSError."""
+    runs, now_s = _read_runs(directory), time.time()
+    runs[run] = [runs.pop(run, [now_s])[0], now_s]
+    body = {**dataclasses.asdict(progress), "runs": dict(list(runs.items())[-MAX_RUNS:])}
+    layout.write_atomically(directory / FILE_NAME, json.dumps(body).encode() + b"\n")
+
+
+def _read(directory: Path) -> Any:
+    return parse_json(read_text(directory / FILE_NAME, limit_bytes=MAX_BYTES), FILE_NAME)
+
+
+def _read_runs(directory: Path) -> dict[str, list[float]]:
+    try:
+        return {run: [float(first), float(last)] for run, (first, last) in _read(directory)["runs"].items()}
+    except (*_DAMAGE, AttributeError):
+        return {}
 
 
 def read_progress(directory: Path) -> TrainingProgress | None:
     """Return the progress, or None if the file is missing or damaged. Resuming does not depend on it."""
     try:
-        body = parse_json(read_text(directory / FILE_NAME, limit_bytes=MAX_BYTES), FILE_NAME)
+        body = _read(directory)
         found = TrainingProgress(
             job=str(body["job"]),
             step=int(body["step"]),
@@ -36,7 +52,7 @@ def read_progress(directory: Path) -> TrainingProgress | None:
             trained_s=float(body["trained_s"]),
             losses=int(body["losses"]),
         )
-    except (OSError, UsageError, ValueError, KeyError, TypeError, OverflowError):
+    except _DAMAGE:
         return None
     numbers = (found.step, found.trained_s, found.losses)
     plausible = all(0 <= number <= MAX_STEPS for number in numbers)

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
+from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.state.verification import Verification
 from keepstep.ledger.incidents import IncidentIndex
@@ -53,6 +54,7 @@ def live_status(
         "protection": snapshot.get("protection"),
         "protection_mode": snapshot.get("protection_mode"),
         "verification": snapshot.get("verification"),
+        "checkpoints": snapshot.get("checkpoints"),
         "exit_code": snapshot["exit_code"],
         "reason": snapshot["reason"] or None,
         "incident": index.newest(),
@@ -123,6 +125,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
     end: dict[str, Any] = {}
     mode: dict[str, Any] = {}
     verification = Verification()
+    checkpoints = CheckpointTotals()
     for entry in entries:
         body = entry.value()
         if entry.kind == "job":
@@ -136,6 +139,8 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
             verification.restore(body, job["world_size"])
         elif entry.kind == "note" and body.get("about") == "worker":
             places[body["worker"]] = body
+        elif entry.kind == "note" and body.get("about") == "checkpoint":
+            checkpoints.add(body)
         elif entry.kind == "end":
             end = {**body, "ended_s": entry.time_s}
     exit_code = end.get("exit_code")
@@ -180,6 +185,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         "verification": verification.body(job["world_size"], drills_on=mode["drill_interval_s"] > 0)
         if mode.get("mode") == TRANSPARENT
         else None,
+        "checkpoints": checkpoints.body(job["checkpoint_dir"]) if "checkpoint_dir" in job else None,
         "exit_code": exit_code,
         "reason": end.get("reason"),
         "incident": index.newest(),

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from keepstep.client.views.checkpoints import checkpoint_lines
 from keepstep.client.views.incident import format_outcome, span
 from keepstep.core.replicas.formatting import counted
 from keepstep.ledger.incidents import PHASES
@@ -159,6 +160,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
         lines.append("protection on")
     if mode := mode_line(status):
         lines.append(mode)
+    lines += checkpoint_lines(status)
     spares = status.get("spares")
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))

@@ -19,7 +19,7 @@ from typing import Any
 from keepstep.core.accounting.health_warnings import SCHEDULERS, Meaning, meaning_of
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
-from keepstep.core.state.incident import SCRIPT_ERROR
+from keepstep.core.state.incident import CHECKPOINT, SCRIPT_ERROR
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -112,6 +112,7 @@ class FailureRecord:
     world_size: int = 0
     step_s: float = 0.0
     uncounted_s: float = 0.0
+    saved_step: int | None = None  # of the newest checkpoint when the job ended
     corrections: list[Mapping[str, Any]] = field(default_factory=list)
 
     @property
@@ -165,7 +166,11 @@ def classify(record: FailureRecord) -> Classification:
     lost, again = int(record.incident.get("steps_lost", 0)), int(record.incident.get("steps_recomputed", 0))
     at_most = outcome in (Outcome.LOST, Outcome.ROLLBACK, Outcome.OBSERVED)
     if outcome in (Outcome.LOST, Outcome.OBSERVED):
-        lost = max(lost, int(record.end.get("steps", 0)))
+        lost = max(lost, int(record.end.get("steps", 0)) - (record.saved_step or 0))
+    if CHECKPOINT in (record.incident.get("evidence") or {}) or (
+        record.saved_step and not record.uncounted_s
+    ):
+        at_most = False  # it is known where training continues
     stalled_s = float(record.incident.get("total_s") or 0.0)
     unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
     exact = bool(record.incident.get("bit_exact", True) or unverified)

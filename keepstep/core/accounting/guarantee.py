@@ -149,8 +149,25 @@ def report(
             "kept": max(0.0, 1 - wasted_gpu_s / gpu_s) if gpu_s else None,
             "at_least": at_most,  # the script's own checkpoints may have preserved more
         },
+        "checkpoints": _checkpoints(histories, from_s, to_s),
         "node_uptime": None if not member_s else 1 - down_s / member_s,
         "incidents": [_line(one) for one in failures],
+    }
+
+
+def _checkpoints(histories: Sequence[JobHistory], from_s: float, to_s: float) -> dict[str, int]:
+    """Count saves and loads. A resume knows what the previous run lost, even if that run's ledger is missing."""
+    notes = [note for one in histories for time_s, note in one.checkpoints if from_s <= time_s < to_s]
+    events, lost = Counter(note["event"] for note in notes), Counter[str]()
+    for note in notes:
+        lost[note["event"]] += int(note.get("steps_lost", 0))
+    return {
+        "saved": events["saved"],
+        "failed": events["failed"],
+        "rollbacks": events["rolled_back"],
+        "steps_lost_in_rollbacks": lost["rolled_back"],
+        "resumes": events["resumed"],
+        "steps_lost_between_runs": lost["resumed"],
     }
 
 

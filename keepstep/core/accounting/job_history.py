@@ -61,6 +61,7 @@ class JobHistory:
     steps: int = 0
     failures: list[FailureRecord] = field(default_factory=list)
     nodes: NodeTime = field(default_factory=NodeTime)
+    checkpoints: list[tuple[float, Mapping[str, Any]]] = field(default_factory=list)  # times and notes
 
 
 def read_history(lines: Iterable[Line], as_of_s: float, *, controller_gone: bool = False) -> JobHistory:
@@ -85,6 +86,8 @@ class _Reader:
         self._world_s = 0.0  # when the script last started
         self._stalled_s = 0.0  # time in incidents since then
         self._last = 0
+        self._start_step = 0  # with which it started
+        self._saved: tuple[int, float] | None = None  # the newest checkpoint's step and time
 
     def take(self, sequence: int, time_s: float, kind: str, body: Mapping[str, Any]) -> None:
         history = self.history
@@ -102,6 +105,8 @@ class _Reader:
             case "generation":
                 if body.get("fresh"):
                     self._world_s, self._stalled_s = time_s, 0.0
+                    self._start_step = int(body.get("start_step", 0))
+                    self._saved = (self._start_step, time_s) if self._start_step else None
             case "incident" | "incident_phase" | "incident_closed":
                 self._incident(sequence, time_s, kind, body)
             case "note":
@@ -146,6 +151,10 @@ class _Reader:
             case "worker":
                 self._places[int(body["worker"])] = (str(body["node"]), int(body["slot"]))
                 self.history.nodes.turn(str(body["node"]), True, time_s)
+            case "checkpoint":
+                self.history.checkpoints.append((time_s, body))
+                if body["event"] == "saved":
+                    self._saved = (int(body["step"]), time_s - float(body["seconds"]))
             case "left":
                 self.history.nodes.turn(str(body["node"]), None, time_s)
             case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
@@ -165,7 +174,7 @@ class _Reader:
         newest = history.failures[-1] if history.failures else None
         resolution = newest.incident.get("resolution") if newest is not None else None
         if newest is not None and resolution in ("unresolved", "unprotected", "observed", "after_training"):
-            newest.end = body
+            newest.end, newest.saved_step = body, self._saved_step
             newest.entries.append(sequence)
             newest.step_s = newest.step_s or self._pace(time_s, history.steps)
         elif body.get("exit_code"):
@@ -178,11 +187,16 @@ class _Reader:
                 time_s=time_s,
                 entries=[sequence],
                 end=end,
+                saved_step=self._saved_step,
                 closed=True,
                 world_size=self.history.world_size,
                 step_s=self._pace(time_s, int(end.get("steps", 0))),
             )
         )
+
+    @property
+    def _saved_step(self) -> int | None:
+        return None if self._saved is None else self._saved[0]
 
     def _trained_s(self, now_s: float) -> float:
         """Return the time since the script started, excluding incidents, or 0.0 if unknown."""
@@ -190,7 +204,7 @@ class _Reader:
 
     def _pace(self, now_s: float, steps: int) -> float:
         """Return the average step time since the script started, or 0.0 if unknown."""
-        return self._trained_s(now_s) / steps if steps else 0.0
+        return self._trained_s(now_s) / trained if (trained := steps - self._start_step) > 0 else 0.0
 
     def _lose(self, why: str) -> None:
         """Count the job as lost at the controller's last entry, or in the incident that was open then."""
@@ -202,7 +216,10 @@ class _Reader:
             newest.closed, newest.end = True, end
         else:
             self._without_incident(self._last, history.last_s, end)
-        history.failures[-1].uncounted_s = self._trained_s(history.failures[-1].time_s)
+        lost = history.failures[-1]
+        lost.uncounted_s = self._trained_s(lost.time_s)
+        if self._saved is not None:
+            lost.uncounted_s = min(lost.uncounted_s, max(0.0, lost.time_s - self._saved[1]))
         self._world_s = 0.0
 
     def finish(self, as_of_s: float, controller_gone: bool) -> JobHistory:

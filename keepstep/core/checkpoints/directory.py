@@ -8,6 +8,7 @@ from keepstep.core.state.job_state import JobState
 from keepstep.core.state.nodes import Link
 
 PROGRESS_INTERVAL_S = 2.0
+IDLE_INTERVAL_S = 10.0  # the file also records until when the job ran
 REPEAT_S = 5.0  # a request to an agent is lost if its connection breaks
 
 
@@ -41,14 +42,13 @@ def record_progress(state: JobState, now_s: float) -> None:
 
 
 def progress_deadline_s(state: JobState) -> float | None:
-    """Return when the progress should be stored, or None if it has not changed."""
+    """Return when the progress should be stored, or None while it is unknown."""
     checkpoints = state.checkpoints
-    if (
-        checkpoints.loading is not None
-        or state.published == checkpoints.recorded_step
-        or not checkpoints.node
-    ):
+    if checkpoints.loading is not None or not checkpoints.node:
         return None
     if state.published_before is not None and state.published <= state.setup_steps:
         return None  # a restarted controller has yet to learn the step
-    return 0.0 if checkpoints.recorded_s is None else checkpoints.recorded_s + PROGRESS_INTERVAL_S
+    if checkpoints.recorded_s is None:
+        return 0.0
+    changed = state.published != checkpoints.recorded_step
+    return checkpoints.recorded_s + (PROGRESS_INTERVAL_S if changed else IDLE_INTERVAL_S)

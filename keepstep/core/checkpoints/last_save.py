@@ -146,9 +146,10 @@ def _assign_writers(state: JobState, last: LastSave, rescue: Rescue, now_s: floa
         writers.append(writer)
     name = settings(state).name(step, state.newest.number, rescue=True)
     open_save(state, name, step, "rescue", writers, now_s)
-    state.actions.extend(
-        RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks)) for worker, ranks in parts.items()
-    )
+    for worker, ranks in parts.items():
+        held = {ranks[0], *state.replicas_of(ranks[0])} if len(ranks) > 1 else ranks
+        shared = tuple(rank for rank in ranks if rank in held)
+        state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks), replicas=shared))
 
 
 def last_save_deadlines(state: JobState) -> list[float | None]:

@@ -15,6 +15,7 @@ from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChose
 from keepstep.core.job.modes import set_mode
 from keepstep.core.replicas.formatting import counted
 from keepstep.core.state.checkpoints import Search
+from keepstep.core.state.incident import CHECKPOINT
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
 from keepstep.core.types import Generation
@@ -154,6 +155,8 @@ def checkpoint_restored(state: JobState, event: CheckpointRestored, now_s: float
         if not loading:
             assert state.newest is not None
             _all_started(state, state.newest, now_s)
+            if state.transparent:  # each rank has stored the snapshot that a replacement needs
+                state.end_setup()
 
 
 def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
@@ -167,6 +170,7 @@ def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
         state.log(f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning")
         if state.incident is not None:
             state.incident.steps_lost = lost
+            state.incident.evidence[CHECKPOINT] = {"name": generation.checkpoint, "step": step}
             state.persist("incident_phase", state.incident.body())
     elif reached:
         ended = "unknown" if previous is None else previous.state

@@ -101,12 +101,11 @@ def checkpoint_status(state: JobState) -> dict[str, Any] | None:
     if spec is None:
         return None
     return {
-        "directory": spec.directory,
+        **checkpoints.totals.body(spec.directory),
         "interval_s": interval_s(spec, checkpoints) or None,
         "interval_steps": spec.every_steps or None,
         "saving": max((save.step for save in checkpoints.saves.values() if not save.error), default=None),
         "obstacle": checkpoints.obstacle,
-        **checkpoints.totals.body(),
     }
 
 

@@ -36,10 +36,7 @@ def advance_published(state: JobState, worker: int, published: int) -> None:
         return
     state.published = published
     if not state.setup_over and published >= state.setup_steps:
-        assert state.newest is not None
-        state.setup_over = True
-        # A restarted controller must know that ranks may be replaced from now on.
-        state.persist("note", {"about": "setup_over", "generation": state.newest.number})
+        state.end_setup()
 
 
 def failure_reported(state: JobState, event: FailureReported, now_s: float) -> None:

@@ -160,7 +160,8 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
         case "mirrors":
             state.mirrors.restore(body)
         case "setup_over":
-            state.setup_over, state.published = True, state.setup_steps
+            resumed = state.transparent and state.start_step  # such a job has no steps of setup
+            state.setup_over, state.published = True, state.start_step if resumed else state.setup_steps
 
 
 def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
@@ -116,9 +116,10 @@ class CheckpointTotals:
                 else:
                     self.rollbacks += 1
 
-    def body(self) -> dict[str, Any]:
-        """Return the JSON form used by the status."""
-        return {name: getattr(self, name) for name in self.__slots__}
+    def body(self, directory: str) -> dict[str, Any]:
+        """Return the status as JSON data. Only a running job knows the fields that are empty here."""
+        live = {"interval_s": None, "interval_steps": None, "saving": None, "obstacle": ""}
+        return {"directory": directory, **live, **asdict(self)}
 
 
 def _without_kind(note: Mapping[str, Any]) -> dict[str, Any]:

@@ -84,6 +84,7 @@ CAUSES = ("death", "suspicion", "hardware", "node", "complaint", "migration")
 WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's worker alive
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
+CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",

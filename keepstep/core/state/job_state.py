@@ -352,6 +352,13 @@ class JobState:
     def persist(self, kind: str, body: Mapping[str, Any]) -> None:
         self.actions.append(Persist(kind=kind, body=body))
 
+    def end_setup(self) -> None:
+        """Replace lost ranks from now on, instead of restarting all. A restarted controller must know that."""
+        assert self.newest is not None
+        if not self.setup_over:
+            self.setup_over = True
+            self.persist("note", {"about": "setup_over", "generation": self.newest.number})
+
     def note_checkpoint(self, event: str, **facts: Any) -> None:
         """Persist and count a save, a resume or a rollback."""
         note = {"about": CHECKPOINT_NOTE, "event": event, **facts}

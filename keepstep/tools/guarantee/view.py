@@ -128,6 +128,7 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
         _rates(report["total"], report["unverified"]),
         _years(report),
         _costs(report),
+        *_checkpoints(report["checkpoints"]),
         Section(
             title="Causes and outcomes",
             head=("cause", "failures", "outcome", "failures"),
@@ -136,6 +137,19 @@ def _sections(report: Mapping[str, Any]) -> list[Section]:
         _failures(report["incidents"]),
         _ledgers(report["ledgers"]),
     ]
+
+
+def _checkpoints(counts: Mapping[str, int]) -> list[Section]:
+    if not any(counts.values()):
+        return []
+    rows = [
+        ["saves", str(counts["saved"]), ""],
+        ["failed saves", str(counts["failed"]), ""],
+        ["rollbacks within a run", str(counts["rollbacks"]), str(counts["steps_lost_in_rollbacks"])],
+        ["resumes of an earlier run", str(counts["resumes"]), str(counts["steps_lost_between_runs"])],
+    ]
+    text = ["A run that was cut off counts as a failure only if its own ledger is in this report."]
+    return [Section(title="Checkpoints", text=text, head=("", "count", "steps lost"), rows=rows)]
 
 
 def _ledgers(ledgers: Sequence[Mapping[str, Any]]) -> Section:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn, Protocol
 
+from keepstep.checkpoint.background import describe_error
 from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
 from keepstep.core.checkpoints.barrier import Request
@@ -44,8 +45,8 @@ class Rescuer(Protocol):
     def position(self) -> tuple[int, str] | None:
         """Return the committed steps and their lineage, or None if this worker has no usable state."""
 
-    def save(self, name: str, rank: int) -> int:
-        """Write the part of `rank`, which may be another worker's, and return its size in bytes."""
+    def save(self, name: str, rank: int, replica: bool) -> int:
+        """Write the part of `rank`, and return its size. `replica` says that this worker holds its shard."""
 
 
 class Worker(Protocol):
@@ -279,10 +280,11 @@ class CheckpointControl:
             for rank in request.ranks:
                 self._lineages[request.name] = (*self._position, time.monotonic())
                 try:
-                    self.written(request.name, rank, bytes=self.rescuer.save(request.name, rank))
+                    size_bytes = self.rescuer.save(request.name, rank, rank in request.replicas)
                 except Exception as error:  # the controller must learn why
-                    self.written(request.name, rank, error=str(error) or type(error).__name__)
+                    self.written(request.name, rank, error=describe_error(error))
                     break
+                self.written(request.name, rank, bytes=size_bytes)
 
     def _next_rescue(self) -> RescueCheckpoint | None:
         with self._session.lock:

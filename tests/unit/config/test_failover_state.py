@@ -27,6 +27,7 @@ MACHINE_SPECIFIC = {
     "job_named",
     "failover_state",
 }
+MACHINE_SPECIFIC |= {"checkpoints"}  # excluded by observe mode, and tested separately
 MACHINE_SPECIFIC |= {"rank_inferred", "reusable_name", "env"}  # `env` is restored from the job's spec
 
 
@@ -56,6 +57,7 @@ def options_of(folder: Path) -> RunOptions:
         "replica_check_steps": "15",
         "timeouts": "members=30min,switch=90",
         "state_transport": "tcp",
+        "redundancy": "off",
         "signals_to_handle": "SIGALRM",
         "takeover_timeout": "13",
         "record_limit": "1MiB",
@@ -152,5 +154,5 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "record_limit": "1048576", "record_ack": "0.5", "preload": "torch", "tee": "3", "redirects": "1",
         "open_metrics": "yes", "webhook": "https://example.org/hook",
         "no_transparent": "yes", "require_protection": "yes", "drill_interval": "960.0",
-        "net_monitor": "yes", "net_window": "3.0",
+        "net_monitor": "yes", "net_window": "3.0", "redundancy": "off",
     }  # fmt: skip
