@@ -23,6 +23,7 @@ from keepstep.controller.agents.connection import (
     close_with_reason,
 )
 from keepstep.core.actions import Announce, AnnounceTo
+from keepstep.core.events import MirrorChanged
 from keepstep.core.job.validation import validate_report
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
@@ -153,7 +154,7 @@ class Admission:
             if place is not None and place[0] != node:
                 raise WireError(f"{node} reported on worker {item}, which runs on {place[0]}")
         reporter = getattr(event, "by", None) or getattr(event, "node", node)
-        if reporter != node:
+        if reporter != node and not isinstance(event, MirrorChanged):  # which names the mirror's node
             raise WireError(f"{node} reported on behalf of {reporter}")
         reason = validate_report(event, world_size=self._world_size, newest=self._newest)
         if reason is not None:
