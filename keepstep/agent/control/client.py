@@ -259,7 +259,7 @@ class ControllerConnection:
         would look healthy.
         """
         while True:
-            while unacknowledged(socket.transport.get_extra_info("socket").fileno()):
+            while unacknowledged(_descriptor(socket.transport)):
                 await asyncio.sleep(ACK_POLL_INTERVAL_S)
             await socket.send(b"")  # a heartbeat is an empty message
             self._last_sent_s = time.monotonic()
@@ -293,6 +293,12 @@ class ControllerConnection:
             self._outbox.done(*tickets)
             if not len(self._outbox):
                 self._idle.set()
+
+
+def _descriptor(transport: asyncio.BaseTransport) -> int:
+    """Return a transport's file descriptor, or -1 if it is closed. A closed TLS transport has no socket."""
+    sock = transport.get_extra_info("socket")
+    return -1 if sock is None else int(sock.fileno())
 
 
 def unacknowledged(descriptor: int) -> int:
