@@ -116,7 +116,7 @@ class CheckpointService:
             reply = self._serve(request, Path(self._spec.directory), loop)
         except (OSError, ValueError) as error:
             if isinstance(request, FindCheckpoints):
-                reply = CheckpointsFound(node=self._node, token=request.token, error=str(error))
+                reply = CheckpointsFound(node=self._node, serial=request.serial, error=str(error))
             elif isinstance(request, CommitCheckpoint):
                 reply = CheckpointCommitted(node=self._node, name=request.name, error=str(error))
         finally:
@@ -129,7 +129,7 @@ class CheckpointService:
                 self._hold = checkpoints.hold(directory, self._spec.run)
         match request:
             case FindCheckpoints():
-                return self._find(directory, request.token)
+                return self._find(directory, request.serial)
             case CommitCheckpoint():
                 self._commit(directory, request)
                 # Deleting can take long, and a job that is stopping has no time for it.
@@ -142,7 +142,7 @@ class CheckpointService:
                 write_progress(directory, progress, self._spec.run)
         return None
 
-    def _find(self, directory: Path, token: int) -> CheckpointsFound:
+    def _find(self, directory: Path, serial: int) -> CheckpointsFound:
         run = self._spec.run
         directory.mkdir(parents=True, exist_ok=True)
         if checkpoints.other_runs(directory, run):
@@ -160,7 +160,7 @@ class CheckpointService:
             for one in entries
         )
         return CheckpointsFound(
-            node=self._node, token=token, checkpoints=found, progress=read_progress(directory)
+            node=self._node, serial=serial, checkpoints=found, progress=read_progress(directory)
         )
 
     def _commit(self, directory: Path, request: CommitCheckpoint) -> None:

@@ -245,13 +245,13 @@ class SaveCheckpoint:
     """Tell a rank to signal a save in the commit barrier. It replies with `CheckpointStarted`.
 
     Attributes:
-        token: Identifies the request, which may be repeated.
+        serial: Identifies the request, which may be repeated.
         multiple_of: Wait for a step count that is a multiple of this.
         stop: All ranks stop training at the saved step.
     """
 
     worker: int
-    token: int
+    serial: int
     multiple_of: int = 1
     stop: bool = False
 
@@ -260,14 +260,12 @@ class SaveCheckpoint:
 class RescueCheckpoint:
     """Tell a survivor to give up training, and to write the parts of `ranks` into checkpoint `name`.
 
-    The first request has no name, and is answered by `CheckpointOffered`. `replicas` are those of `ranks`
-    whose shard the worker holds.
+    The first request has no name, and is answered by `CheckpointOffered`.
     """
 
     worker: int
     name: str = ""
     ranks: tuple[int, ...] = ()
-    replicas: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -283,7 +281,7 @@ class FindCheckpoints:
     """Tell an agent to delete incomplete checkpoints and list the others. It replies with `CheckpointsFound`."""
 
     node: str
-    token: int
+    serial: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

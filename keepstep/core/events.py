@@ -829,7 +829,7 @@ class CheckpointsFound:
     """The contents of the checkpoint directory, newest first, or the `error` (reply to `FindCheckpoints`)."""
 
     node: str
-    token: int
+    serial: int
     checkpoints: tuple[StoredCheckpoint, ...] = ()
     progress: TrainingProgress | None = None
     error: str = ""

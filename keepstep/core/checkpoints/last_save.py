@@ -147,9 +147,7 @@ def _assign_writers(state: JobState, last: LastSave, rescue: Rescue, now_s: floa
     name = settings(state).name(step, state.newest.number, rescue=True)
     open_save(state, name, step, "rescue", writers, now_s)
     for worker, ranks in parts.items():
-        held = {ranks[0], *state.replicas_of(ranks[0])} if len(ranks) > 1 else ranks
-        shared = tuple(rank for rank in ranks if rank in held)
-        state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks), replicas=shared))
+        state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks)))
 
 
 def last_save_deadlines(state: JobState) -> list[float | None]:

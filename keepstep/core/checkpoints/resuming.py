@@ -34,14 +34,14 @@ def candidates_are_known(state: JobState, now_s: float) -> bool:
         return False
     spec = settings(state)
     if checkpoints.search is None:
-        checkpoints.search = Search(token=checkpoints.new_token(now_s), until_s=now_s + spec.timeout_s)
+        checkpoints.search = Search(serial=checkpoints.new_serial(now_s), until_s=now_s + spec.timeout_s)
     search = checkpoints.search
     if now_s >= search.until_s:
         reason = f"{node} did not list {spec.directory} within --checkpoint-timeout ({spec.timeout_s:g} s)"
         state.end(EXIT_TEMPFAIL, reason, now_s)
     elif node != search.node or now_s >= search.repeat_s:
         search.node, search.repeat_s = node, now_s + REPEAT_S
-        state.actions.append(FindCheckpoints(node=node, token=search.token))
+        state.actions.append(FindCheckpoints(node=node, serial=search.serial))
     return False
 
 
@@ -52,7 +52,7 @@ def search_deadlines(state: JobState) -> list[float | None]:
 
 def checkpoints_found(state: JobState, event: CheckpointsFound, now_s: float) -> None:
     checkpoints = state.checkpoints
-    if checkpoints.search is None or event.token != checkpoints.search.token or state.stopping:
+    if checkpoints.search is None or event.serial != checkpoints.search.serial or state.stopping:
         return
     checkpoints.search = None
     if event.error:

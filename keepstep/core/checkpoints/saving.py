@@ -65,13 +65,13 @@ def request_save(state: JobState, now_s: float, *, multiple_of: int = 1, stop: b
     assert newest is not None
     request, wanted = checkpoints.request, (newest.number, multiple_of, stop)
     if request is None or (request.generation, request.multiple_of, request.stop) != wanted:
-        token = checkpoints.new_token(now_s)
-        request = SaveRequest(token=token, generation=newest.number, multiple_of=multiple_of, stop=stop)
+        serial = checkpoints.new_serial(now_s)
+        request = SaveRequest(serial=serial, generation=newest.number, multiple_of=multiple_of, stop=stop)
         checkpoints.request = request
     if now_s >= request.repeat_s:
         request.repeat_s = now_s + REQUEST_REPEAT_S
         state.actions.append(
-            SaveCheckpoint(worker=newest.ranks[0], token=request.token, multiple_of=multiple_of, stop=stop)
+            SaveCheckpoint(worker=newest.ranks[0], serial=request.serial, multiple_of=multiple_of, stop=stop)
         )
 
 

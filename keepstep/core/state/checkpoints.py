@@ -45,7 +45,7 @@ class Save:
 class SaveRequest:
     """A request that a rank has yet to signal in the commit barrier. It is repeated at `repeat_s`."""
 
-    token: int
+    serial: int
     generation: int
     multiple_of: int
     stop: bool
@@ -82,7 +82,7 @@ class LastSave:
 class Search:
     """A pending listing of the checkpoint directory."""
 
-    token: int
+    serial: int
     until_s: float
     node: str = ""
     repeat_s: float = 0.0
@@ -169,17 +169,17 @@ class Checkpoints:
     losses: int = 0
     recorded_s: float | None = None  # when the progress was last stored
     recorded_step: int = -1
-    _token: int = 0
+    _serial: int = 0
 
     @property
     def saved_step(self) -> int:
         """The step that a rollback would return to."""
         return 0 if self.totals.newest is None else int(self.totals.newest["step"])
 
-    def new_token(self, now_s: float) -> int:
+    def new_serial(self, now_s: float) -> int:
         """Return a request's identifier. It is based on the time, so that a new controller does not repeat one."""
-        self._token = max(self._token + 1, int(now_s * 1000))
-        return self._token
+        self._serial = max(self._serial + 1, int(now_s * 1000))
+        return self._serial
 
     def close(self, name: str, *, committed: bool) -> None:
         """Forget a save, except for its outcome."""

@@ -45,8 +45,8 @@ class Rescuer(Protocol):
     def position(self) -> tuple[int, str] | None:
         """Return the committed steps and their lineage, or None if this worker has no usable state."""
 
-    def save(self, name: str, rank: int, replica: bool) -> int:
-        """Write the part of `rank`, and return its size. `replica` says that this worker holds its shard."""
+    def save(self, name: str, rank: int) -> int:
+        """Write the part of `rank`, which may be another worker's, and return its size in bytes."""
 
 
 class Worker(Protocol):
@@ -90,7 +90,7 @@ class CheckpointControl:
         self._worker = session.machine.worker
         self.rescuer: Rescuer | None = None
         self._request: SaveCheckpoint | None = None
-        self._token = -1  # of the newest request, which the controller repeats
+        self._serial = -1  # of the newest request, which the controller repeats
         self._signaled: SaveCheckpoint | None = None  # in the current barrier
         self._barrier: Generation | None = None  # the generation of that barrier
         self._due = Request.NONE
@@ -165,8 +165,8 @@ class CheckpointControl:
 
     def _on_request(self, request: SaveCheckpoint) -> None:
         with self._session.lock:
-            if request.token != self._token:
-                self._token, self._request = request.token, request
+            if request.serial != self._serial:
+                self._serial, self._request = request.serial, request
 
     def encode(self, pending: int, *, final: bool = False) -> int:
         """Return this rank's contribution to the barrier. A `final` one follows the last step, and saves nothing."""
@@ -280,7 +280,7 @@ class CheckpointControl:
             for rank in request.ranks:
                 self._lineages[request.name] = (*self._position, time.monotonic())
                 try:
-                    size_bytes = self.rescuer.save(request.name, rank, rank in request.replicas)
+                    size_bytes = self.rescuer.save(request.name, rank)
                 except Exception as error:  # the controller must learn why
                     self.written(request.name, rank, error=describe_error(error))
                     break

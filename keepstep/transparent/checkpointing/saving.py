@@ -177,7 +177,7 @@ class Saver:
                 return None
         return lineage.step, lineage.digest
 
-    def save(self, name: str, rank: int, replica: bool) -> int:
+    def save(self, name: str, rank: int) -> int:
         """Write the part of `rank`, which is this worker's or that of a rank which cannot write its own."""
         directory = self._control.directory
         self._writer.wait(self._timeout_s)
