@@ -27,7 +27,9 @@ def values_key(lineage: Lineage, at_barrier: Values | None = None) -> str:
     """Return the store key of a survivor's values: of any, or of one that had `at_barrier` before its update."""
     if at_barrier is None:
         return f"values/{lineage.digest}"
-    digest = hashlib.blake2b(serialization.to_bytes(at_barrier.items), digest_size=16).hexdigest()
+    digest = hashlib.blake2b(
+        serialization.to_bytes([at_barrier.items, at_barrier.context]), digest_size=16
+    ).hexdigest()
     return f"values/{lineage.digest}/{digest}"
 
 
@@ -151,7 +153,7 @@ class RankMirror:
         machine, before, after = self._session.machine, self.values.before_update, self.values.at_start
         if before is None or after is None or not machine.has_state or self._begun != machine.lineage:
             return
-        data = serialization.to_bytes([before.items, after.items])
+        data = serialization.to_bytes([before.items, before.context, after.items])
         for key in (values_key(machine.lineage, before), values_key(machine.lineage)):
             if store.add(f"{key}/writers", 1) > 1:
                 return

@@ -17,7 +17,7 @@ from keepstep.trainer.mirroring.rank_mirror import RankMirror, values_key
 from keepstep.trainer.mirroring.values import Values, predict
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.fetch import fetch_record
-from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.rank_state.recorder import Recorder, is_incomplete
 from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.recovery.state_sync import SetPosition
 from keepstep.trainer.runtime.faults import Faults
@@ -82,7 +82,10 @@ class Rebuilder:
         started_s = time.monotonic()
         self._mirror.flush()  # a live rank's mirror must not change while it is read
         values = self._values(self._lookup.reader_for(lineage), lineage)
-        record = self._record(lineage, values)
+        record = self._find_record(lineage, values)
+        if not record:
+            self._lookup.reject(lineage)
+            raise ProtectionError(f"the per-rank state of step {lineage.step} is lost")
         session.dispatch(CopyStarted())
         self._recorder.forget()
         self._faults.at("transfer_target")
@@ -104,18 +107,19 @@ class Rebuilder:
     def _usable(self, reader: MirrorReader) -> list[Lineage]:
         """Return the lineages for which the mirror has the tensors, and the values and the record can be found.
 
-        Uncertain values are only accepted if the ranks cannot repeat the step instead.
+        Values or a record that may lack the end of the last block are only accepted if the ranks cannot repeat the step instead.
         """
         session, usable = self._session, list[Lineage]()
-        assert session.store is not None and session.rank is not None
+        assert session.store is not None
         for lineage in sorted(reachable(reader), key=lambda one: one.step):
             if (found := self._find_values(reader, lineage)) is None:
                 continue
             values, uncertain = found
-            has_earlier = any(one.step == lineage.step - 1 for one in usable)
-            if uncertain and has_earlier and not session.store.check([_CANNOT_GO_BACK]):
+            if not (record := self._find_record(lineage, values)):
                 continue
-            if values.record or session.link.fetch("record", session.rank, lineage=lineage.digest).data:
+            certain = not uncertain and not is_incomplete(record)
+            has_earlier = any(one.step == lineage.step - 1 for one in usable)
+            if certain or not has_earlier or session.store.check([_CANNOT_GO_BACK]):
                 usable.append(lineage)
         return usable
 
@@ -142,21 +146,17 @@ class Rebuilder:
         assert store is not None
         for key in (values_key(lineage, own), values_key(lineage)):
             if store.check([key]):
-                before, after = map(Values, serialization.from_bytes(store.get(key)))
-                return predict(own, before, after)
+                before, context, after = serialization.from_bytes(store.get(key))
+                return predict(own, Values(before, context=context), Values(after))
         return None
 
-    def _record(self, lineage: Lineage, values: Values) -> bytes:
-        """Return the rank's state record. Without one there is no data position to continue from."""
+    def _find_record(self, lineage: Lineage, values: Values) -> bytes:
+        """Return the rank's state record, or no bytes. Its backups may have a later one than the barrier's."""
         session, rank = self._session, self._session.rank
         assert rank is not None
         if values.record and values.at_start:
             return values.record
-        data = fetch_record(session, rank, lineage.digest).data or values.record or None
-        if data is None:
-            self._lookup.reject(lineage)
-            raise ProtectionError(f"the per-rank state of step {lineage.step} is lost")
-        return data
+        return fetch_record(session, rank, lineage.digest).data or values.record
 
     def _load_rank_state(self, lineage: Lineage, values: Values, data: bytes) -> None:
         record = self._recorder.load(data)

@@ -7,6 +7,7 @@ result, but only for values that were equal on both ranks at the barrier.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
@@ -35,6 +36,7 @@ class Values:
         late: The objects that this rank has changed after a barrier.
         gradients: Names of the gradients that are not None, if the script reuses its gradients.
         buffers: The dtype and shape of each mirrored buffer, since a module may replace one.
+        context: At a barrier, a checksum for each object of what else its next change may depend on.
         job: What a replacement otherwise learns from surviving ranks. See `JobFacts`.
         at_start: Taken at the start of a step.
         final: Taken at a barrier after the last step, which no update follows.
@@ -48,6 +50,7 @@ class Values:
     at_start: bool = False
     final: bool = False
     record: bytes = b""
+    context: dict[str, int] = field(default_factory=dict)
     job: bytes = b""
 
     def to_bytes(self) -> bytes:
@@ -71,7 +74,7 @@ class ValueTracker:
         self._recorder = recorder
         self._protected = protected
         self._objects = protected.objects()
-        self._late: set[str] = set()
+        self._late: set[str] | None = None  # unknown until a whole step was seen
         self._at_barrier: Values | None = None
         self.at_start: Values | None = None
         self.before_update: Values | None = None
@@ -86,10 +89,11 @@ class ValueTracker:
         self.before_update, self._at_barrier = self._at_barrier, None
         if self.before_update is not None:
             before = self.before_update.items
-            self._late.update(name for name, data in items.items() if before.get(name, data) != data)
+            changed = {name for name, data in items.items() if before.get(name, data) != data}
+            self._late = changed.union(self._late or ())
         self.at_start = Values(
             items,
-            sorted(self._late),
+            sorted(items if self._late is None else self._late),
             gradients,
             self._buffer_shapes(),
             at_start=True,
@@ -107,11 +111,12 @@ class ValueTracker:
                 items[GRADIENTS] = zeroed  # otherwise they cannot be predicted
         self._at_barrier = Values(
             items,
-            sorted(self._late),
+            sorted(items if self._late is None else self._late),
             gradients,
             self._buffer_shapes(),
             final=final,
             record=self._record(after),
+            context=self._context(),
         )
         return self._at_barrier
 
@@ -126,12 +131,26 @@ class ValueTracker:
         for name, gradient in gradients.items():
             gradient.zero_() if left is None else gradient.copy_(left[name])
         self._recorder.gradients.reused = values.gradients is not None
-        self._late.update(values.late)
+        self._late = None if {*values.late} >= values.items.keys() else {*values.late}
         self.forget()
 
     def forget(self) -> None:
         """Call when the state was replaced, so that no later capture is compared with an earlier one."""
         self._at_barrier = self.at_start = self.before_update = None
+
+    def _context(self) -> dict[str, int]:
+        """Return checksums of the values at the step's start, and of the overflows that a scaler has found."""
+        started = {} if self.at_start is None else self.at_start.items
+        context = {name: zlib.crc32(data) for name, data in started.items()}
+        optimizers = len(self._protected.optimizers) - len(self._protected.partitioned)
+        for name, one in self._objects.items():
+            if isinstance(one, torch.amp.GradScaler) and one.is_enabled():
+                checked = [state["found_inf_per_device"] for state in one._per_optimizer_states.values()]
+                found = [any(map(bool, flags.values())) for flags in checked if flags]
+                if len(found) < optimizers:  # a later optimizer may overflow on this rank alone
+                    found.append(torch.distributed.get_rank())  # type: ignore[arg-type]
+                context[name] = zlib.crc32(repr(found).encode(), context.get(name, 0))
+        return context
 
     def _buffer_shapes(self) -> dict[str, Shape]:
         recorded = self._recorder.recorded_buffers
@@ -182,7 +201,8 @@ def predict(own: Values, before: Values, after: Values) -> tuple[Values, list[st
             states = map(serialization.from_bytes, (data, theirs, result))
             merged, certain = _merge(*states, late=name in own.late)
             items[name] = serialization.to_bytes(merged)
-        if not certain:
+        differs = own.context.get(name) != before.context.get(name) and result is not None
+        if not certain or (differs and name in own.late):
             uncertain.append(name)
     if own.gradients is not None and GRADIENTS in (*uncertain, *({GRADIENTS} - own.items.keys())):
         items.pop(GRADIENTS, None)  # another shard's gradients are of no use

@@ -113,6 +113,11 @@ def decode_record(payload: bytes) -> dict[str, Any]:
     return record
 
 
+def is_incomplete(payload: bytes) -> bool:
+    """Return whether a self-contained record may lack changes that its rank made after the commit barrier."""
+    return len(payload) >= _HEAD.size and bool(_HEAD.unpack_from(payload)[1] & _INCOMPLETE)
+
+
 def check_per_rank(protected: Protected, record_bytes: int) -> None:
     """Raise UsageError if the per-rank state is too large. Call before the loop starts."""
     sizes = _per_rank_sizes(protected)

@@ -111,6 +111,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--average", action="store_true", help="update a weight average after each step")
     parser.add_argument("--muon", action="store_true", help="an optimizer that gathers sharded matrices")
     parser.add_argument("--local-total", action="store_true", help="register a value that differs by rank")
+    parser.add_argument("--per-rank", action="store_true", help="change per-rank state after the update")
     parser.add_argument("--permit", type=Path, help="pause before the step number in this file")
     return parser.parse_args()
 
@@ -139,6 +140,9 @@ def main() -> None:
     averages = nn.ParameterList(copy.deepcopy(weights)).requires_grad_(False)
     if arguments.average:
         run.protect(averages=averages)
+    own = {"losses": 0.0}
+    if arguments.per_rank:
+        run.protect(per_rank={"own": own})
     shares = (1, 0) if layout in ("tp", "pipeline") else (run.world_size, run.rank)
     torch.manual_seed(100 + shares[1])
     data = Samples(96, WIDTH, augment=True)
@@ -168,7 +172,9 @@ def main() -> None:
                 scaler.unscale_(optimizer)
                 nn.utils.clip_grad_norm_(weights, 0.1)
             value = loss.item()
-            run.report(value=value, rate=scheduler.get_last_lr()[0], scale=scaler.get_scale(), **totals)
+            run.report(
+                value=value, rate=scheduler.get_last_lr()[0], scale=scaler.get_scale(), **totals, **own
+            )
             scaler.step(optimizer)
             scaler.update()
             scheduler.step()
@@ -176,6 +182,8 @@ def main() -> None:
             totals["updates"] += 1
             if arguments.local_total:
                 totals["loss"] += value
+            if arguments.per_rank:
+                own["losses"] += value
             if arguments.average:
                 with torch.no_grad():
                     for average, weight in zip(averages, weights, strict=True):

@@ -377,14 +377,14 @@ def test_frozen_and_averaged_models_and_extra_parameters_are_accepted():
     assert "optimizer.group0.2" in protected.tensors()
 
 
-def test_lbfgs_and_zero_are_rejected():
+def test_lbfgs_and_zero_with_overlap_are_rejected():
     net = nn.Linear(2, 2)
     assert_rejected("LBFGS", optimizer=torch.optim.LBFGS(net.parameters()))
 
     class ZeroRedundancyOptimizer(torch.optim.SGD):
-        pass
+        _overlap_with_ddp = True
 
-    assert_rejected("fully_shard", optimizer=ZeroRedundancyOptimizer(net.parameters(), lr=1))
+    assert_rejected("overlap_with_ddp=False", optimizer=ZeroRedundancyOptimizer(net.parameters(), lr=1))
 
 
 def test_optimizer_in_backward_is_rejected():
