@@ -20,12 +20,16 @@ FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """Upper and lower limits for one figure. If `of` names another figure, they are multiples of it."""
+    """Upper and lower limits for one figure. If `of` names another figure, they are multiples of it.
+
+    With `benchmark`, they apply only to that benchmark's figure of this name.
+    """
 
     figure: str
     maximum: float = math.inf
     minimum: float = -math.inf
     of: str = ""
+    benchmark: str = ""
 
     def violation(self, figures: Mapping[str, float]) -> str:
         """Describe the violation, or return "" if there is none or a figure was not measured."""
@@ -56,11 +60,14 @@ BUDGETS = (
     Budget("check_share_0p8m", maximum=0.005),
     Budget("check_share_16m", maximum=0.005),
     # transparent.py
-    Budget("step_ratio", maximum=1.05),
+    Budget("step_ratio", maximum=1.05, benchmark="transparent"),
     Budget("snapshot_ms", maximum=10.0),
     Budget("snapshot_10x_ms", maximum=1.5, of="snapshot_ms"),
     Budget("recovery_speedup", minimum=3.0),
     Budget("late_recovery_s", maximum=1.5, of="early_recovery_s"),
+    # sharded.py
+    Budget("step_ratio", maximum=1.10, benchmark="sharded"),
+    Budget("mirror_memory_ratio", minimum=1.0, maximum=3.0),
     # transfer.py
     Budget("fraction_of_tcp", minimum=0.6),
     Budget("extra_memory_fraction", maximum=0.1),
@@ -106,6 +113,10 @@ REQUIRED_FIGURES = {
     "overhead": ("ratio_0p8m", "ratio_16m"),
     "replica_check": ("check_share_0p8m", "check_share_16m"),
     "transparent": ("step_ratio", "snapshot_ms", "snapshot_10x_ms", "recovery_speedup", "late_recovery_s"),
+    "sharded": (
+        *("runs", "identical_runs", "committed_steps_lost"),
+        *("step_ratio", "async_save_ratio", "mirror_memory_ratio"),
+    ),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": ("host_waits_per_step", "host_copies_per_step", "transfer_host_mb"),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
@@ -128,8 +139,9 @@ def enforce(figures: Mapping[str, float], *, quick: bool, benchmark: str = "") -
     `benchmark` selects the required figures. Pass "" if only part of a benchmark ran.
     """
     required = () if quick else REQUIRED_FIGURES.get(benchmark, ())
+    budgets = [budget for budget in BUDGETS if budget.benchmark in ("", benchmark)]
     found = {
-        "over budget": "; ".join(text for budget in BUDGETS if (text := budget.violation(figures))),
+        "over budget": "; ".join(text for budget in budgets if (text := budget.violation(figures))),
         "not measured": ", ".join(name for name in required if name not in figures),
     }
     message = "; ".join(f"{what}: {which}" for what, which in found.items() if which)

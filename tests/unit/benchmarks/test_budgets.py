@@ -75,3 +75,10 @@ def test_slow_quick_run_warns_on_the_last_line(
     monkeypatch.setattr(budgets, "QUICK_S", float("inf"))
     budgets.enforce(WITHIN_BUDGET, quick=True)
     assert capsys.readouterr().out == ""
+
+
+def test_step_ratio_has_its_own_budget_in_each_benchmark(capsys: pytest.CaptureFixture[str]) -> None:
+    budgets.enforce({"step_ratio": 1.08}, quick=True, benchmark="sharded")
+    assert "over budget" not in capsys.readouterr().out
+    budgets.enforce({"step_ratio": 1.08}, quick=True, benchmark="transparent")
+    assert "step_ratio 1.08, at most 1.05" in capsys.readouterr().out
