@@ -57,7 +57,7 @@ class Size:
 
 
 FULL = Size(
-    {"vocabulary": 4096, "context": 256, "sequences": 4, "width": 512, "layers": 4}, turns=4, faults=10
+    {"vocabulary": 3072, "context": 256, "sequences": 4, "width": 512, "layers": 4}, turns=4, faults=10
 )
 QUICK = Size({"vocabulary": 512, "context": 64, "sequences": 2, "width": 128, "layers": 2}, turns=1, faults=1)
 
