@@ -70,18 +70,18 @@ class BulkConnection:
 
     def send(self, data: bytes | memoryview) -> None:
         """Send bytes without a frame."""
-        with self._timed():
+        with self._explained():
             self.socket.sendall(data)
 
     def receive_into(self, buffer: memoryview) -> None:
         """Fill `buffer`."""
         sock, done = self.socket, 0
         flags = 0 if isinstance(sock, ssl.SSLSocket) else socket.MSG_WAITALL
-        with self._timed():
+        with self._explained():
             while done < len(buffer):
                 count = sock.recv_into(buffer[done:], 0, flags)
                 if count == 0:
-                    raise ConnectionResetError("the peer closed the connection")
+                    raise ConnectionResetError
                 done += count
 
     def send_frame(self, data: bytes) -> None:
@@ -111,9 +111,11 @@ class BulkConnection:
         return message
 
     @contextlib.contextmanager
-    def _timed(self) -> Iterator[None]:
+    def _explained(self) -> Iterator[None]:
         try:
             yield
+        except (BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
+            raise ConnectionResetError("the peer closed the connection") from None
         except (BlockingIOError, TimeoutError):
             if self._timeout_s is None:
                 raise

@@ -1,10 +1,11 @@
 """Counting unacknowledged bytes, which pauses the heartbeats of an agent that can send but not receive."""
 
+import asyncio
 import contextlib
 import socket
 import time
 
-from keepstep.agent.control.client import unacknowledged
+from keepstep.agent.control.client import _descriptor, unacknowledged
 
 
 def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
@@ -24,3 +25,8 @@ def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
                         sender.send(bytes(1 << 20))
                 assert unacknowledged(sender.fileno()) > 0
         assert unacknowledged(sender.fileno()) == 0, "a closed socket has none"
+
+
+def test_transport_without_a_socket_has_no_unacknowledged_bytes() -> None:
+    """That is what a TLS transport looks like after it has closed."""
+    assert unacknowledged(_descriptor(asyncio.BaseTransport())) == 0
