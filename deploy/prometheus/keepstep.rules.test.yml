@@ -175,6 +175,8 @@ tests:
         values: "0x90"
       - series: 'keepstep_unkept_ranks{instance="c:1", job="keepstep"}'
         values: "0x10 8x80"
+      - series: 'keepstep_uncovered_ranks{instance="c:1", job="keepstep"}'
+        values: "2x3 0x6 4x80"
       - series: 'keepstep_nodes{state="silent", instance="c:1", job="keepstep"}'
         values: "0x10 1x80"
       - series: 'keepstep_nodes{state="connected", instance="c:1", job="keepstep"}'
@@ -204,6 +206,15 @@ tests:
               summary: "Some ranks' state records have no backup on another node"
               description: "c:1: 8 ranks. Recovery from the loss of their node would not be bit-identical."
               runbook_url: docs/operations.md#alert-records-unkept
+      - {eval_time: 3m, alertname: KeepstepRanksUncovered, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KeepstepRanksUncovered
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "c:1", job: keepstep}
+            exp_annotations:
+              summary: "Some ranks have no complete mirror"
+              description: "c:1: 4 ranks. Losing the last copy of a shard would roll all ranks back."
+              runbook_url: docs/operations.md#alert-ranks-uncovered
     promql_expr_test:
       - expr: count(ALERTS{alertname="KeepstepManyIncidents", alertstate="firing"})
         eval_time: 30m

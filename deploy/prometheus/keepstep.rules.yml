@@ -120,6 +120,16 @@ groups:
           description: "{{ $labels.instance }}: {{ $value }} ranks. Recovery from the loss of their node would not be bit-identical."
           runbook_url: docs/operations.md#alert-records-unkept
 
+      - alert: KeepstepRanksUncovered
+        expr: keepstep_uncovered_ranks > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Some ranks have no complete mirror"
+          description: "{{ $labels.instance }}: {{ $value }} ranks. Losing the last copy of a shard would roll all ranks back."
+          runbook_url: docs/operations.md#alert-ranks-uncovered
+
       - alert: KeepstepLedgerLost
         expr: keepstep_ledger_lost == 1
         labels:

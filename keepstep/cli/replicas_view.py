@@ -15,7 +15,7 @@ MAX_ROWS = 16
 
 
 def show(table: Mapping[str, Any]) -> None:
-    """Print the summary line, then tables of the parts, the shards and the state without a replica."""
+    """Print the summary line, then tables of the parts, the shards, the mirrors and the state without a replica."""
     console = Console()
     console.print(table["line"])
     if not table["complete"]:
@@ -23,6 +23,9 @@ def show(table: Mapping[str, Any]) -> None:
     console.print()
     console.print(_parts(table))
     console.print(_shards(table))
+    mirrored = [row for row in table.get("ranks", ()) if row["mirror"] != "none"]
+    if mirrored:
+        console.print(_mirrors(table["mirrors"], mirrored))
     if table["alone"]:
         console.print(_unreplicated(table))
 
@@ -74,13 +77,36 @@ def _shards(table: Mapping[str, Any]) -> Table:
     return drawn
 
 
+def _mirrors(summary: Mapping[str, Any], rows: Sequence[Mapping[str, Any]]) -> Table:
+    """Draw the mirrors, with the uncovered ranks first."""
+    drawn = _table(
+        "mirrors",
+        [("rank", "right"), ("runs on", "left"), ("mirror on", "left"), ("memory", "right"), ("per step", "right"),
+         ("coverage", "left")],
+    )  # fmt: skip
+    for row in sorted(rows, key=lambda row: row["mirror"] == "covered")[:MAX_ROWS]:
+        note = f"still on {row['covered_on']}" if row["covered_on"] not in (None, row["mirror_node"]) else ""
+        note = row["mirror_reason"] or note
+        sizes = (size(row[key]) if row[key] else "" for key in ("mirror_bytes", "step_bytes"))
+        drawn.add_row(
+            str(row["rank"]), row["node"] or "", row["mirror_node"] or "", *sizes,
+            row["mirror"] + (f" ({note})" if note else ""),
+        )  # fmt: skip
+    left = len({*summary["mirrored_ranks"], *summary["uncovered_ranks"]}) - min(MAX_ROWS, len(rows))
+    if left:
+        drawn.caption = f"and {left} more ranks (--json shows them)"
+    return drawn
+
+
 def _unreplicated(table: Mapping[str, Any]) -> Table:
     drawn = _table(
         "without a replica",
         [("bytes per rank", "right"), ("ranks", "right"), ("backed up by", "left"), ("part", "left"), ("name", "left")],
     )  # fmt: skip
+    mirrored = set(table["mirrors"]["mirrored_ranks"]) if "mirrors" in table else set()
+    shards_kept = "mirrors" if mirrored and mirrored.issuperset(table["without_twin"]) else "nothing"
     for row in table["alone"][:MAX_ROWS]:
-        kept = "state records" if row["kept"] == "records" else "nothing"
+        kept = "state records" if row["kept"] == "records" else shards_kept
         drawn.add_row(size(row["bytes"]), str(row["ranks"]), kept, row["part"], row["name"])
     left = table["alone_left_out"] + max(0, len(table["alone"]) - MAX_ROWS)
     if left:

@@ -107,6 +107,7 @@ class JobMetrics:
         yield from self._job_metrics(snapshot)
         yield from self._step_metrics(snapshot)
         yield from _worker_metrics(snapshot)
+        yield from _mirror_metrics(snapshot["mirrors"])
         yield from _incident_metrics(list(self._incidents()), snapshot)
         yield from checkpoint_metrics(snapshot)
         yield from self._controller_metrics(snapshot)
@@ -249,6 +250,27 @@ def _worker_metrics(snapshot: Mapping[str, Any]) -> Iterator[Metric]:
         "keepstep_worker_restarts",
         "Workers started because no spare was available, plus restarts of all workers.",
         snapshot["restarts"],
+    )
+
+
+def _mirror_metrics(mirrors: Mapping[str, Any]) -> Iterator[Metric]:
+    yield GaugeMetricFamily(
+        "keepstep_mirrored_ranks", "Ranks whose mirror reaches their last committed step.", mirrors["covered"]
+    )
+    yield GaugeMetricFamily(
+        "keepstep_uncovered_ranks",
+        "Ranks that should have a mirror, but none reaches their last committed step.",
+        len(mirrors["uncovered_ranks"]),
+    )
+    yield GaugeMetricFamily(
+        "keepstep_mirror_memory_bytes",
+        "The most host memory that all mirrors hold together.",
+        mirrors["memory_bytes"],
+    )
+    yield GaugeMetricFamily(
+        "keepstep_mirror_step_bytes",
+        "Bytes that all ranks send to their mirrors in one step.",
+        mirrors["step_bytes"],
     )
 
 

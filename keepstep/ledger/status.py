@@ -51,6 +51,7 @@ def live_status(
         "restarts": snapshot["restarts"],
         "ledger_lost": snapshot["ledger_lost"],
         "unkept_ranks": snapshot.get("unkept_ranks", []),
+        "mirrors": snapshot.get("mirrors"),
         "protection": snapshot.get("protection"),
         "protection_mode": snapshot.get("protection_mode"),
         "verification": snapshot.get("verification"),
@@ -180,6 +181,7 @@ def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
         "restarts": None,
         "ledger_lost": None,
         "unkept_ranks": [],
+        "mirrors": None,
         "protection": None,
         "protection_mode": mode.get("mode"),
         "verification": verification.body(job["world_size"], drills_on=mode["drill_interval_s"] > 0)

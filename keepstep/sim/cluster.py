@@ -52,7 +52,8 @@ from keepstep.sim.event_queue import Channel, EventQueue
 from keepstep.sim.faults import inject_fault, on_cue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.migration import handle_migration_action, schedule_migrations
-from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_idle
+from keepstep.sim.mirrors import MirrorStores
+from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_reports
 from keepstep.sim.scenario import Scenario
 from keepstep.sim.virtual_worker import VirtualWorker
 
@@ -101,6 +102,7 @@ class Cluster:
         self.channels = {node: Channel(self.event_queue) for node in self.nodes}
         self.reachability = Reachability(self)
         self.fills = BackfillJobs(self)
+        self.mirrors = MirrorStores(self)
         self.outbox: list[Callable[[], None]] = []
         self.faults = list(scenario.faults)
         self.cues = list(scenario.cues)
@@ -328,6 +330,7 @@ class Cluster:
     def _announce(self, node: str, announced: Announce) -> None:
         for worker in list(self.workers.values()):
             if worker.alive and worker.node == node:
+                worker.mirror.on_announced(announced)
                 self.later(
                     worker, self.delay(0.01), partial(worker.interrupt, announced.generation, announced.ahead)
                 )
@@ -398,7 +401,7 @@ class Cluster:
         for node in self.channels:
             if not self.reachability.away(node):
                 self.dispatch(joined(self, node))
-                resend_idle(self, node)
+                resend_reports(self, node)
         self._resend_resumed()
         outbox, self.outbox = self.outbox, []
         for message in outbox:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Protocol
 
-from keepstep.core.types import Attempt, Generation, Lineage, RecoveryPlan
+from keepstep.core.types import Attempt, Course, Generation, Lineage, RecoveryPlan
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 
@@ -29,6 +29,7 @@ class WorkerState(Protocol):
     content: Content | None
     gradients: tuple[int, Content] | None
     torn: bool
+    mirrored: set[Content]  # what its lookup found
 
 
 class Violation(Exception):  # noqa: N818  # a simulation result, not a programming error
@@ -132,12 +133,18 @@ class Invariants:
     def plan_received(self, worker: WorkerState, number: int, plan: RecoveryPlan) -> None:
         published = self.published.get(self.world_of(number), 0)
         if plan.target is not None and plan.target < published:
+            if all(course is Course.REBUILD for course in plan.courses.values()):
+                self.published[self.world_of(number)] = (
+                    plan.target
+                )  # outdated mirrors; the controller logs it
+                return
             raise Violation(
                 f"generation {number} silently goes back from published step {published} to {plan.target}"
             )
 
     def rolled_back(self, number: int, voters: Iterable[WorkerState]) -> None:
-        """Check that a rollback was necessary: no lineage was live in every shard."""
+        """Check that a rollback was necessary: no lineage was live in every shard, or in all of its mirrors."""
+        voters = list(voters)
         held: dict[Content, set[str]] = {}
         for worker in voters:
             if worker.alive and worker.content is not None and not worker.torn and worker.shard:
@@ -145,6 +152,10 @@ class Invariants:
                 if worker.gradients is not None and worker.gradients[1] == worker.content:
                     rolled = (*worker.content, worker.gradients[0])
                     held.setdefault(rolled, set()).add(worker.shard)
+        for shard in set(self.shards):
+            found = [worker.mirrored for worker in voters if worker.alive and worker.machine.shard == shard]
+            for content in set.intersection(*found) if len(found) >= self.shards.count(shard) else ():
+                held.setdefault(content, set()).add(shard)
         for content, shards in held.items():
             if shards == set(self.shards):
                 raise Violation(f"generation {number} rolls back though {content} was live in every shard")

@@ -91,6 +91,7 @@ def lose_node(cluster: api.Cluster) -> None:
     for worker in victim_workers(cluster):
         cluster.exit(worker, -9)
     cluster.fills.lose(VICTIM)
+    cluster.mirrors.lose(VICTIM)
     cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
 
@@ -136,6 +137,7 @@ def restart_agent(cluster: api.Cluster) -> None:
         return
     cluster.log(f"*** the agent of {VICTIM} dies")
     cluster.fills.lose(VICTIM)  # backfill jobs die with their agent
+    cluster.mirrors.lose(VICTIM)
     cluster.reachability.leave(VICTIM)
     cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
 
@@ -157,19 +159,21 @@ def _rejoin(cluster: api.Cluster) -> None:
             return
         held = cluster.reachability.reconnect(VICTIM)
         cluster.dispatch(hello)
-        resend_idle(cluster, VICTIM)
         for callback in held:
             callback()
+        resend_reports(cluster, VICTIM)
 
     cluster.channels[VICTIM].send(cluster.delay(0.01), arrived)
 
 
-def resend_idle(cluster: api.Cluster, node: str) -> None:
-    """Resend a node's idle workers, as an agent does after its hello."""
+def resend_reports(cluster: api.Cluster, node: str) -> None:
+    """Resend a node's idle workers and its ranks' reports on their state, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
         idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
         if idle and worker.node == node:
             cluster.dispatch(WorkerIdle(worker=worker.number, readiness=worker.readiness))
+        for event in worker.resent_reports() if worker.alive and worker.node == node else ():
+            cluster.deliver(event, worker.channel)  # behind its older reports
 
 
 def joined(cluster: api.Cluster, node: str) -> AgentJoined:

@@ -4,7 +4,7 @@ run.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 WORLDS: tuple[tuple[str, tuple[str, ...]], ...] = (
@@ -17,6 +17,7 @@ WORLDS: tuple[tuple[str, tuple[str, ...]], ...] = (
 FAULT_KINDS = ("kill", "kill", "kill", "stop", "suspect", "flaky", "flaky", "controller")
 NODE_KINDS = ("node", "cut", "agent")
 MIGRATION_PROBABILITY, MIGRATION_EXTRA_STEPS = 0.2, 12
+MIRROR_PROBABILITY, MIRROR_EXTRA_STEPS = 0.3, 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +58,7 @@ class Cue:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario:
     """The parameters of one run. `shards[r]` is rank r's replica set; `moves` is the number of migrations and
-    drains.
+    drains. With `mirrors`, workers describe their state, so the controller assigns mirrors as `auto` does.
     """
 
     seed: int
@@ -70,6 +71,7 @@ class Scenario:
     faults: tuple[Fault, ...] = ()
     cues: tuple[Cue, ...] = ()
     moves: int = 0
+    mirrors: bool = False
 
     @property
     def world_size(self) -> int:
@@ -102,6 +104,12 @@ def generate_scenario(seed: int) -> Scenario:
     # happen in.
     migration_rng = Random(seed ^ 0x30E)
     moves = migration_rng.randint(1, 3) if migration_rng.random() < MIGRATION_PROBABILITY else 0
+    # Mirrors are assigned after a few steps, so the faults come later.
+    mirrors = Random(seed ^ 0x312).random() < MIRROR_PROBABILITY
+    if mirrors:
+        steps += MIRROR_EXTRA_STEPS
+        later = 8 * len(shards) * MIRROR_EXTRA_STEPS
+        faults = [replace(fault, at_event=fault.at_event + later) for fault in faults]
     return Scenario(
         seed=seed,
         name=name,
@@ -111,5 +119,6 @@ def generate_scenario(seed: int) -> Scenario:
         nodes=nodes,
         steps=steps + (MIGRATION_EXTRA_STEPS if moves else 0),
         moves=moves,
+        mirrors=mirrors,
         faults=tuple(faults),
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from keepstep.core.events import (
+    Event,
     FailureReported,
     Progressed,
     RecoveryPlanned,
@@ -35,6 +36,7 @@ from keepstep.core.worker.events import (
     LoadCheckpoint,
     PlanAnnounced,
     Publish,
+    RebuildState,
     ReceiveState,
     RedoStep,
     ReportFailure,
@@ -50,6 +52,7 @@ from keepstep.sim import api
 from keepstep.sim.event_queue import Channel
 from keepstep.sim.invariants import Content
 from keepstep.sim.migration import MigrationSource, MigrationTarget
+from keepstep.sim.mirrors import MirrorWriter
 from keepstep.sim.nodes import published_step
 
 REPEAT_S = 5.0
@@ -84,6 +87,11 @@ class VirtualWorker:
         self.channel = Channel(cluster.event_queue)
         self.migration_source = MigrationSource(self)
         self.migration_target = MigrationTarget(self)
+        self.mirror = MirrorWriter(self)
+        self.mirrored: set[Content] = set()
+
+    def resent_reports(self) -> list[Event]:
+        return self.mirror.reports()
 
     # ---- idle spares ----------------------------------------------------------------------------
 
@@ -125,6 +133,8 @@ class VirtualWorker:
                 case ReceiveState():
                     assert self.communicator is not None
                     self.communicator.receive(self, action.sources)
+                case RebuildState():
+                    self._schedule(0.02, self._start_rebuild)
                 case ServeState():
                     assert self.communicator is not None
                     self.communicator.serve(self)
@@ -234,6 +244,10 @@ class VirtualWorker:
         self._invalidate_callbacks()
         if communicator.generation.fresh:
             self.content, self.torn, self.shard = (), False, self.machine.shard
+        self.mirrored = set()
+        if self.machine.needs_mirror:
+            self.mirrored = set(self.cluster.mirrors.look_up(self, communicator.generation))
+            self.machine.mirrored = tuple(map(self.cluster.invariants.lineage_of, sorted(self.mirrored)))
         self.handle(Connected(generation=communicator.generation.number))
         if self.machine.phase is WorkerPhase.RUN:
             self._next_step()
@@ -305,6 +319,8 @@ class VirtualWorker:
         if self.machine.step_count < self.cluster.scenario.steps:
             self.gradients = (self.machine.generation.number, self.content)
             self.migration_source.mark_due()
+            if self.machine.phase is WorkerPhase.RUN:
+                self.mirror.log_step(self.content, self.machine.generation)
         self._invalidate_callbacks()
         self.handle(GradientsCompleted())
 
@@ -376,6 +392,25 @@ class VirtualWorker:
         self._invalidate_callbacks()
         self.content, self.torn, self.shard = source.content, source.torn, source.shard
         self.cluster.log(f"w{self.number} holds verified state from w{source.number}")
+        self._report_state(sources=(source.number,))
+
+    def _start_rebuild(self) -> None:
+        self.copy_started()
+        self._schedule(0.05, self._finish_rebuild)
+
+    def _finish_rebuild(self) -> None:
+        generation, plan = self.machine.generation, self.machine.recovery_plan
+        assert generation is not None and plan is not None
+        self._invalidate_callbacks()
+        for content, node in self.cluster.mirrors.look_up(self, generation).items():
+            if self.cluster.invariants.lineage_of(content) == plan.lineage:
+                self.content, self.torn, self.shard = content, False, self.machine.shard
+                self.cluster.log(f"w{self.number} has rebuilt its state from the mirror on {node}")
+                self._report_state(mirror=node)
+                return
+        self.handle(CollectiveFailed(reason="the mirror is gone"))
+
+    def _report_state(self, sources: tuple[int, ...] = (), mirror: str = "") -> None:
         self.handle(CopyCompleted())
         generation = self.machine.generation
         assert generation is not None
@@ -386,7 +421,8 @@ class VirtualWorker:
                 generation=generation.number,
                 transfer_s=0.0,
                 bytes=0,
-                sources=(source.number,),
+                sources=sources,
+                mirror=mirror,
             ),
         )
         if self.machine.phase is WorkerPhase.RUN:

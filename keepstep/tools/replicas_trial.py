@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.config.script_check import check_script
+from keepstep.core.recovery.mirrors import mirror_helps
 from keepstep.core.replicas.rules import ABOUT, table_with_summary
 from keepstep.core.replicas.table import Holder, ReplicaTable
+from keepstep.core.state.mirrors import Mirror
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
@@ -19,6 +21,7 @@ POLL_S = 0.1
 ENVIRONMENT = {
     "KEEPSTEP_DRY_RUN": "1",
     "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that the script's signal handlers save nothing
+    "KEEPSTEP_REDUNDANCY": "off",
     "KEEPSTEP_MODE": "run",
     "KEEPSTEP_MAX_RESTARTS": "0",
 }
@@ -36,9 +39,17 @@ def trial(
         shutil.rmtree(folder, ignore_errors=True)
     table = ReplicaTable.load(body)
     per_node = ranks // nodes
-    return table_with_summary(
-        table, {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}, 0
-    )
+    holders = {rank: Holder(rank, f"node{rank // per_node}") for rank in range(ranks)}
+    replica_sets: dict[str, list[int]] = {}
+    for rank, shard in table.shards().items():
+        replica_sets.setdefault(shard, []).append(rank)
+    mirrors = {  # as `--redundancy auto` would assign them
+        rank: Mirror(node=f"node{(rank // per_node + 1) % nodes}", reason="a trial builds no mirror")
+        for replicas in replica_sets.values()
+        if mirror_helps((holders[rank].node for rank in replicas), several_nodes=nodes > 1)
+        for rank in replicas
+    }
+    return table_with_summary(table, holders, 0, mirrors, "auto")
 
 
 def _described(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shlex
 import subprocess
@@ -21,7 +22,7 @@ from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.run import run_seed
-from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, generate_scenario
+from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, Fault, Scenario, generate_scenario
 
 SEEDS, PARTS = 10_000, 3  # one part per `make test` process; together they take under a minute
 MUTANT_SEEDS = 2_000
@@ -64,6 +65,30 @@ def test_planned_migrations_complete_without_recomputing_steps() -> None:
             assert all(move.stage is MigrationStage.ASKED for move in left), f"seed {seed}: {left}"
             moved += len(closed)
     assert moved > 40
+
+
+def test_mirrors_survive_any_one_fault_and_are_complete_again_afterwards() -> None:
+    rebuilds = 0
+    for seed, kind in itertools.product(range(12), ("kill", "suspect", "controller", *NODE_KINDS)):
+        scenario = Scenario(
+            seed=seed,
+            name="fsdp2",
+            shards=("a", "b"),
+            spares=1,
+            free_slots=3,
+            nodes=2,
+            steps=40,
+            mirrors=True,
+            faults=(Fault(kind=kind, at_event=200 + seed, pool_name="member", pick=seed % 2 / 2),),
+        )
+        cluster = Cluster(scenario)
+        cluster.run()
+        closed = [entry.body for entry in cluster.ledger if entry.kind == "incident_closed"]
+        assert not any(body["steps_lost"] for body in closed), f"{kind}, seed {seed}: {closed}"
+        assert cluster.controller is not None
+        assert cluster.controller.snapshot()["mirrors"]["covered"] == 2, f"{kind}, seed {seed}"
+        rebuilds += sum("rebuilt_from_mirrors" in body for body in closed)
+    assert rebuilds >= 36
 
 
 def test_scenarios_cover_all_fault_kinds_and_layouts() -> None:

@@ -34,8 +34,8 @@ def replicas(
 ) -> None:  # fmt: skip
     """Show how a job's state is replicated across ranks.
 
-    Lists how many live copies each part of the state has, which nodes hold them, and which state has no
-    replica.
+    Lists how many live copies each part of the state has, which nodes hold them, which state has no
+    replica, and whether mirrors cover it.
     """
 
     from keepstep.errors import UsageError

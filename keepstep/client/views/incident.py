@@ -305,7 +305,9 @@ def _outcome(incident: Mapping[str, Any]) -> str:
     if incident["state"] == "open":
         return "open"
     words = {
-        "rebuilt": "rebuilt from live copies",
+        "rebuilt": "rebuilt from mirrors"
+        if incident.get("rebuilt_from_mirrors")
+        else "rebuilt from live copies",
         "same_map": "resumed with the same workers",
         "restarted_in_setup": "restarted the script (failure during setup)",
         "rollback": "rolled back",

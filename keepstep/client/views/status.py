@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.client.views.checkpoints import checkpoint_lines
 from keepstep.client.views.incident import format_outcome, span
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.replicas.formatting import counted, name_ranks
 from keepstep.ledger.incidents import PHASES
 
 if TYPE_CHECKING:
@@ -152,7 +152,7 @@ def _format_ranks(ranks: Sequence[int]) -> str:
 
 
 def summary_lines(status: Mapping[str, Any]) -> list[str]:
-    """Return the lines below the tables: protection, spares, backups, failover, migrations and backfill."""
+    """Return the lines below the tables: protection, spares, backups, mirrors, failover, migrations and backfill."""
     lines = []
     if off := protection_line(status):
         lines.append(off)
@@ -167,6 +167,8 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     lines += _unreachable_agent_lines(status.get("nodes") or ())
     if without_backup := status.get("unkept_ranks"):
         lines.append(f"per-rank state without a backup: ranks {_format_ranks(without_backup)}")
+    if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
+        lines.append(_mirrors_line(mirrors))
     if len(followers := status.get("deputies") or ()) > 1:
         lines.append(f"if the controller fails, one of {', '.join(followers)} will replace it")
     lines += [_migration_line(move) for move in status.get("moves") or ()]
@@ -175,6 +177,13 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if stages:
         lines.append("backfill jobs: " + ", ".join(f"{count} {stage}" for stage, count in stages.items()))
     return lines
+
+
+def _mirrors_line(mirrors: Mapping[str, Any]) -> str:
+    line = f"mirrors: {counted(mirrors['covered'], 'rank')} covered"
+    if not (uncovered := mirrors["uncovered_ranks"]):
+        return line
+    return f"{line}; no mirror covers {name_ranks(uncovered)} ({mirrors['reason'] or 'it is being built'})"
 
 
 def _spares_line(spares: Mapping[str, int], wanted: int, slots_free: int) -> str:

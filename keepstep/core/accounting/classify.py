@@ -45,6 +45,7 @@ class Cause(enum.StrEnum):
 class Outcome(enum.StrEnum):
     MIGRATED = "live migration"
     REPLICA = "rebuilt from a replica"
+    MIRROR = "rebuilt from a mirror"
     BUDDY = "buddy memory"
     RECONNECTED = "connected anew, nobody was lost"
     AFTER_TRAINING = "after the last step"
@@ -73,6 +74,7 @@ OUTCOMES = {
 LOSSLESS_OUTCOMES = (
     Outcome.MIGRATED,
     Outcome.REPLICA,
+    Outcome.MIRROR,
     Outcome.BUDDY,
     Outcome.RECONNECTED,
     Outcome.AFTER_TRAINING,
@@ -256,6 +258,8 @@ def _outcome(record: FailureRecord) -> Outcome:
     if not record.closed:
         return Outcome.OPEN
     found = OUTCOMES.get(str(record.incident.get("resolution")), Outcome.LOST)
+    if found is Outcome.REPLICA and record.incident.get("rebuilt_from_mirrors"):
+        return Outcome.MIRROR
     if found is Outcome.AFTER_TRAINING and record.end.get("exit_code", 0):
         return Outcome.LOST  # the script's code after the last step did not complete
     return found

@@ -211,7 +211,7 @@ class JobMachine:
                 recovery_planned(state, as_batch(event), now_s)
             case StateReceived():
                 if state.incident is not None and is_current_report(state, event.worker, event.generation):
-                    state.incident.record_transfer(event, now_s)
+                    state.incident.record_transfer(event, state.member_ranks[event.worker], now_s)
             case NodeRecoveryPlanned():
                 recovery_planned(state, event, now_s)
             case Resumed():

@@ -152,7 +152,8 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
     if not state.setup_over:
         return _restart(f"{begin}restart all ranks from the start of the script (failure during setup)")
     vacant = vacant_ranks(newest, gone)
-    if orphans := [rank for rank in vacant if not _has_replica(state, rank, vacant)]:
+    orphans = [rank for rank in vacant if not _has_replica(state, rank, vacant)]
+    if orphans and state.config.redundancy == "off":
         ranks = ", ".join(map(str, orphans))
         text = f"{begin}restart the script from its own checkpoint: rank {ranks} has no live replica"
         return _would(text, course="rollback", lost=state.published)
@@ -163,6 +164,8 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
     if missing := vacant[len(served) :]:
         ranks = ", ".join(map(str, missing))
         parts.append(f"start a worker for rank {ranks} on a free slot, or wait for one (no spare)")
+    if orphans:  # observe mode builds no mirrors, so it cannot tell whether memory allows them
+        parts.append(f"rebuild rank {', '.join(map(str, orphans))} from its mirror, if there is one")
     number = newest.number + 1
     steps = "0 committed steps lost, at most 1 recomputed"
     text = f"{begin}start generation {number} and {' and '.join(parts)}; {steps}"

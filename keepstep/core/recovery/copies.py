@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from keepstep.core.recovery.restart_budget import may_start_workers
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
 
@@ -45,16 +46,24 @@ def mirror_nodes(state: JobState, rank: int) -> set[str]:
 
 
 def rebuilds_without_survivor(state: JobState) -> bool:
-    """Return whether the mirrors can restore a job that has lost every worker."""
-    mirrors = state.mirrors
-    return len(mirrors.by_rank) == state.config.world_size and not mirrors.uncovered
+    """Return whether the mirrors can restore a job that has lost every worker, within the restart budget."""
+    mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident
+    # In mid-recovery the reports lag behind, so the vote decides about these ranks.
+    recovering = () if incident is None else (*incident.replacements, *incident.restarted_in_place)
+    if len(mirrors.assigned()) < world_size or mirrors.uncovered.difference(recovering):
+        return False
+    return may_start_workers(state, world_size - len(state.reserves()) - len(state.members.starting()))
 
 
 def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:
     """Return whether the state of `rank` could be restored if these workers were killed."""
     if any(worker.number not in lost for worker in live_holders(state, rank)):
         return True
-    return bool(mirror_nodes(state, rank))
+    if not mirror_nodes(state, rank):
+        return False
+    workers = state.members.workers
+    survivors = (number for number in state.member_ranks if number not in lost and workers[number].active)
+    return any(has_state(state, number) for number in survivors) or rebuilds_without_survivor(state)
 
 
 def survives_without_nodes(state: JobState, rank: int, lost: Collection[str]) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from itertools import chain, islice
 
 from keepstep.core.events import MirrorChanged
 from keepstep.core.replicas.formatting import name_ranks
@@ -29,6 +30,12 @@ def decision_pending(state: JobState) -> bool:
     """Return whether the ranks must describe their state before mirrors can be chosen."""
     config = state.config
     return config.redundancy == "auto" and not config.observe and not state.replicas.complete
+
+
+def mirror_helps(nodes: Iterable[str], *, several_nodes: bool) -> bool:
+    """Return whether `auto` mirrors a shard, given the node of each of its ranks."""
+    first, *others = islice(nodes := iter(nodes), 2)
+    return not others or (several_nodes and all(node == first for node in chain(others, nodes)))
 
 
 def update_mirrors(state: JobState, now_s: float) -> None:
@@ -86,7 +93,17 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     mirrors.put(event.rank, mirror)
     if current and event.failure == "unreachable" and not covered_on:
         _warn_uncovered(state, [event.rank], f"{event.node}: {mirror.reason}", now_s)
+    update_mirrors(state, now_s)
     _report_coverage(state)
+
+
+def forget_refusals(state: JobState, node: str) -> None:
+    """Let a restarted agent be asked again, since it may have been given more memory."""
+    mirrors = state.mirrors
+    for rank in [rank for rank in mirrors.uncovered if node in mirrors.by_rank[rank].refused_by]:
+        mirror = mirrors.by_rank[rank]
+        mirrors.put(rank, replace(mirror, refused_by=tuple(one for one in mirror.refused_by if one != node)))
+        mirrors.review.add(rank)
 
 
 def _writes_mirror(state: JobState, event: MirrorChanged) -> bool:
@@ -156,10 +173,8 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
 
 
 def _needs_mirror(state: JobState, replicas: Sequence[int]) -> bool:
-    if len(replicas) == 1:
-        return True
-    first = _node_of(state, replicas[0])
-    return state.mirrors.several_nodes and all(_node_of(state, rank) == first for rank in replicas)
+    nodes = (_node_of(state, rank) for rank in replicas)
+    return mirror_helps(nodes, several_nodes=state.mirrors.several_nodes)
 
 
 def _node_of(state: JobState, rank: int) -> str:
@@ -177,9 +192,9 @@ def _choose_node(state: JobState, rank: int, mirror: Mirror, picker: NodePicker,
     valid = mirror.node in usable and mirror.node not in mirror.refused_by
     if valid and mirror.node != own and not _should_leave(state, rank, mirror.node, now_s):
         return mirror.node
-    if len(mirror.refused_by) < MAX_REFUSALS and (
-        other := picker.pick((own,), excluded=(mirror.node, *mirror.refused_by))
-    ):
+    # Nodes are usually alike, so after a few refusals another one is only tried when the set of nodes changes.
+    persists = len(mirror.refused_by) < MAX_REFUSALS or not mirror.node
+    if persists and (other := picker.pick((own,), excluded=(mirror.node, *mirror.refused_by))):
         return other
     if valid:
         return mirror.node

@@ -49,9 +49,8 @@ def may_start_worker(state: JobState) -> bool:
     return state.restarts.counted < state.config.max_restarts or _recovery_is_counted(state)
 
 
-def may_start_workers(state: JobState, count: int, now_s: float) -> bool:
+def may_start_workers(state: JobState, count: int) -> bool:
     """Return whether the budget allows starting `count` workers for one recovery."""
-    renew_budget(state, now_s)
     if count <= 0:
         return True
     if state.config.default_restart_budget:

@@ -33,7 +33,6 @@ from keepstep.core.recovery.restart_budget import (
     count_worker_start,
     may_restart_all,
     may_start_worker,
-    may_start_workers,
     renew_budget,
 )
 from keepstep.core.recovery.restoring import is_warming_up, successors_in_place
@@ -198,8 +197,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
 def _can_rebuild_all(state: JobState, now_s: float) -> bool:
     """Return whether every rank can be rebuilt from its mirror, within the restart budget."""
     update_mirrors(state, now_s)  # some may have been lost with the ranks
-    missing = state.config.world_size - len(state.reserves()) - len(state.members.starting())
-    return rebuilds_without_survivor(state) and may_start_workers(state, missing, now_s)
+    renew_budget(state, now_s)
+    return rebuilds_without_survivor(state)
 
 
 def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:

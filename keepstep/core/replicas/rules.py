@@ -23,6 +23,8 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
     """Record one rank's description. If it completes the table, persist the table and return True."""
     if not state.is_member(event.worker) or state.rank_of(event.worker) != event.rank:
         return False
+    if event.shard:  # a replacement sends no fingerprint, and its predecessor may not have either
+        state.shards[event.rank] = event.shard
     if not state.replicas.describe(event):
         return False
     state.persist("note", {"about": ABOUT, **state.replicas.body()})

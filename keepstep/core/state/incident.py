@@ -156,6 +156,7 @@ class Incident:
     inexact_reason: str = ""
     unverified: str = ""
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
+    rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
     would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
     published_then: int | None = None  # `published` when progress was first checked
     members: MemberTimes = field(default_factory=MemberTimes)
@@ -194,12 +195,19 @@ class Incident:
         self.steps_recomputed = max(self.steps_recomputed, again)
         self.bit_exact = self.bit_exact and event.bit_exact
 
-    def record_transfer(self, event: StateReceived, now_s: float) -> None:
+    def record_transfer(self, event: StateReceived, rank: int, now_s: float) -> None:
+        if event.mirror:
+            self.rebuilt_from_mirrors[rank] = event.mirror
         self.transfer_s = max(self.transfer_s, event.transfer_s)
         if (event.generation, event.worker) not in self.received:
             self.received.add((event.generation, event.worker))
             self.transfer_bytes += event.bytes
-            reports = {"transfer_s": event.transfer_s, "received_s": self._since_announced(now_s)}
+            reports: dict[str, Any] = {
+                "transfer_s": event.transfer_s,
+                "received_s": self._since_announced(now_s),
+            }
+            if event.mirror:
+                reports |= {"mirror": event.mirror, "replayed": event.replayed}
             self.members.received(
                 event.worker, reports | {"bytes": event.bytes, "sources": list(event.sources)}
             )
@@ -247,6 +255,7 @@ class Incident:
     def body(self) -> dict[str, Any]:
         """Return the JSON form used by the ledger and the CLI."""
         first = self.victims[0] if self.victims else None
+        mirrors = {str(rank): node for rank, node in sorted(self.rebuilt_from_mirrors.items())}
         return {
             "number": self.number,
             "cause": self.cause,
@@ -283,6 +292,7 @@ class Incident:
             "bit_exact": self.bit_exact and not self.unverified,
             **({"unverified": self.unverified} if self.unverified and self.bit_exact else {}),
             **({"restarted_in_place": list(self.restarted_in_place)} if self.restarted_in_place else {}),
+            **({"rebuilt_from_mirrors": mirrors} if mirrors else {}),
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
             "resolution": self.resolution,
             **({"would": dict(self.would)} if self.would else {}),
@@ -314,6 +324,9 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         bit_exact=bool(body["bit_exact"]) or "unverified" in body,
         unverified=str(body.get("unverified", "")),
         restarted_in_place=[int(rank) for rank in body.get("restarted_in_place", ())],
+        rebuilt_from_mirrors={
+            int(rank): str(node) for rank, node in body.get("rebuilt_from_mirrors", {}).items()
+        },
         inexact_reason=str(body.get("inexact_reason", "")),
     )
 

@@ -139,7 +139,10 @@ class _Rows:
             sources = ", ".join(str(source) for source in member.get("sources") or ())
             transfer_s = float(member.get("transfer_s") or 0.0)
             rate = f"{size(member['bytes'] / transfer_s)}/s" if transfer_s else ""
-            facts = {"state": size(member["bytes"]), "from workers": sources, "rate": rate}
+            origin = (
+                {"from the mirror on": member["mirror"]} if "mirror" in member else {"from workers": sources}
+            )
+            facts = {"state": size(member["bytes"]), **origin, "rate": rate}
         parts = [
             Span(
                 name=name,

@@ -22,14 +22,13 @@ from keepstep.core.events import (
     AgentLost,
     Event,
     FailureReported,
-    FingerprintTaken,
     HeartbeatLate,
     HeartbeatMissed,
     HeartbeatResumed,
     NodeProgressed,
     ProbeAnswered,
-    Progressed,
     StateDescribed,
+    StateReceived,
     Ticked,
     WorkerExited,
     WorkerFinished,
@@ -38,47 +37,14 @@ from keepstep.core.events import (
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.scheduling import placement
 from keepstep.core.state.nodes import natural_key
+from tests.unit.core.cluster import answer, cluster, place
 from tests.unit.core.harness import Job, of
 
 RACKS = {"a": "r1", "b": "r2", "c": "r1", "d": "r2"}
 
 
-def cluster(
-    nodes: dict[str, int],
-    *,
-    world_size: int,
-    racks: dict[str, str] | None = None,
-    shards: str = "",
-    **config: object,
-) -> Job:
-    """Return a job past setup, with these nodes and slot counts and one worker on every slot."""
-    spares = sum(nodes.values()) - world_size
-    job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, nodes=len(nodes), **config)))  # type: ignore[arg-type]
-    for name, slots in nodes.items():
-        labels = {"rack": racks[name]} if racks else {}
-        job.send(AgentJoined(node=name, slots=slots, labels=labels, peer=f"{name}:7"))
-    for order in of(StartWorker, job.past):
-        job.send(WorkerIdle(worker=order.worker, readiness="warm"))
-    job.send(Progressed(worker=job.generation.ranks[0], generation=0, step=5, published=5))
-    for rank, shard in enumerate(shards):
-        worker = job.generation.ranks[rank]
-        job.send(FingerprintTaken(worker=worker, rank=rank, step=2, shard=shard, digest="d"))
-    for spare in job.machine.state.spares():
-        job.send(WorkerIdle(worker=spare.number, readiness="hot"))
-    return job
-
-
 def two_and_a_spare_node(**config: object) -> Job:
     return cluster({"a": 2, "b": 2, "c": 2}, world_size=4, shards="xxxx", **config)
-
-
-def place(job: Job, rank: int) -> str:
-    return job.machine.state.node_of_rank(rank)
-
-
-def answer(job: Job, outcome: str) -> None:
-    for probe in of(Probe, job.past):
-        job.send(ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome))
 
 
 def report_failure(job: Job, rank: int, generation: int = 0) -> None:
@@ -88,6 +54,46 @@ def report_failure(job: Job, rank: int, generation: int = 0) -> None:
 
 
 # ---- node loss -----------------------------------------------------------------------------------
+
+
+def last_copy_without_agent() -> Job:
+    """Return HSDP 2x2 in mid-recovery: rank 2 is being replaced, and rank 0's agent, the store, has died."""
+    job = cluster({"a": 2, "b": 2, "c": 3}, world_size=4, shards="xyxy")
+    job.die(job.generation.ranks[2])
+    job.advance_time(0.1)
+    assert (job.generation.number, job.generation.store) == (1, "a")
+    job.send(AgentDisconnected(node="a", reason="reset"))
+    report_failure(job, 3, generation=1)
+    return job
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_node_with_the_last_copy_gets_the_full_wait_while_it_answers_probes(returns: bool) -> None:
+    job = last_copy_without_agent()
+    while job.now_s < 128:
+        answer(job, "refused")
+        job.past.clear()
+        job.advance_time(0.1)
+        assert place(job, 0) == "a"
+    if returns:
+        job.send(AgentJoined(node="a", slots=2, workers=job.generation.ranks[:2], peer="a:7"))
+    job.advance_time(5.0)
+    assert (place(job, 0) == "a") == returns
+
+
+def test_node_with_the_last_copy_is_lost_if_no_probe_reaches_it() -> None:
+    job = last_copy_without_agent()
+    answer(job, "silent")
+    assert "node a is lost" in job.log_text()
+
+
+def test_node_is_lost_at_once_when_the_replacement_has_its_copy() -> None:
+    job = last_copy_without_agent()
+    job.send(
+        StateReceived(worker=job.generation.ranks[2], generation=1, transfer_s=0.1, bytes=1, sources=(0,))
+    )
+    job.advance_time(0.5)
+    assert "node a is lost" in job.log_text()
 
 
 def test_disconnect_plus_failure_report_loses_the_node_in_half_a_second() -> None:

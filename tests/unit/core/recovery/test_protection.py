@@ -62,7 +62,7 @@ def test_observed_death_without_a_spare_lists_the_vacant_rank() -> None:
 
 
 def test_observed_loss_of_the_last_copy_reports_the_lost_steps() -> None:
-    job = training(observe=True, published=40)
+    job = training(observe=True, redundancy="off", published=40)
     send_fingerprints(job, "a", "a", "b")
     job.die(2)
     job.advance_time(0.02)

@@ -113,3 +113,51 @@ def test_empty_or_duplicate_votes_are_rejected() -> None:
         compute_plan([])
     with pytest.raises(ValueError, match="voted twice"):
         compute_plan([vote(1, (0,)), vote(1, (0,))])
+
+
+# ---- mirrors -------------------------------------------------------------------------------------
+
+FOUR = Lineage("4", 4, (0,))
+FIVE, FIVE_AGAIN = FOUR.extend(Attempt(0, 4)), FOUR.extend(Attempt(1, 4))
+
+
+def voter(rank: int, shard: str, held: Lineage | None, *mirrored: Lineage, **more) -> Vote:
+    step, held_shard = (held.step, shard) if held else (None, None)
+    return Vote(
+        worker=rank,
+        rank=rank,
+        shard=shard,
+        held_shard=held_shard,
+        step=step,
+        lineage=held,
+        mirrored=mirrored,
+        **more,
+    )
+
+
+@pytest.mark.parametrize(
+    ("votes", "lineage", "courses"),
+    [
+        # The step of a running rank is preferred to one that was only logged.
+        ([voter(0, "a", FOUR, attempt=Attempt(0, 4)), voter(1, "b", None, FOUR, FIVE)], FOUR, "keep rebuild"),
+        ([voter(0, "a", FOUR, attempt=Attempt(0, 4)), voter(1, "b", None, FIVE)], FIVE, "roll rebuild"),
+        (
+            [voter(0, "a", FOUR, FOUR, FIVE, stale=True), voter(1, "b", None, FOUR, FIVE)],
+            FIVE,
+            "rebuild rebuild",
+        ),
+        ([voter(0, "a", FIVE, FOUR, FIVE), voter(1, "b", None, FOUR)], FOUR, "rebuild rebuild"),
+        (
+            [voter(r, s, None, FOUR, FIVE, FIVE_AGAIN) for r, s in enumerate("ab")],
+            FIVE_AGAIN,
+            "rebuild rebuild",
+        ),
+        ([voter(0, "a", FOUR), voter(1, "a", None, FOUR)], FOUR, "keep receive"),
+        ([voter(0, "a", FIVE_AGAIN), voter(1, "b", None, FIVE)], None, "rollback rollback"),
+        ([voter(0, "a", None, FOUR), voter(1, "a", None)], None, "rollback rollback"),
+    ],
+)
+def test_plan_with_mirrors(votes: list[Vote], lineage: Lineage | None, courses: str) -> None:
+    plan = compute_plan(votes)
+    assert plan == compute_plan(votes[::-1])
+    assert (plan.lineage, [plan.courses[vote.worker] for vote in votes]) == (lineage, courses.split())
