@@ -2,7 +2,25 @@
 
 from __future__ import annotations
 
-from tests.transparent.harness import Job, Kill, check, random_kills
+import dataclasses
+import signal
+
+import pytest
+import torch
+import torch.distributed.checkpoint as dcp
+from safetensors.torch import load_file
+
+from tests.transparent.harness import (
+    Job,
+    Kill,
+    Stop,
+    assert_continues,
+    assert_equivalent,
+    check,
+    random_kills,
+    run_baseline,
+    run_protected,
+)
 
 # One list, so that all these tests share a fork server.
 LIBRARIES = (
@@ -18,7 +36,15 @@ STRICT = ("--require-protection",)
 PICKLES = ("*.pt", "*.pth", "*.bin", "*.pkl", "*.ckpt", "*trainer_state.json")
 
 
-def test_hugging_face_trainer(tmp_path):
+HF_TRAINER = Job("hf_trainer.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT)
+
+
+@pytest.fixture(scope="module")
+def hf_baseline(tmp_path_factory):
+    return run_baseline(tmp_path_factory.mktemp("hf") / "baseline", HF_TRAINER)
+
+
+def test_hugging_face_trainer(tmp_path, hf_baseline):
     plan = [
         Kill(2, ranks=(0,)),
         Kill(9, at="evaluation"),
@@ -26,7 +52,22 @@ def test_hugging_face_trainer(tmp_path):
         Kill(18),
         Kill(25, at="after the loop", ranks=(0,)),
     ]
-    check(tmp_path, Job("hf_trainer.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT), plan)
+    assert_equivalent(hf_baseline, run_protected(tmp_path, HF_TRAINER, plan))
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_hugging_face_trainer_resumes_in_a_new_job(tmp_path, hf_baseline):
+    options = (*STRICT, "--checkpoint-every", "25steps")
+    job = dataclasses.replace(HF_TRAINER, checkpoints=tmp_path / "checkpoints", options=options)
+    first = run_protected(tmp_path / "first", job, [Stop(11, number=signal.SIGTERM, launcher_only=True)])
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert second.announcements[0].step > 11
+    assert_continues(hf_baseline, first, second)
+
+    expected = load_file(hf_baseline.outputs / "run/checkpoint-25/model.safetensors")
+    state = {"model": {name: torch.empty_like(one) for name, one in expected.items()}}
+    dcp.load(state, checkpoint_id=max(job.checkpoints.glob("step-*")))
+    torch.testing.assert_close(state["model"], expected, rtol=0, atol=0)
 
 
 def test_hugging_face_trainer_with_peft(tmp_path):

@@ -7,16 +7,20 @@ may exit, or set a flag that a transparent-mode snapshot would carry into the ne
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import queue
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
 from torch.utils.data._utils import signal_handling
+
+STOPPING_S = 300.0  # a script that trains for longer after its handler has run is not going to stop
 
 _native: Any = sys.modules["_signal"]  # `signal` looks its functions up there at each call
 
@@ -29,7 +33,8 @@ class _Deferral:
         self.received: queue.SimpleQueue[None] = (
             queue.SimpleQueue()
         )  # unlike a lock, safe in a signal handler
-        self.pending = self.released = self.handled = False
+        self.pending = self.released = False
+        self.handled_s = -math.inf
         self._install, self._installed = _native.signal, _native.getsignal
         self._set(signal.SIGTERM, self.handler)
         _native.signal, _native.getsignal = self._set, self._get
@@ -50,7 +55,7 @@ class _Deferral:
         if not self.released:
             self.received.put(None)
         elif callable(self.handler):
-            self.pending, self.handled = False, True
+            self.pending, self.handled_s = False, time.monotonic()
             self.handler(number, frame)
         else:
             _exit_by_sigterm()
@@ -101,8 +106,8 @@ def script_handles(name: str) -> bool:
 
 
 def script_was_signaled() -> bool:
-    """Return whether the script's handler has run, so that its variables may now tell it to stop."""
-    return _deferral is not None and _deferral.handled
+    """Return whether the script's handler has just run, so that its variables may now tell it to stop."""
+    return _deferral is not None and time.monotonic() - _deferral.handled_s < STOPPING_S
 
 
 def _exit_by_sigterm() -> None:
