@@ -23,6 +23,14 @@ def identity(finding: Finding) -> Identity:
     return finding.component, finding.symptom in ("loss", "corruption")
 
 
+def _continued(finding: Finding, before: Finding | None) -> Finding:
+    """Count the window. An alternative that an earlier window has ruled out stays ruled out."""
+    if before is None:
+        return replace(finding, windows=1)
+    remaining = tuple(other for other in finding.alternatives if other in before.alternatives)
+    return replace(finding, windows=before.windows + 1, alternatives=remaining)
+
+
 @dataclass(slots=True)
 class _Suspect:
     finding: Finding
@@ -56,8 +64,8 @@ class Confirmation:
         suspects: dict[Identity, _Suspect] = {}
         for finding in findings:
             key = identity(finding)
-            windows = self._suspects[key].finding.windows + 1 if key in self._suspects else 1
-            suspects.setdefault(key, _Suspect(replace(finding, windows=windows)))
+            before = self._suspects[key].finding if key in self._suspects else None
+            suspects.setdefault(key, _Suspect(_continued(finding, before)))
         for key, suspect in self._suspects.items():
             if key in suspects or suspect.finding.windows < CONFIRM_WINDOWS:
                 continue

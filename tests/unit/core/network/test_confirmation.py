@@ -1,5 +1,7 @@
 """Confirming and clearing findings."""
 
+from dataclasses import replace
+
 from keepstep.core.network.confirmation import EXPIRE_WINDOWS, Confirmation, identity
 from keepstep.core.network.findings import Device, Finding
 
@@ -53,3 +55,11 @@ def test_undecided_windows_hold_a_finding_until_it_expires():
     confirmation = confirmed()
     held = [bool(confirmation.update([], {identity(finding())})) for _ in range(EXPIRE_WINDOWS)]
     assert held == [True] * (EXPIRE_WINDOWS - 1) + [False]
+
+
+def test_a_weaker_window_does_not_bring_back_an_alternative():
+    a, b, c = (Device(name, "switch") for name in "abc")
+    confirmation = Confirmation()
+    for alternatives in ((a, b), (b, c), (a, b, c)):
+        found = confirmation.update([replace(finding(), alternatives=alternatives)])
+    assert [one.alternatives for one in found] == [(b,)]
