@@ -73,6 +73,7 @@ nav:
   - Reference:
       - reference/python-api.md
       - reference/unsupported.md
+      - reference/checkpoint-format.md
       - reference/cli.md
       - reference/settings.md
       - reference/input.md

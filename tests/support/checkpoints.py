@@ -14,6 +14,7 @@ from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.pieces import stage
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import Part, write_part
+from keepstep.client.step_reports import Reports
 from keepstep.ledger import checkpoints
 
 
@@ -66,3 +67,15 @@ def run_without_keepstep(code: str, *arguments: object) -> None:
     command = [sys.executable, "-c", blocked + code, *map(str, arguments)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def assert_continues(baseline: Reports, runs: Sequence[Reports], first_steps: Sequence[int]) -> None:
+    """Assert that each run starts at its step and reports what the baseline did, and that the last ends like it."""
+    for run, first_step in zip(runs, first_steps, strict=True):
+        assert run.ranks() == baseline.ranks()
+        for rank in baseline.ranks():
+            expected, found = baseline.counted(rank), run.counted(rank)
+            assert min(found) == first_step
+            for step, line in found.items():
+                assert line.values == expected[step].values, f"step {step}, rank {rank}"
+    assert baseline.finals and runs[-1].finals == baseline.finals
