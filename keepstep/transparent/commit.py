@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
-from keepstep.core.types import Generation
+from keepstep.core.replicas.comparison import list_names
+from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.trainer.distributed.registry import Place
@@ -21,14 +22,14 @@ from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.drill.source import DrillSource
-from keepstep.transparent.problems import Problem
+from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.problems import REPLICA_CHECK, Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
-from keepstep.transparent.tensors import NoReplica, StateReports
+from keepstep.transparent.tensors import Alone, NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
 
 RECORD_CHECK = "record"
-REPLICA_CHECK = "replica"  # a rank that fails only this one can still be migrated
 MAX_LISTED = 3
 
 MISALIGNED = (
@@ -39,6 +40,7 @@ COMMUNICATES_IN_UPDATE = (
     "the optimizer communicates during its update, where a failure could not be repaired. "
     "Use an optimizer whose update is local."
 )
+UNCOVERED = "no other rank holds its parameters and optimizer state, and no mirror does: {why}"
 INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
 
 
@@ -52,6 +54,7 @@ class Commits:
         recovery: RecoveryThread,
         *,
         store: RecordStore,
+        mirror: RankMirror,
         census: Census,
         drills: DrillSource,
         saver: Saver,
@@ -63,6 +66,8 @@ class Commits:
         self._collectives = script.collectives
         self._recovery = recovery
         self._store = store
+        self._mirror = mirror
+        self._unreplicated: list[Problem] = []  # found by the last capture
         self._census = census
         self._drills = drills
         self._saver = saver
@@ -90,6 +95,7 @@ class Commits:
         self._store.mark_committed()
         self._saver.committed(record)
         self._state_reports.after_update(optimizer, recovering=True)
+        self._mirror.after_update(described=self._state_reports.described)
         self._begin_segment()
 
     def before_update(self, point: CommitPoint) -> None:
@@ -136,7 +142,8 @@ class Commits:
             self._recovery.migration.after_update(lambda: self._recovery.settled)
         self._state_reports.after_update(optimizer, recovering=self._progress.resumption_due)
         self._saver.updated()
-        self._drills.updated()
+        self._drills.updated(covered=self._mirror.covered)
+        self._mirror.after_update(described=self._state_reports.described)
         self._begin_segment()
 
     def finish(self) -> None:
@@ -149,7 +156,7 @@ class Commits:
             return
         self._faults.end_block()
         # The worker stays masked after this barrier: it must not vote for a step that has no snapshot.
-        if (self._collectives.wait_idle() and self._pass_barrier(None, final=True)) or session.released:
+        if (self._collectives.wait_idle() and self._pass_barrier(None, None)) or session.released:
             self._progress.final_step, self._progress.final_barriers = steps, 1
             session.groups.set_state(place=Place.CLOSING)
             session.segment.enter(Phase.DONE)
@@ -170,8 +177,9 @@ class Commits:
     def _commit(self, point: CommitPoint) -> bool:
         """Return False if there can be no more barriers."""
         session = self._session
-        if self._collectives.wait_idle() and self._pass_barrier(record := self._capture(point), final=False):
+        if self._collectives.wait_idle() and self._pass_barrier(point, record := self._capture(point)):
             self._store.mark_committed()
+            self._check_copies()
             self._drills.committed(record)
             self._saver.committed(record)
             self._collectives.commit()
@@ -182,6 +190,7 @@ class Commits:
 
     def _stop_barriers(self) -> None:
         self._uses_barriers = False
+        self._mirror.close()
         if self._collectives.misaligned:
             self._session.unsupported(MISALIGNED)
         self._collectives.stop_logging()
@@ -197,6 +206,7 @@ class Commits:
         try:
             self._verify_recovery()
             self._census.at_commit_point(step)
+            self._mirror.before_capture()
             captured = self._script.capture(point, step)
             self._census.after_capture()
             record, problems = self._routes.record(captured)
@@ -205,14 +215,26 @@ class Commits:
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None
-        if unreplicated := [problem for problem in problems if isinstance(problem, NoReplica)]:
-            session.checks.failed(REPLICA_CHECK, _listed(unreplicated), step)
-        else:
-            session.checks.held(REPLICA_CHECK)
+        self._unreplicated = [problem for problem in problems if isinstance(problem, NoReplica)]
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
             session.checks.failed(RECORD_CHECK, _listed(others), step)
             return None
         return record
+
+    def _check_copies(self) -> None:
+        """Report whether a replica or a mirror holds the step that has just been committed."""
+        if not self._captures:
+            return
+        checks, problems = self._session.checks, self._unreplicated
+        step, alone = self._session.machine.step_count, any(isinstance(one, Alone) for one in problems)
+        if not problems:
+            checks.held(REPLICA_CHECK)
+        elif alone and self._mirror.covered:
+            checks.passed(REPLICA_CHECK)
+        elif alone and (why := self._mirror.why_uncovered()):
+            checks.failed(REPLICA_CHECK, UNCOVERED.format(why=why), step)
+        else:
+            checks.failed(REPLICA_CHECK, _listed(problems), step)
 
     def _save(self, record: Record, step: int, lineage: str) -> bool:
         session = self._session
@@ -235,13 +257,23 @@ class Commits:
         if not due:
             return
         report_inexact(session, self._script.tensors.verify_recovery())
+        plan = session.machine.recovery_plan
+        rebuilt = plan is not None and Course.REBUILD in plan.courses.values()
+        # Nothing can be compared with a rank that has no replica, but it ran the same code as this one.
+        if rebuilt and (written := self._script.tensors.missed_writes()):
+            report_inexact(
+                session, f"the script changed {list_names(written)} without the snapshots noticing"
+            )
         if missed := [*self._script.heap.scan_all(), *self._census.scan(session.machine.step_count)]:
             report_inexact(session, f"the snapshots missed a change in {_listed(missed)}")
 
     # ---- the barrier ----------------------------------------------------------------------------
 
-    def _pass_barrier(self, record: Record | None, *, final: bool) -> bool:
-        """Pass the barrier, or learn in a recovery that another rank has. Returns False if that cannot happen."""
+    def _pass_barrier(self, point: CommitPoint | None, record: Record | None) -> bool:
+        """Pass the barrier, or learn in a recovery that another rank has. Returns False if that cannot happen.
+
+        The final barrier has no `point`.
+        """
         session, machine = self._session, self._session.machine
         while True:
             with session.lock:
@@ -257,9 +289,11 @@ class Commits:
             if self._captures:
                 self._verify_recovery()
             stored = record is not None and self._save(record, after.step, after.digest)
+            if point is not None:
+                self._mirror.before_barrier(point, after, stored=stored)
             self._recovery.migration.before_barrier(restorable=stored)
             self._faults.at("gate")
-            if self._try_barrier(generation, final=final):
+            if self._try_barrier(generation, final=point is None):
                 return True
             if self._collectives.misaligned:
                 return False

@@ -28,6 +28,7 @@ from keepstep.trainer.runtime.forked_exit import flush_open_files
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.transparent.tensors import zero
 from keepstep.transparent.warmup import Restored
 
 _BACKENDS = frozenset({"gloo", "nccl"})
@@ -132,18 +133,22 @@ class _Hooks:
             observer.unsupported(IN_BACKWARD)
             return original(optimizer, *args, **kwargs)
         caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
+        has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
 
         @torch.compiler.disable
         def commit(loss: object) -> object:
             nonlocal committed
             if committed:
                 observer.unsupported(REPEATED_CLOSURE)
-            elif (restored := observer.before_update(CommitPoint(optimizer, caller, loss))) is not None:
-                raise _UpdateSkipped(restored)
+            elif restored := observer.before_update(CommitPoint(optimizer, caller, loss, has_arguments)):
+                if not restored.update_due:
+                    raise _UpdateSkipped(restored)
+                loss = restored.loss
             committed = True
             return loss
 
         self._in_step = True
+        zero.postpone_broadcast(optimizer)
         try:
             # Lightning runs forward and backward in the closure, so the commit point follows it.
             if args and callable(closure := args[0]):
@@ -152,13 +157,20 @@ class _Hooks:
                 kwargs = {**kwargs, "closure": lambda *a, **k: commit(closure(*a, **k))}
             else:
                 commit(None)
-            return original(optimizer, *args, **kwargs)
+            result = original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
-            return skipped.restored.loss
+            result = skipped.restored.loss
         finally:
-            self._in_step = False
-            if committed:
-                observer.after_update(optimizer)
+            zero.resume_broadcasts()
+            try:
+                if committed:
+                    observer.after_update(optimizer)
+            finally:
+                self._in_step = (
+                    False  # only now: the mirror steps copies of the optimizer to verify its replay
+                )
+        zero.broadcast(optimizer)
+        return result
 
     def script_ended(self, *, succeeded: bool) -> None:
         if self._observer is None or self._ended or os.getpid() != self._pid:

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 
 from keepstep.errors import KeepstepError
 
+REPLICA_CHECK = "replica"  # a replica or mirror holds the rank's state; without one, it can still be migrated
+
 
 @dataclass(frozen=True, slots=True)
 class Problem:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from typing import Protocol
 
 import torch
 
@@ -18,6 +18,7 @@ from keepstep.core.worker.events import (
     Connect,
     Connected,
     LoadCheckpoint,
+    RebuildState,
     ReceiveState,
     ServeState,
     WorkerAction,
@@ -30,17 +31,27 @@ from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.migration import MigrationSource
+from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 
-Receive = Callable[[Generation, ReceiveState], bool]
+
+class Receiver(Protocol):
+    """A replacement that has yet to get its state."""
+
+    def before_vote(self) -> None:
+        """Look for its rank's mirror."""
+
+    def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
+        """Get the state. Returns False if a newer generation intervened."""
 
 
 class RecoveryThread:
     """Executes the state machine's actions.
 
     Attributes:
-        receive: Set in a replacement until it has its state. Returns False if a newer generation intervened.
+        receiver: Set in a replacement until it has its state.
         verification_due: A recovery has happened since the training thread last cleared this.
     """
 
@@ -52,7 +63,9 @@ class RecoveryThread:
         faults: Faults,
         progress: Progress,
         migration: MigrationSource,
+        mirror: RankMirror,
     ) -> None:
+        self._mirror = mirror
         self.migration = migration
         self._session = session
         self._collectives = collectives
@@ -63,7 +76,7 @@ class RecoveryThread:
         self._connect_s = 0.0
         self._device: int | None = None
         self._thread = threading.Thread(target=self._run, name="keepstep-recovery", daemon=True)
-        self.receive: Receive | None = None
+        self.receiver: Receiver | None = None
         self.verification_due = False
 
     def start(self) -> None:
@@ -122,6 +135,10 @@ class RecoveryThread:
         self._tensors.after_rendezvous(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
             self._collectives.connect(generation)
+        if self.receiver is not None:
+            self.receiver.before_vote()
+        elif session.machine.needs_mirror:
+            self._mirror.before_vote()
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
@@ -148,24 +165,29 @@ class RecoveryThread:
             session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLL)
             if not session.is_current(generation):
                 return
-        if course is Course.RECEIVE and self.receive is None:
-            self._restart("its state is older than its replicas'")
+        receives = course in (Course.RECEIVE, Course.REBUILD)
+        if receives and self.receiver is None:
+            self._restart("its state is older than that of the other ranks", holds_state=False)
         if course is Course.KEEP and self.migration.stale:
-            self._restart("the other ranks have continued its step with a migration target")
+            self._restart("the other ranks have continued its step with a migration target", holds_state=True)
         plan = self._collectives.agree(generation, recovery_plan.target, keeps=course is Course.KEEP)
         if session.rank in plan.restart:
-            self._restart("it no longer holds the collectives that the replacement needs")
+            self._restart(
+                "it no longer holds the collectives that the replacement needs", holds_state=not receives
+            )
         if plan.restart:
             return  # their exits lead to another generation
         with session.lock:
             serving, session.serving = session.serving, None
         if serving is not None:
             self._tensors.offer(serving)
-        if course is Course.RECEIVE:
-            assert self.receive is not None
-            if not self.receive(generation, ReceiveState(sources=sources, recovery_plan=recovery_plan)):
+        if self.receiver is not None and receives:
+            action: ReceiveState | RebuildState = ReceiveState(sources=sources, recovery_plan=recovery_plan)
+            if course is Course.REBUILD:
+                action = RebuildState(recovery_plan=recovery_plan)
+            if not self.receiver.receive(generation, action):
                 return
-            self.receive = None
+            self.receiver = None
         self._collectives.start_replay(plan)
         with session.lock:
             if session.segment.phase is Phase.WAITING:
@@ -173,7 +195,9 @@ class RecoveryThread:
             self._settled, self.verification_due, self._progress.resumption_due = generation, True, True
             session.lock.notify_all()
 
-    def _restart(self, reason: str) -> None:
+    def _restart(self, reason: str, *, holds_state: bool) -> None:
+        if holds_state and self._mirror.before_restart():
+            self._session.checks.passed(REPLICA_CHECK)
         self._session.terminate(
             f"this rank restarts from its snapshot: {reason}", status=EXIT_RESTART_IN_PLACE
         )

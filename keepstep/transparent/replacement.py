@@ -1,10 +1,12 @@
 """Turns a spare into a rank: it warms up, joins the generation, restores the snapshot and receives the tensors.
 
-The training thread warms up and restores. The recovery thread votes, names the snapshot and receives.
+The training thread warms up and restores. The recovery thread votes, names the snapshot and receives the tensors from a
+replica, or has them rebuilt from the rank's mirror.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections.abc import Callable
 from typing import NoReturn
@@ -13,7 +15,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
-from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState
+from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
@@ -21,6 +23,7 @@ from keepstep.trainer.recovery.recovery import report_inexact, report_received
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.migration import MigrationTarget
+from keepstep.transparent.mirroring.rebuilder import Rebuilder
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
@@ -38,6 +41,7 @@ class Replacement:
         session: TransparentSession,
         script: ScriptState,
         recovery: RecoveryThread,
+        rebuilder: Rebuilder,
         codec: RecordCodec,
         rank: int,
         on_restored: Callable[[Record, Optimizer], None],
@@ -45,6 +49,7 @@ class Replacement:
         self._session = session
         self._script = script
         self._recovery = recovery
+        self._rebuilder = rebuilder
         self._codec = codec
         self._rank = rank
         self._on_restored = on_restored
@@ -53,7 +58,8 @@ class Replacement:
         self._newest = self._fetch(None)  # its step may never be committed
         self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
         self._restored = False
-        recovery.receive = self._receive
+        recovery.receiver = self
+        script.tensors.learn_replicas(self._newest.state.tensors)
         sandbox.load_history(self._newest.route.files)
         script.collectives.load_results(self._newest.route.setup_results)
 
@@ -112,10 +118,31 @@ class Replacement:
             session.groups.set_state(place=Place.STEP)
             session.warming_up, self._restored = False, True
             session.lock.notify_all()
-        self._wait_for(lambda: self._recovery.receive is None)
-        report_inexact(session, loaders.after_restore())
-        self._on_restored(record, point.optimizer)
+        if self._await_tensors():
+            return dataclasses.replace(restored, update_due=True)
+        self._resume(point.optimizer)
         return restored
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """End a commit point whose update was due after the restore."""
+        self._rebuilder.after_update(optimizer)
+        self._wait_for(lambda: self._recovery.receiver is None)
+        self._resume(optimizer)
+
+    def _await_tensors(self) -> bool:
+        """Wait for a replica's tensors, or rebuild them from the mirror. Returns whether the update is due."""
+        rebuilder = self._rebuilder
+        while True:
+            self._wait_for(lambda: self._recovery.receiver is None or rebuilder.requested is not None)
+            if self._recovery.receiver is None:
+                return False
+            if rebuilder.before_update():
+                return True
+
+    def _resume(self, optimizer: Optimizer) -> None:
+        assert self._planned is not None
+        report_inexact(self._session, loaders.after_restore())
+        self._on_restored(self._planned[1], optimizer)
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:
         """Wait for the recovery thread, whose own waits have deadlines."""
@@ -127,7 +154,12 @@ class Replacement:
 
     # ---- the recovery thread --------------------------------------------------------------------
 
-    def _receive(self, generation: Generation, action: ReceiveState) -> bool:
+    def before_vote(self) -> None:
+        """Look for the rank's mirror."""
+        self._rebuilder.before_vote()
+
+    def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
+        """Have the plan's snapshot restored, and get its tensors. Returns False if a newer generation intervened."""
         session, lineage = self._session, action.recovery_plan.lineage
         assert lineage is not None
         if self._planned is None:
@@ -142,7 +174,11 @@ class Replacement:
                 return False
             session.dispatch(CopyStarted())
         try:
-            result = self._script.tensors.receive(action)
+            if (result := self._rebuilder.result) is None:
+                if isinstance(action, RebuildState):
+                    result = self._rebuilder.rebuild(lineage)
+                else:
+                    result = self._script.tensors.receive(action)
         except RestoreError as error:
             self.fail(str(error))
         with session.lock:

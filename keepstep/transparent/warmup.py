@@ -19,9 +19,13 @@ MAX_STEPS_WITHOUT_WAYPOINT = 16
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """The script's state was replaced, so `optimizer.step()` must return `loss` without an update."""
+    """The script's state was replaced, so `optimizer.step()` must return `loss`.
+
+    It makes no update, unless `update_due`: the tensors are then as they were before it.
+    """
 
     loss: object
+    update_due: bool = False
 
 
 class WarmUp:

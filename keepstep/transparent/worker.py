@@ -28,6 +28,8 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.commit import Commits
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.migration import MigrationSource
+from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.mirroring.rebuilder import Rebuilder
 from keepstep.transparent.records import RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.replacement import Replacement
@@ -69,7 +71,8 @@ class Worker:
             if stored is None:
                 self._connect(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
-        recovery = RecoveryThread(session, collectives, tensors, faults, progress, MigrationSource(session))
+        mirror, migration = RankMirror(session, tensors), MigrationSource(session)
+        recovery = RecoveryThread(session, collectives, tensors, faults, progress, migration, mirror)
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
         self._saver = Saver(session, script, census, self._rank)
@@ -78,6 +81,7 @@ class Worker:
             script,
             recovery,
             store=RecordStore(session, codec),
+            mirror=mirror,
             census=census,
             saver=self._saver,
             drills=self._drills,
@@ -93,8 +97,9 @@ class Worker:
                 session, script, recovery, stored, self._saver.observer, self._commits.resume
             )
         elif not fresh:
+            rebuilder = Rebuilder(session, tensors, mirror, faults)
             self._replacement = Replacement(
-                session, script, recovery, codec, self._rank, self._commits.resume
+                session, script, recovery, rebuilder, codec, self._rank, self._commits.resume
             )
             collectives.on_diverged = self._replacement.fail
 
@@ -161,7 +166,7 @@ class Worker:
             self._commits.before_update(point)
             return None
         restored = self._replacement.at_commit_point(point)
-        if self._session.live:
+        if self._session.live and not (restored and restored.update_due):
             self._replacement = None
         return restored
 
@@ -169,6 +174,9 @@ class Worker:
         """End a commit point."""
         if self._replacement is None:
             self._commits.after_update(optimizer)
+        elif self._session.live and isinstance(self._replacement, Replacement):
+            replacement, self._replacement = self._replacement, None
+            replacement.after_update(optimizer)
 
     def script_ended(self, *, succeeded: bool) -> None:
         """Wait for the other ranks if the script has succeeded."""

@@ -41,6 +41,7 @@ NAMES = {
     "torch._logging": _CONSOLE,
     "torch.utils._stats": "call counters for debugging",
     "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
+    "torch.distributed.optim.zero_redundancy_optimizer.ZeroRedundancyOptimizer._sync_params": "Keepstep's hook",
     "torch.utils.hooks.RemovableHandle.next_id": "only has to be unique within the process",
     **{
         f"torch.{device}.{name}": "calls that are queued for a kind of device that is not in use"

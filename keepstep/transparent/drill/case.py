@@ -1,7 +1,8 @@
 """A drill's case: everything that it takes from the rank, and how the rank's `StateServer` offers it.
 
-There are two offers. `START` holds the tensors right after an update, while the rank pauses. `SEGMENTS` follows
-when the rank has run `SEGMENT_COUNT` more segments, and holds the snapshots and collectives.
+There are two offers. `START` holds the tensors right after an update, or the rank's mirror if it has no replica, while
+the rank pauses. `SEGMENTS` follows when the rank has run `SEGMENT_COUNT` more segments, and holds the snapshots and
+collectives.
 """
 
 from __future__ import annotations

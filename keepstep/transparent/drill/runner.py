@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import time
 import traceback
@@ -14,6 +15,7 @@ import torch._dynamo
 from torch.optim import Optimizer
 
 from keepstep.errors import KeepstepError
+from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.recovery.joining import configure_nccl
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.agent_client import Identity
@@ -21,10 +23,11 @@ from keepstep.transfer import StateServer
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
-from keepstep.transparent.drill import case, verdict
+from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.outcome import Outcome, Reporter
 from keepstep.transparent.drill.session import DrillSession
 from keepstep.transparent.drill.tape import Player
+from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import RecordCodec, SavedState
 from keepstep.transparent.snapshot import Heap, compare, decode
@@ -55,6 +58,7 @@ class Drill:
         self._tls = TlsFiles.from_environment()
         self._case = self._download(address)
         self._player: Player | None = None  # once the snapshot is restored
+        self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
         self._step = self._case.first.state.step
         _log(f"rank {rank} has served commit point {self._step}")
         with self._guarded():
@@ -115,6 +119,11 @@ class Drill:
         if self._player is not None:
             with self._guarded():
                 self._script.tensors.after_update(optimizer)
+                source, self._rebuilding = self._rebuilding, None
+                if source is not None and (
+                    inexact := source.verify(self._script.tensors.mirrored_optimizers())
+                ):
+                    self._fail(inexact)
 
     def script_ended(self, *, succeeded: bool) -> None:
         """The script must not end before the comparison."""
@@ -135,17 +144,25 @@ class Drill:
         restored = self._warm_up.restore(point, self._case.first.state)
         for (module, name), reason in self._script.heap.abandoned.items():
             self._fail(f"{module}.{name} cannot be restored: {reason}")
-        tls = None if self._tls is None else self._tls.server()
-        with contextlib.closing(StateServer("127.0.0.1", self._identity.token, tls=tls)) as server:
-            server.offer(case.START, self._case.manifest, self._case.tensors)
-            self._script.tensors.receive_from([server.address], case.START)
+        if mirror_copy.is_copy(self._case.manifest):
+            self._rebuilding = mirror_copy.source(self._case.manifest, self._case.tensors)
+            self._script.tensors.rebuild(self._rebuilding)
+            _log("the tensors are rebuilt from the rank's mirror")
+        else:
+            self._receive()
         self._case.tensors.clear()
         if inexact := loaders.after_restore():
             self._fail(inexact)
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         _log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
-        return restored
+        return dataclasses.replace(restored, update_due=self._rebuilding is not None)
+
+    def _receive(self) -> None:
+        tls = None if self._tls is None else self._tls.server()
+        with contextlib.closing(StateServer("127.0.0.1", self._identity.token, tls=tls)) as server:
+            server.offer(case.START, self._case.manifest, self._case.tensors)
+            self._script.tensors.receive_from([server.address], case.START)
 
     def _compare(self, ours: SavedState) -> NoReturn:
         _log("the steps are repeated")
@@ -178,6 +195,8 @@ class Drill:
             yield
         except RestoreError as error:
             self._fail(f"the snapshot cannot be restored: {error}")
+        except RebuildError as error:
+            self._fail(f"the rank cannot be rebuilt from its mirror: {error}")
         except Exception as error:
             traceback.print_exc()
             self._finish("skipped", f"the drill raised {type(error).__name__}: {error}")

@@ -5,16 +5,19 @@ from __future__ import annotations
 import threading
 import time
 import traceback
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.trainer.recovery.spare_check import free_host_bytes
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.state_server import start_state_server
-from keepstep.transfer import StateServer
+from keepstep.transfer import Manifest, StateServer
+from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.capture import ScriptState
-from keepstep.transparent.drill import case
+from keepstep.transparent.drill import case, mirror_copy
 from keepstep.transparent.drill.tape import Recorder
 from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 
 MAX_PAUSE_S = 60.0
@@ -70,15 +73,19 @@ class DrillSource:
         except Exception:
             self._give_up()
 
-    def updated(self) -> None:
-        """Call right after an update. If a drill is waiting, pause while it copies the tensors."""
+    def updated(self, *, covered: bool) -> None:
+        """Call right after an update. If a drill is waiting, pause while it copies the tensors.
+
+        Args:
+            covered: Whether the rank's mirror holds this commit point.
+        """
         record, self._record = self._record, None
         server = self._server
         if server is None or record is None or self._recording is not None or not server.awaited(case.START):
             return
         try:
             self._withdraw(server)
-            if self._serve_tensors(server):
+            if self._serve_tensors(server, covered=covered):
                 recorder = Recorder(int(MEMORY_SHARE * free_host_bytes()))
                 adoptions = len(self._script.heap.adopted)
                 self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
@@ -86,13 +93,22 @@ class DrillSource:
         except Exception:
             self._give_up()
 
-    def _serve_tensors(self, server: StateServer) -> bool:
+    def _export(self, *, covered: bool) -> tuple[Manifest, Sequence[Buffer]] | None:
+        """Return the tensors from where a recovery would take them, or None if they are not there yet."""
+        session, tensors = self._session, self._script.tensors
+        if not (tensors.is_alone and session.directory.mirror_node(self._rank)):
+            return tensors.export()
+        return mirror_copy.export(session, int(MEMORY_SHARE * free_host_bytes())) if covered else None
+
+    def _serve_tensors(self, server: StateServer, *, covered: bool) -> bool:
         session, generation = self._session, self._session.generation_number
         self._copied.clear()
         phase = session.segment.phase
         session.segment.enter(Phase.WAITING)
         try:
-            server.offer(case.START, *self._script.tensors.export())
+            if (offer := self._export(covered=covered)) is None:
+                return False
+            server.offer(case.START, *offer)
             began_s = self._progress_s = time.monotonic()
             while not self._copied.wait(_POLL_S):
                 now_s = time.monotonic()
@@ -110,6 +126,8 @@ class DrillSource:
             refusal = "a step could not be captured"
         elif recording.generation != self._session.generation_number:
             refusal = "the job was interrupted"
+        elif is_mirrored(record.state.tensors) != is_mirrored(recording.first.state.tensors):
+            refusal = "the rank gained or lost its mirror"
         elif recording.adoptions != len(self._script.heap.adopted):
             refusal = case.ADOPTED_MEANWHILE
         elif not (refusal := recording.recorder.failure) and record.state.step < step + case.SEGMENT_COUNT:

@@ -11,22 +11,28 @@ from torch.optim import Optimizer
 from keepstep.trainer.state.shard import shard_identity
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings, memory, pages
+from keepstep.transparent.tensors.division import Division, slot_of_region
 from keepstep.transparent.tensors.holdings import Holdings
 from keepstep.transparent.tensors.layout import Layout, Values
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of, updated_by
 from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.rebuild import MIRRORED
 from keepstep.transparent.tensors.slots import Entry
 
 
 @dataclass(slots=True)
 class Capture:
-    """The optimizers at one commit point. `digests` is empty until the capture is complete."""
+    """The optimizers at one commit point. `digests` is empty until the capture is complete.
+
+    `division` is None unless the rank is mirrored.
+    """
 
     ordinal: int
     values: Values
     layout: Layout
     gradient_samples: Reading
+    division: Division | None
     digests: dict[str, int] = field(default_factory=dict)
 
 
@@ -38,10 +44,11 @@ class Capturer:
         layout: The storages at the last survey.
         states: The names of the optimizers' `state` objects at the last survey, by id.
         stepping: The ids of the parameters that this commit point's update changes.
+        mirrored: Whether snapshots must hold what a mirror lacks.
     """
 
     def __init__(self, holdings: Holdings, commit_points: CommitPoints, peers: Peers) -> None:
-        self.active = False
+        self.active = self.mirrored = False
         self.states: dict[int, Any] = {}
         self.stepping: set[int] = set()
         self._holdings = holdings
@@ -89,7 +96,10 @@ class Capturer:
         values, layout = self.survey()
         holdings.slots.begin()
         self.active = True
-        return Capture(ordinal, values, layout, holdings.gradients.before_capture(layout.parameters))
+        division = Division(layout, self._commit_points.alive(), optimizer) if self.mirrored else None
+        return Capture(
+            ordinal, values, layout, holdings.gradients.before_capture(layout.parameters), division
+        )
 
     def abandon(self) -> None:
         """End a capture without pages."""
@@ -103,8 +113,11 @@ class Capturer:
         due = peers.is_due()
         with holdings.lock:
             try:
-                slots, layout = holdings.slots, capture.layout
-                gradients = holdings.gradients.for_snapshot(self.stepping, self._slot_of)
+                slots, layout, division = holdings.slots, capture.layout, capture.division
+                logged = None if division is None else division.logged
+                gradients, left_out = holdings.gradients.for_snapshot(self.stepping, self._slot_of, logged)
+                for index, region in () if division is None else division.in_snapshot.items():
+                    slots.reach(region.storage, region.tensor, slot_of_region(index))
                 samples = memory.sample(layout.views)
                 review = holdings.retention.start_review(layout, samples)
                 memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
@@ -114,7 +127,10 @@ class Capturer:
                 slot_pages = slots.finish_reading(compared)
             finally:
                 self.abandon()
-            self._facts = pages.to_page(self._describe(), self._facts)
+            orders = {} if division is None else division.state_orders()
+            self._facts = pages.to_page(
+                self._describe() | {"orders": orders, "left out": left_out}, self._facts
+            )
         capture.digests = digests
         if due:
             self._announced = (digests, [(entry, entry.fingerprint) for entry in compared])
@@ -122,15 +138,16 @@ class Capturer:
             peers.announce(
                 {"digests": digests, "contents": [one.fingerprint for one in compared], "needed": needed}
             )
-        header = pages.to_page(
-            {
-                "stepping": capture.ordinal,
-                "digests": digests,
-                "gradients": gradients,
-                "next_slot": slots.next_slot,
-            }
-        )
-        return (header, self._facts, *slot_pages), self._problems(capture)
+        header = {
+            "stepping": capture.ordinal,
+            "digests": digests,
+            "gradients": gradients,
+            "next_slot": slots.next_slot,
+        }
+        if division is not None:
+            names = [region.name for region in division.in_snapshot.values()]
+            header[MIRRORED] = {"regions": names, "digest": division.digest(samples.values)}
+        return (pages.to_page(header), self._facts, *slot_pages), self._problems(capture)
 
     def _slot_of(self, tensor: Tensor, include: bool) -> int | None:
         slots, storage = self._holdings.slots, tensor.untyped_storage()
@@ -146,6 +163,7 @@ class Capturer:
             "volatile": sorted(holdings.retention.volatile),
             "needed": sorted(holdings.gradients.needed),
             "carried": sorted(holdings.gradients.carried),
+            "replicas": self._peers.export().decode(),
         }
 
     def resume(self, facts: dict[str, Any]) -> None:

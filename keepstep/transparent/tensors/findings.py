@@ -15,12 +15,18 @@ class NoReplica(Problem):
     __slots__ = ()
 
 
-def alone(split_by: Sequence[str]) -> NoReplica:
+class Alone(NoReplica):
+    """The rank has never had a replica, so a recovery would use its mirror."""
+
+    __slots__ = ()
+
+
+def alone(split_by: Sequence[str]) -> Alone:
     detail = f" ({list_names(split_by)} differs)" if split_by else ""
-    return NoReplica(
+    return Alone(
         "optimizer",
         f"no other rank holds the same parameters and optimizer state{detail}",
-        "Run at least two data-parallel replicas, for example with DDP or HSDP instead of full sharding or ZeRO.",
+        "Mirror them with --redundancy auto, or run at least two data-parallel replicas with DDP or HSDP.",
     )
 
 

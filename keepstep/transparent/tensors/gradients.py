@@ -196,22 +196,36 @@ class Gradients:
             self._misused.append(kept.name)
 
     def for_snapshot(
-        self, stepping: Collection[int], slot_of: Callable[[Tensor, bool], int | None]
-    ) -> list[list[Any]]:
+        self,
+        stepping: Collection[int],
+        slot_of: Callable[[Tensor, bool], int | None],
+        mirrored: Collection[int] | None,
+    ) -> tuple[list[list[Any]], dict[str, str]]:
         """Describe the gradients whose bytes are in the snapshot.
 
-        `slot_of` returns the slot of a tensor's storage, if the heap has reached it or the flag is set.
+        Args:
+            slot_of: Returns the slot of a tensor's storage, if the heap has reached it or the flag is set.
+            mirrored: The ids of the parameters whose gradients are in the rank's mirror, if it has one.
+
+        Returns:
+            The descriptions, and the dtypes of the gradients that are in neither the snapshot nor the mirror.
         """
         small = sum(dense.nbytes for _, _, dense in self._current.values()) <= retention.ALWAYS_COPIED_BYTES
-        described = []
+        described, left_out = [], {}
         for name, (parameter, gradient, dense) in self._current.items():
-            slot = slot_of(dense, id(parameter) not in stepping and (small or name in self.carried))
-            if slot is not None:
+            unmirrored = mirrored is not None and id(parameter) not in mirrored
+            if id(parameter) in stepping:
+                wanted = unmirrored and (small or name in self.needed)  # another rank's ZeRO partition
+            else:
+                wanted = unmirrored or small or name in self.carried
+            if (slot := slot_of(dense, wanted)) is not None:
                 described.append(
                     [name, slot, dense.device.type, Geometry.of(local_of(gradient)), placement_of(gradient)]
                 )
+            elif unmirrored:
+                left_out[name] = str(gradient.dtype)
         self._in_snapshot = {row[0] for row in described}
-        return described
+        return described, left_out
 
     def digests(self, stepping: Collection[int]) -> dict[str, int]:
         """Reduce the samples to a number for the gradients of the coming update, and one for the others."""

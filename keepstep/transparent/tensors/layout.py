@@ -40,6 +40,7 @@ class Region:
     storage: UntypedStorage
     data: Tensor
     tensor: Tensor
+    used_bytes: int = 0  # by the tensors of its role
 
     @property
     def description(self) -> tuple[str, str, int, str]:
@@ -132,6 +133,8 @@ class Layout:
             region = Region(path, role, ordinal, storage, view_of(storage), tensor)
             self.by_storage[id(storage)] = region
             self.regions.append(region)
+        if role is region.role:
+            region.used_bytes += local.nbytes
         if role is Role.PARAMETER:
             self.parameters[path] = tensor
         self._descriptions[id(tensor)] = (region.description, tuple(Geometry.of(local)), placement_of(tensor))

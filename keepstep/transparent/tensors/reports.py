@@ -38,7 +38,7 @@ class StateReports:
         self._reports = reports
         self._mode = os.environ.get("KEEPSTEP_FINGERPRINT", "")
         self._digested: dict[str, Tensor] = {}  # kept for the final digest, which follows the script's end
-        self._described = False
+        self.described = False
         self._failed = False
 
     def after_update(self, optimizer: Optimizer, *, recovering: bool) -> None:
@@ -55,7 +55,7 @@ class StateReports:
             if layout is None:  # protection is off
                 if step == FINGERPRINT_STEP:
                     self._describe(Layout(Values({0: optimizer})), step)
-            elif not self._described and is_due(step, recovering):
+            elif not self.described and is_due(step, recovering):
                 self._describe(layout, step)
             elif not recovering and step > FINGERPRINT_STEP:
                 self._compare(layout, step)
@@ -92,7 +92,7 @@ class StateReports:
         session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
 
     def _describe(self, layout: Layout, step: int) -> None:
-        session, self._described = self._session, True
+        session, self.described = self._session, True
         worker, rank, identity = session.worker, session.rank, self._tensors.shard()
         assert rank is not None
         labels = layout.labels()

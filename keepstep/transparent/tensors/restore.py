@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -19,7 +19,7 @@ from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD, Update, is_same_state
-from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values
+from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.slots import Entry, Slots
 from keepstep.transparent.tensors.trees import Merger
@@ -94,14 +94,18 @@ class Restore:
         row = self.record.rows.get(slot)
         if row is None:
             raise RestoreError(f"the snapshot has no content for storage {slot}")
-        storage = self._by_slot[slot] = self.binder.claim(existing, row.size_bytes, device_type)
+        storage = self.binder.claim(existing, row.size_bytes, device_type)
+        self._adopt(row, storage, is_own=storage is existing)
+        return storage
+
+    def _adopt(self, row: pages.Row, storage: UntypedStorage, *, is_own: bool) -> None:
+        self._by_slot[row.slot] = storage
         entry = self.slots.adopt(storage, row)
         if row.content is not None:
             self._own_sums.pop(id(storage), None)
             memory.write(storage, b"".join(row.content))
-        elif self.final and not (storage is existing and self._matches(storage, entry)):
-            self._wanted[slot] = entry
-        return storage
+        elif self.final and not (is_own and self._matches(storage, entry)):
+            self._wanted[row.slot] = entry
 
     def _matches(self, storage: UntypedStorage, entry: Entry) -> bool:
         if id(storage) not in self._own_sums:
@@ -113,6 +117,35 @@ class Restore:
         return True
 
     # ---- afterwards -----------------------------------------------------------------------------
+
+    def fill(self, slot: int, storage: UntypedStorage) -> None:
+        """Give one of the optimizers' storages the content of a slot. A large one arrives in `read_contents`."""
+        row = self.record.rows.get(slot)
+        if row is None or row.size_bytes != storage.nbytes():
+            raise RestoreError(f"the snapshot has no content for storage {slot}")
+        self._own_sums.pop(id(storage), None)
+        self._adopt(row, storage, is_own=True)
+
+    def gradients_in_snapshot(
+        self, parameters: Mapping[str, Tensor]
+    ) -> dict[str, tuple[UntypedStorage, Geometry, Any]]:
+        """Restore the storages of these gradients, where possible into the warm-up's, which may be DDP's buckets."""
+        found = {}
+        for name, slot, device_type, fields, placement in self.record.header["gradients"]:
+            geometry, existing = _geometry(fields), None
+            if name in parameters and (gradient := parameters[name].grad) is not None:
+                local = local_of(gradient)
+                if has_storage(local) and Geometry.of(local) == geometry:
+                    existing = local.untyped_storage()
+            found[name] = (self._slot(slot, device_type, existing), geometry, _tuples(placement))
+        return found
+
+    def read_contents(self, read: Callable[[str, Tensor], None]) -> None:
+        """Get the large storages that this process lacks, by fingerprint. Raises RestoreError."""
+        self._fill_from_own()
+        for fingerprint, slot in {one.fingerprint: slot for slot, one in self._wanted.items()}.items():
+            read(fingerprint, memory.view_of(self._by_slot[slot]))
+        self._check_contents("the mirror holds other values for {}")
 
     def _fill_from_own(self) -> None:
         """Copy constants that the warm-up has built in other places than the heap has looked in."""
@@ -143,10 +176,7 @@ class Restore:
             RestoreError: If this source cannot provide the state.
             TransferError: If the transfer failed.
         """
-        in_snapshot = {
-            name: (self._slot(slot, device_type, None), _geometry(geometry), _tuples(placement))
-            for name, slot, device_type, geometry, placement in self.record.header["gradients"]
-        }
+        in_snapshot = self.gradients_in_snapshot(Layout(Values(alive)).parameters)
         self._fill_from_own()
         manifest, values = connection.manifest(key, limit_s)
         self._check_replica(values, alive)
@@ -167,7 +197,7 @@ class Restore:
         regions = self._regions(values["regions"], offered)
         targets = regions | {GRADIENT + name: placed[name] for name in usable}
         size_bytes = connection.download(key, manifest, targets | self._contents(manifest))
-        self._check_contents()
+        self._check_contents("the replica's script has overwritten {} since the last update")
         expected = {name: value for name, value in values["samples"].items() if name in regions}
         torn = memory.sample([regions[name] for name in expected]).values != list(expected.values())
         update = Update(values["digests"], values["generators"], encoded=values["optimizers"])
@@ -235,15 +265,13 @@ class Restore:
             )
         return targets
 
-    def _check_contents(self) -> None:
+    def _check_contents(self, mismatch: str) -> None:
         received = {entry.fingerprint: self._by_slot[slot] for slot, entry in self._wanted.items()}
         views = {name: memory.view_of(storage) for name, storage in received.items()}
         sums = dict(zip(views, memory.chunk_sums(list(views.values())), strict=True))
         for slot, entry in list(self._wanted.items()):
             if memory.fingerprint(entry.size_bytes, sums[entry.fingerprint]) != entry.fingerprint:
-                raise RestoreError(
-                    f"the replica's script has overwritten {entry.label} since the last update"
-                )
+                raise RestoreError(mismatch.format(entry.label))
             if self._by_slot[slot] is not received[entry.fingerprint]:
                 memory.view_of(self._by_slot[slot]).copy_(views[entry.fingerprint])
             entry.sums = sums[entry.fingerprint]

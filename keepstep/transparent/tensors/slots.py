@@ -107,15 +107,16 @@ class Slots:
         entry = self._entries.get(id(storage))
         return entry if entry in self._reached else None
 
-    def reach(self, storage: UntypedStorage, tensor: Tensor) -> Entry:
-        """Include a storage in this capture."""
+    def reach(self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None) -> Entry:
+        """Include a storage in this capture, under `slot` or the next free number."""
         entry = self.find(storage)
-        if entry is None:
-            entry = self.add(storage, self.next_slot, Flag.INITIAL if self._first_capture else 0)
+        if entry is None or slot not in (None, entry.slot):
+            flags = Flag.INITIAL if self._first_capture else 0
+            entry = self.add(storage, self.next_slot if slot is None else slot, flags)
             entry.label = (
                 f"a {str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
             )
-            self.next_slot += 1
+            self.next_slot += slot is None
         self._reached[entry] = (memory.view_of(storage), version(tensor))
         return entry
 
@@ -123,6 +124,8 @@ class Slots:
         key, dead = id(storage), self._dead
         if key in self._entries:
             self._remove(key)
+        if (other := self._groups.get(slot // _GROUP_SLOTS, {}).get(slot)) is not None:
+            self._remove(next(known for known, entry in self._entries.items() if entry is other))
         reference = weakref.ref(storage, lambda reference: dead.append((key, reference)))
         entry = self._entries[key] = Entry(slot, reference, storage.nbytes(), storage.device.type, int(flags))
         self._groups.setdefault(slot // _GROUP_SLOTS, {})[slot] = entry
@@ -333,6 +336,19 @@ class Slots:
         return found | {
             one.fingerprint: one.data for one in self.held.values() if one.copied and one.data is not None
         }
+
+    def contents(self) -> dict[str, Tensor]:
+        """Return the bytes of the storages that the last capture has only fingerprinted, for a mirror."""
+        found = [
+            (entry, memory.view_of(storage))
+            for group in self._groups.values()
+            for entry in group.values()
+            if entry.content is None and entry.fingerprint and (storage := entry.reference()) is not None
+            if storage.nbytes() == entry.size_bytes
+        ]
+        samples = memory.sample([data for _, data in found]).values  # the capture has not reached all of them
+        pairs = zip(found, samples, strict=True)
+        return {entry.fingerprint: data for (entry, data), now in pairs if now == entry.sample}
 
     def missed_writes(self) -> list[str]:
         """Check the held constants in full, and name those that changed without the guard noticing."""

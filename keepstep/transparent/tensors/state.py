@@ -26,11 +26,13 @@ from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
+from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
 from keepstep.transparent.tensors.holdings import Holdings, Offering, Update, used_generators
 from keepstep.transparent.tensors.layout import Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.peers import Peers
+from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
 from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
 from keepstep.wire.shared_memory import Phase
@@ -112,6 +114,7 @@ class TensorState:
         self._generators: dict[str, Any] = {}
         self._restore: Restore | None = None
         self._received = False
+        self._missing: Sequence[str] = ()  # gradients for which zeros stand in, from a rebuild to its update
         self._unverified: tuple[int, str, list[str]] | None = None  # source, its address, and regions
         self._on_chunk: Callable[[], None] = lambda: None
         _states.add(self)
@@ -144,6 +147,16 @@ class TensorState:
     def after_rendezvous(self, store: AgentStore) -> None:
         """Learn the replica sets from the other members."""
         self.peers.adopt(store)
+
+    def learn_replicas(self, record: Sequence[bytes]) -> None:
+        """Learn the replica sets from a result of `after_capture`, because no member may be left that knows them."""
+        if not self.peers.export():
+            self.peers.load(pages.decode(record[:2]).facts["replicas"].encode())
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this rank is known to have no replica."""
+        return self.peers.own is not None and len(self.peers.own["ranks"]) == 1
 
     @property
     def layout(self) -> Layout | None:
@@ -189,9 +202,12 @@ class TensorState:
             holdings.gradients.release()
             holdings.retention.release(keep_layout=self._capturer.release())
             if capture is not None and capture.digests:
-                holdings.slots.hold()
-                before = {owner: {**tree, "state": {}} for owner, tree in capture.values.trees.items()}
-                self._update, self._generators = Update(capture.digests, before=before), rng.capture()
+                self._begin_update(capture.digests, capture.values)
+
+    def _begin_update(self, digests: dict[str, int], values: Values) -> None:
+        self._holdings.slots.hold()
+        before = {owner: {**tree, "state": {}} for owner, tree in values.trees.items()}
+        self._update, self._generators = Update(digests, before=before), rng.capture()
 
     @_never_raises
     def after_update(self, optimizer: Optimizer) -> None:
@@ -202,7 +218,8 @@ class TensorState:
         update.generators = used_generators(self._generators)
         with self._holdings.lock:
             update.after, layout = self._capturer.survey(updated=True)
-            self._holdings.retain(update, layout, self._capturer.stepping)
+            self._holdings.retain(update, layout, self._capturer.stepping, self._missing)
+        self._missing = ()
         self.peers.poll()
         self.peers.contribute(layout, update.digests["update"])
 
@@ -314,6 +331,25 @@ class TensorState:
         with self._holdings.lock, self._holdings.order.reading():
             yield self._holdings.offering()
 
+    # ---- for a mirror ---------------------------------------------------------------------------
+
+    def set_mirrored(self, mirrored: bool) -> None:
+        """Say whether the coming snapshots must hold what a mirror lacks."""
+        self._capturer.mirrored = mirrored
+
+    def mirror_obstacle(self) -> str | None:
+        """After a capture, return "" or why a mirror cannot complete it. None if it was not taken for one."""
+        division = None if self._capture is None else self._capture.division
+        return None if division is None else division.obstacle
+
+    def mirrored_optimizers(self) -> dict[str, Optimizer]:
+        """Return the optimizers whose parameters and state a mirror must hold, by name."""
+        return mirrored_optimizers(self._commit_points.alive())
+
+    def mirrored_contents(self) -> dict[str, Tensor]:
+        """After a capture, return the other storages that a mirror must hold, by fingerprint."""
+        return self._holdings.slots.contents()
+
     # ---- as a replacement -----------------------------------------------------------------------
 
     def begin_restore(self, record: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
@@ -322,6 +358,7 @@ class TensorState:
         self._restore = restore = Restore(pages.decode(record), optimizer, holdings.slots, final=final)
         holdings.slots, self._capture = restore.slots, None
         self._capturer.resume(restore.record.facts)
+        self._capturer.mirrored = MIRRORED in restore.record.header
         optimizers.continue_numbering(restore.record.facts["optimizers"])
 
     def _adopt_optimizers(self, restore: Restore) -> dict[int, Optimizer]:
@@ -370,6 +407,22 @@ class TensorState:
         # A source that failed may still have a valid copy in the next generation.
         raise next((error for error in errors if isinstance(error, TransferError)), errors[-1])
 
+    def rebuild(self, source: MirroredTensors) -> None:
+        """Take the tensors from a mirror, after `Heap.restore`. Apply the update next, and call `after_update`.
+
+        Raises:
+            RestoreError: If the mirror does not match the snapshot. Errors of `source` propagate.
+        """
+        restore, holdings = self._restore, self._holdings
+        assert restore is not None
+        with torch.no_grad():
+            self._missing = rebuild(restore, source, self._adopt_optimizers(restore), holdings.gradients)
+        with holdings.lock:
+            holdings.slots.settle()
+            self._capturer.stepping = optimizers.updated_by(restore.optimizer)
+            self._begin_update(restore.record.header["digests"], Values(self._commit_points.alive()))
+        self._received = True
+
     def receive_from(self, addresses: Sequence[str], key: str) -> TransferResult:
         """Like `receive`, from a server that offers a result of `export` under `key`."""
         started_s = time.monotonic()
@@ -411,6 +464,11 @@ class TensorState:
             holdings.retain(copied.update, copied.layout, stepped, copied.missing)
         self._received = True
         return copied
+
+    def missed_writes(self) -> list[str]:
+        """Check the large constants in full, and name those that changed without the snapshots noticing."""
+        with self._holdings.lock:
+            return self._holdings.slots.missed_writes()
 
     def verify_recovery(self) -> str:
         """Return "" or why the last recovery was inexact. Every rank calls this at the next commit point."""

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import NoReplica, pages, slots
+from keepstep.transparent.tensors import Alone, pages, slots
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script
 
@@ -74,7 +74,7 @@ def test_ranks_with_different_gradients_have_no_replica():
     job = Job(DivergesAt)
     job.train(3)
     assert job.survivor.tensors.shard() != job.lost.tensors.shard()
-    assert [type(problem) for problem in job.lost.snapshot.problems] == [NoReplica]
+    assert [type(problem) for problem in job.lost.snapshot.problems] == [Alone]
 
 
 def test_later_divergence_is_never_copied_and_becomes_a_problem(monkeypatch):

@@ -1,0 +1,99 @@
+"""Leave a rank's tensors with its own agent while it restarts in place, if it has lost its mirror.
+
+What is parked is what a replica would serve: the state right after the last update.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from keepstep.core.types import Lineage
+from keepstep.redundancy.client import MirrorReader, MirrorWriter
+from keepstep.trainer.runtime.session import Session
+from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.trainer.state import serialization
+from keepstep.transfer import Manifest, TensorSpec
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.tensors import TensorState, memory
+from keepstep.transparent.tensors.holdings import Offering
+
+_PREFIX = "parked/"
+_INDEX = f"{_PREFIX}index"  # written last
+_ATTEMPTS = 3  # the script runs on until it needs a collective, and may write a tensor meanwhile
+
+
+def park(session: Session, tensors: TensorState, lineage: Lineage) -> str:
+    """Store the state at `lineage`, which must be the worker's. Returns "" or why that failed."""
+    assert session.rank is not None
+    for _ in range(_ATTEMPTS):
+        with tensors.offering() as offering:
+            if offering is None:
+                return "it has not made an update yet"
+            size_bytes = sum(data.numel() for data in offering.pieces.values())
+            writer = session.mirrors.writer(
+                session.identity.node, session.rank, session.generation_number, size_bytes
+            )
+            with contextlib.closing(writer):
+                stored = _write(writer, offering, lineage, timeout_s(session, "copy"))
+                if stored or writer.failure:
+                    return "" if stored else writer.reason
+    return "the script keeps writing to them"
+
+
+def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, limit_s: float) -> bool:
+    writer.drop([_INDEX])
+    for index, data in enumerate(offering.pieces.values()):
+        host = data.cpu()  # on this thread, whose stream does not wait for the script's
+        parts = [memory.host_memory(host.data_ptr(), host.numel())]
+        ticket = writer.put(f"{_PREFIX}{index}", parts, step=lineage.step)
+        if not writer.wait(ticket, limit_s):
+            writer.close()  # before the memory that it reads is freed
+            return False
+    if not offering.is_valid():
+        return False
+    contents = serialization.to_bytes([list(offering.pieces), offering.values])
+    position = serialization.to_bytes([lineage.digest, lineage.step, lineage.tail])
+    return writer.wait(writer.put(_INDEX, [contents], step=lineage.step, meta=position), limit_s)
+
+
+def parked_lineage(reader: MirrorReader) -> Lineage | None:
+    """Return the lineage of the state that is parked in a mirror, if any."""
+    entry = reader.entries.get(_INDEX)
+    return None if entry is None else Lineage(*serialization.from_bytes(entry.meta))
+
+
+class Parked:
+    """Parked state as a `PieceSource`. Its methods raise MirrorError."""
+
+    def __init__(self, reader: MirrorReader) -> None:
+        self._reader = reader
+        self.read_bytes = 0
+
+    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
+        names, values = serialization.from_bytes(bytes(self._reader.read(_INDEX)))
+        sizes = [self._reader.entries[f"{_PREFIX}{index}"].size_bytes for index in range(len(names))]
+        specs = tuple(
+            TensorSpec(name, "uint8", (size,), size) for name, size in zip(names, sizes, strict=True)
+        )
+        return Manifest(tensors=specs, values=b"", step=0, lineage=""), {**values, "serial": 0}
+
+    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int:
+        for index, spec in enumerate(manifest.tensors):
+            if (data := targets.get(spec.name)) is None or not spec.bytes:
+                continue
+            if data.numel() != spec.bytes:
+                raise RestoreError(f"{spec.name} has {data.numel()} bytes here, but had {spec.bytes}")
+            host = data if data.is_cpu else torch.empty_like(data, device="cpu")
+            self._reader.read(f"{_PREFIX}{index}", memory.host_memory(host.data_ptr(), spec.bytes))
+            if host is not data:
+                data.copy_(host)
+            self.read_bytes += spec.bytes
+        return self.read_bytes
+
+    def notify(self, key: str, number: int) -> None:
+        """The worker that parked the state has exited, so there is nobody to tell."""

@@ -1,0 +1,145 @@
+"""Feed a rank's mirror at its commit points."""
+
+from __future__ import annotations
+
+import contextlib
+
+from keepstep.core.events import MirrorChanged
+from keepstep.core.types import Generation, Lineage
+from keepstep.redundancy.client import MirrorError
+from keepstep.redundancy.rebuild import Rebuilt
+from keepstep.redundancy.shard import Shard
+from keepstep.trainer.mirroring.assignment import MirrorAssignment
+from keepstep.trainer.mirroring.lookup import MirrorLookup
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.capture import CommitPoint
+from keepstep.transparent.mirroring import parking
+from keepstep.transparent.mirroring.sources import restorable
+from keepstep.transparent.tensors import TensorState, zero
+
+ARGUMENTS = "optimizer.step() is called with arguments, which a replacement could not pass again"
+
+
+class RankMirror:
+    """A rank's side of its mirror. Methods run on the training thread unless noted.
+
+    Attributes:
+        covered: Whether the mirror has acknowledged the last commit point.
+    """
+
+    def __init__(self, session: Session, tensors: TensorState) -> None:
+        self._session = session
+        self._tensors = tensors
+        self._assignment = MirrorAssignment(
+            session,
+            lambda: Shard(tensors.mirrored_optimizers()),
+            cancelled=lambda: session.groups.poisoned,
+            resumes_script=True,
+        )
+        self._mirror = self._assignment.mirror
+        self._lookup = MirrorLookup(session, usable=restorable)
+        self._followed: Generation | None = None
+        self._awaited_decision = False
+        self._obstacle = ""
+        self.covered = False
+
+    @property
+    def assigned(self) -> bool:
+        """Whether the controller wants this rank to have a mirror."""
+        return bool(self._assignment.node)
+
+    def why_uncovered(self) -> str:
+        """Return why the mirror does not reach the last commit point, or "" if the rank has never had one."""
+        coverage = self._mirror.coverage
+        if self._obstacle or coverage.reason:
+            return self._obstacle or coverage.reason
+        return f"its mirror on {self._assignment.node} is not complete yet" if self.assigned else ""
+
+    def _follow(self) -> None:
+        """An announcement may arrive before the worker has entered its generation, or has its state."""
+        if self._followed is not self._session.machine.generation:
+            self._followed = self._session.machine.generation
+            self._assignment.follow()
+
+    # ---- commit points --------------------------------------------------------------------------
+
+    def before_capture(self) -> None:
+        """Make the coming snapshot complement the mirror, if there is one."""
+        self._follow()
+        self._tensors.set_mirrored(self.assigned)
+
+    def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
+        """Send the update that leads to `lineage`, and wait for the mirror. `stored`: so is its snapshot."""
+        self._follow()
+        obstacle, self.covered = self._tensors.mirror_obstacle(), False
+        if obstacle is None or not stored or not self.assigned:
+            return
+        if obstacle := obstacle or (ARGUMENTS if point.has_arguments else ""):
+            self._give_up(obstacle)
+            return
+        optimizer, contents = zero.local_optimizer(point.optimizer), self._tensors.mirrored_contents()
+        self.covered = self._mirror.log_update(lineage, optimizer, attachments=contents)
+
+    def after_update(self, *, described: bool) -> None:
+        """Call once the update is counted, and after a restore. `described`: the controller knows the state."""
+        session = self._session
+        if session.groups.observing:
+            self.close()
+            return
+        if described and not self._awaited_decision:
+            self._awaited_decision = True
+            self._assignment.await_decision()
+        self._follow()
+        self._mirror.begin_step(session.machine.lineage)
+
+    def adopt(self, rebuilt: Rebuilt) -> None:
+        """Continue the mirror from which this worker was rebuilt."""
+        self._mirror.adopt(rebuilt)
+
+    def close(self) -> None:
+        """Stop writing. The mirror's content stays."""
+        self.covered = False
+        self._mirror.close()
+
+    def _give_up(self, reason: str) -> None:
+        session = self._session
+        assert session.rank is not None
+        if not self._obstacle:
+            self._obstacle, node = reason, self._assignment.node
+            session.link.send(
+                MirrorChanged(
+                    worker=session.worker, rank=session.rank, node=node, failure="unsupported", reason=reason
+                )
+            )
+            self.close()
+
+    # ---- the recovery thread --------------------------------------------------------------------
+
+    def before_vote(self) -> None:
+        """List the mirror in the vote of a former migration source, whose target may have trained on."""
+        with contextlib.closing(self._lookup):
+            self._lookup.before_vote()
+
+    def before_restart(self) -> bool:
+        """Make sure that this worker's successor finds its tensors. Returns whether they had to be parked.
+
+        A lost node takes other ranks' mirrors with it, and those ranks cannot build new ones in mid-segment.
+        """
+        session, node = self._session, self._assignment.node
+        rank, lineage = session.rank, session.machine.lineage
+        if rank is None or not node or not session.machine.has_state:
+            return False
+        self._mirror.close()
+        for reader in session.mirrors.lookup(rank, None):
+            with contextlib.closing(reader), contextlib.suppress(MirrorError):
+                if lineage in restorable(reader):
+                    return False
+        if failure := parking.park(session, self._tensors, lineage):
+            session.log(
+                f"no mirror holds this rank's tensors, and they cannot be left with its agent: {failure}"
+            )
+            return False
+        own = session.identity.node
+        session.log(f"no mirror holds this rank's tensors, so they were left with the agent of {own}")
+        session.link.send(MirrorChanged(worker=session.worker, rank=rank, node=node, covered_on=own))
+        return True

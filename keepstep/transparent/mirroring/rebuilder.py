@@ -1,0 +1,121 @@
+"""Restore a replacement's tensors from its rank's mirror.
+
+The recovery thread asks for a rebuild and waits. The training thread carries it out inside `optimizer.step()`, where
+the script's thread count, streams and autocast settings apply, and then lets the script make the update.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+
+from torch.optim import Optimizer
+
+from keepstep.core.types import Lineage
+from keepstep.errors import ProtectionError
+from keepstep.redundancy.client import MirrorError, MirrorReader
+from keepstep.redundancy.rebuild import RebuildError
+from keepstep.trainer.mirroring.lookup import MirrorLookup
+from keepstep.trainer.recovery.recovery import TransferResult
+from keepstep.trainer.runtime.faults import Faults
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.mirroring.parking import Parked, parked_lineage
+from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.mirroring.sources import MirrorSource, restorable
+from keepstep.transparent.tensors import TensorState
+
+
+class Rebuilder:
+    """A replacement's access to its rank's mirrors.
+
+    Attributes:
+        requested: The lineage that the training thread must rebuild. Guarded by the session's lock.
+        result: Set once the tensors are complete. They stay so if a newer generation intervenes.
+    """
+
+    def __init__(self, session: Session, tensors: TensorState, mirror: RankMirror, faults: Faults) -> None:
+        self._session = session
+        self._mirror = mirror
+        self._tensors = tensors
+        self._faults = faults
+        self._lookup = MirrorLookup(session, usable=restorable)
+        self._done: Future[TransferResult] = Future()
+        self._source: MirrorSource | None = None
+        self._lineage: Lineage | None = None
+        self.requested: Lineage | None = None
+        self.result: TransferResult | None = None
+
+    # ---- the recovery thread --------------------------------------------------------------------
+
+    def before_vote(self) -> None:
+        """Set the lineages that the vote lists."""
+        if self.result is None or self._lineage is None:
+            self._lookup.before_vote()
+        else:
+            self._session.machine.mirrored = (self._lineage,)
+
+    def rebuild(self, lineage: Lineage) -> TransferResult:
+        """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
+        session = self._session
+        self._faults.at("transfer_target")
+        if parked_lineage(self._lookup.reader_for(lineage)) == lineage:
+            result = self._unpark(lineage)
+        else:
+            with session.lock:
+                self._done, self.requested = Future(), lineage
+                session.lock.notify_all()
+            result = self._done.result()  # every read has a deadline, and the rest is local
+        self._lookup.close()
+        self._lineage, self.result = lineage, result
+        return result
+
+    @contextlib.contextmanager
+    def _reading(self, lineage: Lineage) -> Iterator[MirrorReader]:
+        """Yield the mirror that reaches `lineage`. If it cannot be read, the next vote leaves it out."""
+        reader = self._lookup.reader_for(lineage)
+        try:
+            yield reader
+        except (RebuildError, MirrorError) as error:
+            self._lookup.reject(lineage)
+            raise ProtectionError(f"cannot rebuild from the mirror on {reader.node}: {error}") from error
+
+    def _unpark(self, lineage: Lineage) -> TransferResult:
+        started_s = time.monotonic()
+        with self._reading(lineage) as reader:
+            source = Parked(reader)
+            inexact = self._tensors.receive_stored(source)
+        for reason in inexact:
+            self._session.protected.mark_inexact(reason, once=True)
+        return TransferResult(source.read_bytes, time.monotonic() - started_s, (), not inexact, reader.node)
+
+    # ---- the training thread --------------------------------------------------------------------
+
+    def before_update(self) -> bool:
+        """Carry out the request. If this returns True, let the script make its update and call `after_update`."""
+        with self._session.lock:
+            lineage, self.requested = self.requested, None
+        assert lineage is not None
+        try:
+            with self._reading(lineage) as reader:
+                source = MirrorSource(reader, lineage)
+                self._tensors.rebuild(source)
+        except Exception as error:
+            self._done.set_exception(error)
+            return False
+        self._source = source
+        return True
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """Complete the request."""
+        source = self._source
+        assert source is not None and source.rebuilt is not None
+        self._mirror.adopt(source.rebuilt)
+        try:
+            self._tensors.after_update(optimizer)
+            if inexact := source.verify(self._tensors.mirrored_optimizers()):
+                self._session.protected.mark_inexact(inexact, once=True)
+            self._done.set_result(source.result())
+        except Exception as error:
+            self._done.set_exception(error)

@@ -1,0 +1,56 @@
+"""Read a mirror as transparent mode needs it: at a commit point, before its update."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.core.types import Lineage
+from keepstep.redundancy.attachments import read_attachment
+from keepstep.redundancy.client import MirrorReader
+from keepstep.redundancy.rebuild import Rebuilt, reachable, rebuild
+from keepstep.redundancy.shard import Shard
+from keepstep.trainer.mirroring.codec import CODEC
+from keepstep.trainer.recovery.recovery import TransferResult
+from keepstep.transparent.mirroring.parking import parked_lineage
+
+
+def restorable(reader: MirrorReader) -> list[Lineage]:
+    """Return the lineages to which a replacement can be restored from a mirror."""
+    parked = parked_lineage(reader)
+    return [*reachable(reader), *([] if parked is None else [parked])]
+
+
+class MirrorSource:
+    """The commit point whose update leads to `lineage`, as `MirroredTensors`. Raises RebuildError."""
+
+    def __init__(self, reader: MirrorReader, lineage: Lineage) -> None:
+        self._reader = reader
+        self._lineage = lineage
+        self._started_s = time.monotonic()
+        self._content_bytes = 0
+        self.rebuilt: Rebuilt | None = None
+
+    def load_optimizers(self, optimizers: Mapping[str, Optimizer]) -> None:
+        self.rebuilt = rebuild(self._reader, self._lineage, Shard(optimizers), CODEC, before_update=True)
+
+    def read_content(self, fingerprint: str, into: Tensor) -> None:
+        read_attachment(self._reader, fingerprint, into)
+        self._content_bytes += into.numel()
+
+    def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
+        """Once the script has made the update, return why the result may differ from the rank's, or ""."""
+        assert self.rebuilt is not None
+        return self.rebuilt.inexact or self.rebuilt.verify(Shard(optimizers))
+
+    def result(self) -> TransferResult:
+        """Describe the rebuild, including the script's own update."""
+        assert self.rebuilt is not None
+        size_bytes, seconds = (
+            self.rebuilt.read_bytes + self._content_bytes,
+            time.monotonic() - self._started_s,
+        )
+        return TransferResult(size_bytes, seconds, (), True, self._reader.node, self.rebuilt.updates + 1)

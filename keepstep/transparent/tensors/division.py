@@ -1,0 +1,87 @@
+"""Divide the optimizers' tensors between a rank's mirror and its snapshot.
+
+The mirror holds parameters, optimizer state and the gradients of the coming update. The snapshot holds the other
+tensors of the optimizers, such as a learning rate, in slots of their own.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from keepstep.trainer.state.value_format import Segment
+from keepstep.transparent.tensors import zero
+from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage, local_of
+from keepstep.transparent.tensors.optimizers import family_of, parameters_of
+
+
+def mirrored_optimizers(alive: Mapping[int, Optimizer]) -> dict[str, Optimizer]:
+    """Return the optimizers whose tensors are in the mirror, by names that a replacement has too."""
+    return {
+        f"{ordinal}.{position}": member
+        for ordinal in sorted(alive)
+        for position, member in enumerate(family_of(alive[ordinal]))
+        if not zero.is_zero(member)
+    }
+
+
+def slot_of_region(index: int) -> int:
+    """Return the slot of a layout's region. It is equal in a rank and its replacement, whatever else they hold."""
+    return -2 - index
+
+
+class Division:
+    """Where each region's bytes are at a commit point of `stepping`.
+
+    Attributes:
+        logged: The ids of the parameters whose gradients are in the mirror.
+        in_snapshot: The regions that the mirror does not hold, by index.
+        obstacle: Why the state cannot be rebuilt, or "".
+    """
+
+    def __init__(self, layout: Layout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
+        self._optimizers = mirrored_optimizers(alive)
+        self.logged = set(map(id, parameters_of(zero.local_optimizer(stepping))))
+        self.in_snapshot: dict[int, Region] = {}
+        self.obstacle = ""
+        mirrored = {id(one) for member in self._optimizers.values() for one in parameters_of(member)}
+        overwritten = _overwritten_by_broadcast(layout, stepping, mirrored)
+        self._restored = [index for index, one in enumerate(layout.regions) if one not in overwritten]
+        for index in self._restored:
+            region = layout.regions[index]
+            # The rest of a DTensor's storage is padding.
+            whole = region.used_bytes >= region.data.numel() or isinstance(region.tensor, DTensor)
+            if region.role is Role.STATE:
+                if not whole:
+                    self.obstacle = f"{region.name} is part of a larger tensor"
+            elif not (whole and id(region.tensor) in mirrored):
+                self.in_snapshot[index] = region
+
+    def digest(self, samples: Sequence[Segment]) -> int:
+        """Reduce the samples of all regions to a number that a rebuild must reproduce."""
+        return sum(zlib.crc32(samples[index]) for index in self._restored)
+
+    def state_orders(self) -> dict[str, list[int]]:
+        """Return the parameters' indices in the order of each optimizer's `state`, unless that is ascending."""
+        orders = {}
+        for name, optimizer in self._optimizers.items():
+            indices = {id(one): index for index, one in enumerate(parameters_of(optimizer))}
+            order = [indices[id(key)] for key in optimizer.state if id(key) in indices]
+            if order != sorted(order):
+                orders[name] = order
+        return orders
+
+
+def _overwritten_by_broadcast(layout: Layout, stepping: Optimizer, mirrored: set[int]) -> set[Region]:
+    """Return the regions of other ranks' ZeRO partitions, which arrive right after the update."""
+    if not zero.is_zero(stepping):
+        return set()
+    found: dict[bool, set[Region]] = {True: set(), False: set()}
+    for parameter in parameters_of(stepping):
+        if has_storage(local := local_of(parameter)):
+            region = layout.by_storage[id(local.untyped_storage())]
+            found[parameter.requires_grad and id(parameter) not in mirrored].add(region)
+    return {one for one in found[True] - found[False] if one.used_bytes >= one.data.numel()}

@@ -1,0 +1,121 @@
+"""Give a replacement its tensors from its rank's mirror, as they were at the commit point: before the update.
+
+The replacement then makes that update itself. So whatever the update changes besides tensors, such as the
+optimizer's attributes, generators and gradients, needs no other source.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.tensors import memory, pages
+from keepstep.transparent.tensors.division import Division, mirrored_optimizers, slot_of_region
+from keepstep.transparent.tensors.gradients import Gradients
+from keepstep.transparent.tensors.layout import Layout, Role, Values, local_of
+from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.optimizers import parameters_of
+from keepstep.transparent.tensors.restore import Restore
+
+MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complements the mirror
+
+
+class MirroredTensors(Protocol):
+    """A rank's mirror at one commit point."""
+
+    def load_optimizers(self, optimizers: Mapping[str, Optimizer]) -> None:
+        """Set the parameters and state of `optimizers`, and the gradients of the coming update."""
+
+    def read_content(self, fingerprint: str, into: Tensor) -> None:
+        """Fill `into` with a storage that is too large for a snapshot."""
+
+
+def is_mirrored(record: Sequence[bytes]) -> bool:
+    """Return whether a snapshot's tensor pages complement a mirror."""
+    return MIRRORED in pages.decode(record[:2]).header
+
+
+def rebuild(
+    restore: Restore, source: MirroredTensors, alive: Mapping[int, Optimizer], gradients: Gradients
+) -> list[str]:
+    """Complete `restore`. Returns the names of the gradients for which zeros stand in. May be repeated.
+
+    Raises:
+        RestoreError: If the result is not what the snapshot describes. Errors of `source` propagate.
+    """
+    described = restore.record.header.get(MIRRORED)
+    if described is None:
+        raise RestoreError("its snapshot was taken before it had a mirror")
+    optimizers = mirrored_optimizers(alive)
+    logged = _load(source, optimizers)
+    for name, order in restore.record.facts["orders"].items():
+        _reorder(optimizers[name], order)
+    layout = _bind(restore, alive)
+    division = Division(layout, alive, restore.optimizer)
+    if [one.name for one in division.in_snapshot.values()] != described["regions"]:
+        raise RestoreError("the optimizer that was rebuilt from the mirror holds other tensors")
+    for index, region in division.in_snapshot.items():
+        restore.fill(slot_of_region(index), region.storage)
+    in_snapshot = restore.gradients_in_snapshot(layout.parameters)
+    restore.read_contents(source.read_content)
+
+    found = {
+        name: logged[id(parameter)]
+        for name, parameter in layout.parameters.items()
+        if id(parameter) in division.logged and id(parameter) in logged and name not in in_snapshot
+    }
+    missing = restore.record.facts["left out"]
+    gradients.place(
+        layout.parameters, {name: str(one.dtype) for name, one in found.items()} | missing, in_snapshot
+    )
+    for name, gradient in found.items():
+        placed = layout.parameters[name].grad
+        assert placed is not None
+        local_of(placed).copy_(local_of(gradient))  # in place: DDP rounds differently outside its buckets
+    if division.digest(memory.sample(layout.views).values) != described["digest"]:
+        raise RestoreError("the tensors that were rebuilt from the mirror differ from its snapshot's samples")
+    return list(missing)
+
+
+def _load(source: MirroredTensors, optimizers: Mapping[str, Optimizer]) -> dict[int, Tensor]:
+    """Load the optimizers, and return the mirror's gradients by the parameter's id. `.grad` stays as it is."""
+    parameters = {id(one): one for member in optimizers.values() for one in parameters_of(member)}
+    own = {key: parameter.grad for key, parameter in parameters.items()}
+    for member in optimizers.values():
+        member.state.clear()  # the heap may have found another use for the warm-up's storages
+    try:
+        for parameter in parameters.values():
+            parameter.grad = None
+        source.load_optimizers(optimizers)
+        return {key: one.grad for key, one in parameters.items() if one.grad is not None}
+    finally:
+        for key, parameter in parameters.items():
+            parameter.grad = own[key]
+
+
+def _reorder(optimizer: Optimizer, order: Sequence[int]) -> None:
+    """Restore the order of `state`, which shows in `state_dict()` and decides the order of the regions."""
+    parameters = parameters_of(optimizer)
+    for index in order:
+        optimizer.state[parameters[index]] = optimizer.state.pop(parameters[index], {})
+
+
+def _bind(restore: Restore, alive: Mapping[int, Optimizer]) -> Layout:
+    """Move optimizer state into the storages that the heap has given to the script's own references to it."""
+    layout, moved = Layout(Values(alive)), False
+    for region in layout.regions:
+        bound = restore.binder.storages.get(region.name, region.storage)
+        if bound is not region.storage and region.role is Role.STATE:
+            if bound.nbytes() != region.storage.nbytes():
+                raise RestoreError(f"{region.name} has another size in the mirror")
+            local = local_of(region.tensor)
+            memory.view_of(bound).copy_(region.data)
+            local.set_(Geometry.of(local).view(bound))
+            moved = True
+    if unfilled := restore.binder.storages.keys() - set(layout.names):
+        raise RestoreError(f"the mirror does not hold {min(unfilled)}")
+    return Layout(Values(alive)) if moved else layout

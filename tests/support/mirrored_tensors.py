@@ -1,0 +1,78 @@
+"""A job of `tensor_ranks` whose rank 1 has a real mirror, from which its replacement is rebuilt."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+from keepstep.core.types import Attempt, Lineage
+from keepstep.redundancy.mirror import Mirror
+from keepstep.redundancy.shard import Shard
+from keepstep.trainer.mirroring.codec import CODEC
+from keepstep.transparent.mirroring.sources import MirrorSource
+from tests.support.mirrors import MirrorNodes, mirror_nodes
+from tests.support.tensor_ranks import SMALL, Job, Rank, Script
+
+
+class MirroredJob(Job):
+    """Only `lost` trains."""
+
+    def __init__(self, nodes: MirrorNodes, script: type[Script], width: int, device: str) -> None:
+        super().__init__(script, width, device)
+        self._client, self._lineage = nodes.client(), Lineage()
+        self.mirror = Mirror(
+            self._client,
+            lambda: Shard(self.lost.tensors.mirrored_optimizers()),
+            CODEC,
+            collectives=lambda: 0,
+            on_change=lambda coverage: None,
+            timeout_s=60.0,
+            resumes_script=True,
+        )
+        self.mirror.assign("node", 1, 0)
+        self.lost.tensors.set_mirrored(True)
+        self.lost.session.store = None  # no other rank looks for replicas
+
+    def train(self, steps: int) -> None:
+        rank = self.lost
+        while rank.step < steps:
+            rank.segment()
+            rank.capture()
+            self._lineage = self._lineage.extend(Attempt(0, rank.step))
+            optimizer, contents = rank.script.optimizer(rank.step), rank.tensors.mirrored_contents()
+            covered = self.mirror.log_update(self._lineage, optimizer, attachments=contents)
+            assert covered or not rank.step, self.mirror.coverage
+            rank.update()
+            self.mirror.begin_step(self._lineage)
+
+    def large_entries(self) -> set[tuple[str, int]]:
+        """Return the key and serial number of the mirror's entries of more than 1 MiB."""
+        assert self.mirror.flush()
+        [reader] = self._client.lookup(1, None)
+        reader.close()
+        return {(one.key, one.serial) for one in reader.entries.values() if one.size_bytes > 1 << 20}
+
+    def replace(self) -> Rank:
+        assert self.mirror.flush()
+        self.mirror.close()
+        self.lost.segment()
+        replacement = self.warm_up()
+        replacement.session.store = None
+        optimizer = replacement.script.optimizer(self.lost.snapshot.step)
+        [reader] = self._client.lookup(1, None)
+        with contextlib.closing(reader), replacement.running():
+            source = MirrorSource(reader, self._lineage)
+            replacement.tensors.rebuild(source)
+            optimizer.step()
+            replacement.tensors.after_update(optimizer)
+            assert source.verify(replacement.tensors.mirrored_optimizers()) == ""
+        replacement.session.machine.step_count = self.lost.step
+        return replacement
+
+
+@contextlib.contextmanager
+def mirrored_job(script: type[Script], width: int = SMALL, device: str = "cpu") -> Iterator[MirroredJob]:
+    with mirror_nodes("node") as nodes:
+        job = MirroredJob(nodes, script, width, device)
+        with contextlib.closing(job.mirror):
+            yield job
