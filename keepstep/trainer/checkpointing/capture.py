@@ -97,6 +97,7 @@ class Capture:
         paths = self._module_paths() | self._first_paths
         names = {id(parameter): name for name, parameter in protected.parameters().items()}
         return Outline(
+            shard=self._session.machine.shard,
             tensors={
                 name: _outline(one, paths.get(name, [])) for name, one in model_tensors(protected).items()
             },

@@ -32,12 +32,14 @@ class Outline:
     """The names and shapes of one rank's state.
 
     Attributes:
+        shard: Equal on replicas.
         parameter_groups: The parameter names of each optimizer, by group.
         omitted: Those of `tensors` that other ranks broadcast.
 
     The other attributes are those of `SavedState`.
     """
 
+    shard: str
     tensors: dict[str, TensorOutline]
     parameter_groups: dict[str, list[list[str]]]
     omitted: list[str]

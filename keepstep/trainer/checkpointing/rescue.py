@@ -57,20 +57,20 @@ class Rescue:
             return None
         return machine.step_count, machine.lineage.digest
 
-    def save(self, name: str, rank: int, replica: bool) -> int:
-        """Write the part of `rank` and return its size. `replica` says that this worker holds its shard.
+    def save(self, name: str, rank: int) -> int:
+        """Write the part of `rank` and return its size.
 
         Raises:
             CheckpointError: If the rank's state is not available, or cannot be written.
         """
         session = self._session
         try:
-            part = self._capture.part(rank, *self._collect(rank, replica))
+            part = self._capture.part(rank, *self._collect(rank))
             return write_part(session.checkpoints.directory / name, part)
         except Exception as error:
             raise CheckpointError(describe_error(error)) from error
 
-    def _collect(self, rank: int, replica: bool) -> tuple[SavedState, list[Piece], bytes | None]:
+    def _collect(self, rank: int) -> tuple[SavedState, list[Piece], bytes | None]:
         session = self._session
         state = self._capture.state(*self._step_start())
         record = fetch_record(session, rank, session.machine.lineage.digest).data
@@ -80,9 +80,10 @@ class Rescue:
                 self._capture.pieces(self._capture.tensors(), state.state_tensors, copy=False),
                 record,
             )
-        if replica:
+        outline = self._outline_of(rank)
+        if outline.shard == session.machine.shard:
             return *self._as_replica(state, rank), record
-        return self._from_mirror(rank, self._outline_of(rank), record)
+        return self._from_mirror(rank, outline, record)
 
     def _outline_of(self, rank: int) -> Outline:
         data = self._session.link.fetch("journal", rank, lineage=WHOLE).data
