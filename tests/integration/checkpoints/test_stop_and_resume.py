@@ -1,0 +1,147 @@
+"""Stop a job in every way that the guide describes, run the same command again, and compare with a baseline."""
+
+from __future__ import annotations
+
+import json
+import signal
+import urllib.request
+
+import pytest
+
+from keepstep.ledger.checkpoint_progress import read_progress
+from keepstep.ledger.rundir import RunDirectory
+from tests.integration.checkpointed_jobs import MODES, CheckpointedJob
+from tests.integration.jobs import keepstep
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.parametrize("mode", MODES)]
+
+
+@pytest.fixture
+def make_job(tmp_path, mode):
+    jobs = []
+
+    def make(parallel):
+        folder = tmp_path / str(len(jobs))
+        folder.mkdir()
+        jobs.append(CheckpointedJob(folder, mode, parallel))
+        return jobs[-1]
+
+    yield make
+    for job in jobs:
+        job.kill()
+
+
+def baseline(job):
+    (job.folder / "slow").unlink()
+    job.start("--redundancy", "off")
+    digests = job.finish()
+    assert not job.notes("saved")
+    return digests
+
+
+def assert_saved_last_step(job, trigger, exit_codes):
+    """Assert that the job ended with a checkpoint of its last step, and return that step."""
+    assert job.exit_codes() == exit_codes, job.output
+    saves, (end,) = job.notes("saved"), job.ledger("end")
+    assert saves and saves[-1]["trigger"] == trigger, job.output
+    assert saves[-1]["step"] >= end["steps"] and "the same command resumes" in end["reason"], job.output
+    return saves[-1]["step"]
+
+
+def assert_resumed(job, step, steps_lost=0):
+    (note,) = job.notes("resumed")
+    assert (note["step"], note["steps_lost"]) == (step, steps_lost), job.output
+
+
+def metrics(job):
+    address = RunDirectory(job.run_dir).address()
+    request = urllib.request.Request(
+        f"{address.url}/metrics", headers={"Authorization": f"Bearer {address.token}"}
+    )
+    with urllib.request.urlopen(request, timeout=30) as reply:
+        return reply.read().decode().splitlines()
+
+
+def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(make_job):
+    job = make_job("ddp")
+
+    # Slurm signals every process, including the ranks and their DataLoader workers.
+    job.start()
+    job.train()
+    job.send(signal.SIGTERM, job.processes()[::-1])
+    step = assert_saved_last_step(job, "stop", [143])
+    assert not job.ledger("incident"), job.output
+
+    # A signal to one rank still kills it. Without a replacement, the survivor saves both ranks.
+    job.start("--max-restarts", "0", "--spare-timeout", "0.1")
+    job.train()
+    assert_resumed(job, step)
+    job.rank(1).terminate()
+    step = assert_saved_last_step(job, "rescue", [75 if "aware" in job.script[0] else 143])
+
+    # After a power cut, only the checkpoint directory knows how far the job had come.
+    job.start()
+    job.until(lambda: read_progress(job.checkpoints).step > step)
+    assert_resumed(job, step)
+    job.kill()
+    lost = read_progress(job.checkpoints).step - step
+
+    # All ranks die at once, and the job rolls back within the default restart budget.
+    job.start("--checkpoint-every", "10steps", "--checkpoint-keep", "2")
+    job.until(lambda: job.status() and job.notes("saved"))
+    assert_resumed(job, step, lost)
+    job.send(signal.SIGKILL, [job.rank(0), job.rank(1)])
+    job.until(lambda: job.ledger("incident_closed"))
+    (rollback,), (incident,) = job.notes("rolled_back"), job.ledger("incident_closed")
+    assert rollback["step"] > step and rollback["step"] % 10 == 0
+    assert incident["resolution"] == "rollback"
+    assert incident["steps_lost"] == rollback["steps_lost"] == rollback["reached"] - rollback["step"]
+    assert 'keepstep_checkpoint_loads_total{kind="rollback"} 1.0' in metrics(job)
+    expected = baseline(make_job("ddp"))
+    assert job.finish() == expected
+    assert len(list(job.checkpoints.glob("step-*/manifest.json"))) == 2
+    lost_in_all = lost + rollback["steps_lost"]
+    assert f"resumed at step {step}, 1 rollback: {lost_in_all} step" in keepstep(
+        "status", "--run", str(job.run_dir)
+    )
+    report = json.loads(keepstep("guarantee", "--json", str(job.run_dir)))["checkpoints"]
+    assert (report["resumes"], report["steps_lost_between_runs"], report["rollbacks"]) == (3, lost, 1)
+
+    job.start()
+    assert job.finish() == expected
+    assert "this job already finished at step 300" in job.output
+
+
+def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job):
+    job = make_job("fsdp")
+
+    # Every process of both nodes gets SIGTERM, which makes node 1 drain.
+    job.start(nodes=2)
+    job.train()
+    job.send(signal.SIGTERM, job.processes()[::-1])
+    step = assert_saved_last_step(job, "stop", [143, 143])
+
+    # The controller gets no signal, and SIGTERM is not the nodes' drain signal.
+    job.start_with_controller(agent=("--drain-signal", "USR1"))
+    job.train()
+    assert_resumed(job, step)
+    job.send(signal.SIGTERM, job.launchers[1:])
+    step = assert_saved_last_step(job, "stop", [143, 143, 143])
+
+    # A node is lost and there is no spare. The survivor saves the other shard from its mirror.
+    job.start(nodes=2)
+    job.train()
+    assert_resumed(job, step)
+    job.until(lambda: mirrored(job))
+    job.send(signal.SIGKILL, [*job.processes(job.launchers[1:]), job.rank(1)])
+    job.until(lambda: job.status().get("state") == "waiting")
+    job.launchers[0].terminate()
+    step = assert_saved_last_step(job, "rescue", [143, -9])
+
+    job.start()
+    assert job.finish() == baseline(make_job("fsdp"))
+    assert_resumed(job, step)
+
+
+def mirrored(job):
+    return "keepstep_mirrored_ranks 2.0" in metrics(job)
