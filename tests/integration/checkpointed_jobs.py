@@ -44,6 +44,12 @@ class CheckpointedJob:
         self._token.write_text("a-token-of-these-tests-only")
         (folder / "slow").touch()
 
+    def __enter__(self) -> CheckpointedJob:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.kill()
+
     # ---- launching ----
 
     def start(self, *options: str, nodes: int = 1) -> None:

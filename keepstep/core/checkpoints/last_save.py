@@ -44,13 +44,9 @@ def _can_save(state: JobState) -> bool:
     """Return whether the ranks may hold steps that no checkpoint has."""
     if state.config.checkpoints is None or state.checkpoints.loading is not None or obstacle(state):
         return False
-    return not (state.restarting or state.finishing or state.stopping or state.ending) and _has_trained(state)
-
-
-def _has_trained(state: JobState) -> bool:
-    workers = state.members.workers
-    steps = (workers[number].step for number in state.member_ranks)
-    return state.published > state.start_step or any(step > state.start_step for step in steps)
+    if state.restarting or state.finishing or state.stopping or state.ending:
+        return False
+    return state.committed_steps() > state.start_step
 
 
 def _begin(state: JobState, exit_code: int, reason: str, signal: str, now_s: float) -> None:

@@ -135,8 +135,7 @@ def prepare_rollback(state: JobState) -> None:
     """Remember how far the job had come, before all ranks restart."""
     checkpoints = state.checkpoints
     if checkpoints.loading is None:
-        lost = 0 if state.incident is None else state.incident.steps_lost  # so far, counted from step 0
-        checkpoints.reached = max(state.published, lost)
+        checkpoints.reached = state.committed_steps()
     checkpoints.found, checkpoints.loading, checkpoints.recorded_s = None, set(), None
 
 
@@ -162,10 +161,12 @@ def checkpoint_restored(state: JobState, event: CheckpointRestored, now_s: float
 def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
     """Record the resume or the rollback, with its lost steps."""
     checkpoints, previous, step = state.checkpoints, state.checkpoints.previous, generation.start_step
+    if checkpoints.started and previous is not None and previous.state != "running":
+        previous = None  # an earlier run's, which this one could not overwrite
     reached = max(checkpoints.reached, step, 0 if previous is None else previous.step)
     facts = {"name": generation.checkpoint, "step": step, "reached": reached}
     lost = reached - step
-    if checkpoints.started:
+    if checkpoints.started and reached:
         state.note_checkpoint("rolled_back", **facts, steps_lost=lost, incident=state.incident_count)
         state.log(f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning")
         if state.incident is not None:

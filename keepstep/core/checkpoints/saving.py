@@ -8,7 +8,8 @@ from keepstep.core.actions import CommitCheckpoint, DiscardCheckpoint, SaveCheck
 from keepstep.core.checkpoints.directory import REPEAT_S, directory_node, settings
 from keepstep.core.checkpoints.interval import interval_s, retry_s
 from keepstep.core.events import CheckpointCommitted, CheckpointStarted, CheckpointWritten
-from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check
+from keepstep.core.job.first_start import runs_unprotected
+from keepstep.core.recovery.protection import LOOP, SCRIPT, failed_check, why_no_mode
 from keepstep.core.replicas.formatting import size
 from keepstep.core.state.checkpoints import Save, SaveRequest
 from keepstep.core.state.job_state import JobState
@@ -21,6 +22,8 @@ def obstacle(state: JobState) -> str:
     """Return why no checkpoint can be saved, or an empty string."""
     if state.divergence:
         return "replicas differ, so a new checkpoint could replace a good one with corrupted state"
+    if state.members.launch.notice_at_s is None and runs_unprotected(state):
+        return why_no_mode(state)
     if why := state.members.launch.obstacle or failed_check(state, LOOP):
         return why
     return (state.transparent and failed_check(state, SCRIPT)) or ""
@@ -38,14 +41,14 @@ def advance_saves(state: JobState, now_s: float) -> None:
         checkpoints.obstacle = why
         if why:
             state.log(f"no checkpoints are saved: {why}", "error")
-    if checkpoints.last is not None:
-        return
+    if checkpoints.last is not None and not state.finishing:
+        return  # the last save makes its own request
     if not _may_request(state):
         checkpoints.request = None
         return
     if checkpoints.next_s is None:  # a restarted controller does not know when the last save was
         checkpoints.next_s = now_s + min(interval_s(spec, checkpoints), REPEAT_S)
-    if now_s >= checkpoints.next_s:
+    if checkpoints.request is not None or now_s >= checkpoints.next_s:
         request_save(state, now_s, multiple_of=1 if checkpoints.urgent else spec.every_steps or 1)
 
 

@@ -202,6 +202,13 @@ class JobState:
         """The published steps from which a lost rank is replaced."""
         return self.start_step + (TRANSPARENT_SETUP_STEPS if self.transparent else self.config.setup_steps)
 
+    def committed_steps(self) -> int:
+        """Return the most steps that a member is known to have committed, which `published` lags behind."""
+        workers = self.members.workers
+        return max(
+            [self.published, *(workers[number].step for number in self.member_ranks if number in workers)]
+        )
+
     def doubt(self) -> str:
         """Return why a recovery that began now would be unverified, or an empty string."""
         if not self.transparent:
@@ -469,13 +476,14 @@ class JobState:
         self.same_map_streak = 0
         return incident
 
-    def _record_end(self, steps: int, finished: bool, now_s: float) -> None:
+    def _record_end(self, now_s: float) -> None:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
-            progress = checkpoints.progress(
-                self.config.job, steps, "finished" if finished else "ended", now_s
+            steps, how = (
+                (self.final_step, "finished") if self.finishing else (self.committed_steps(), "ended")
             )
+            progress = checkpoints.progress(self.config.job, steps, how, now_s)
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
@@ -486,7 +494,7 @@ class JobState:
             return
         self.close_incident(now_s, None if self.finishing else "unresolved")
         steps = max(self.published, self.final_step)
-        self._record_end(steps, self.finishing, now_s)
+        self._record_end(now_s)
         unprotected = steps < max(self.setup_steps, 1) and not self.start_step
         if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"

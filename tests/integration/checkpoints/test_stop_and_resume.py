@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import json
 import signal
 import urllib.request
@@ -18,24 +20,20 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.par
 
 @pytest.fixture
 def make_job(tmp_path, mode):
-    jobs = []
-
-    def make(parallel):
-        folder = tmp_path / str(len(jobs))
-        folder.mkdir()
-        jobs.append(CheckpointedJob(folder, mode, parallel))
-        return jobs[-1]
-
-    yield make
-    for job in jobs:
-        job.kill()
+    with contextlib.ExitStack() as stack:
+        yield lambda parallel: stack.enter_context(CheckpointedJob(tmp_path, mode, parallel))
 
 
-def baseline(job):
-    (job.folder / "slow").unlink()
-    job.start("--redundancy", "off")
-    digests = job.finish()
-    assert not job.notes("saved")
+@pytest.fixture(scope="module")
+def baseline(tmp_path_factory):
+    """Return the digests of the unmodified script, run as under torchrun."""
+
+    @functools.cache
+    def digests(parallel):
+        with CheckpointedJob(tmp_path_factory.mktemp("baseline"), "transparent", parallel) as job:
+            job.start("--no-transparent")
+            return job.finish()
+
     return digests
 
 
@@ -62,7 +60,7 @@ def metrics(job):
         return reply.read().decode().splitlines()
 
 
-def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(make_job):
+def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(make_job, baseline):
     job = make_job("ddp")
 
     # Slurm signals every process, including the ranks and their DataLoader workers.
@@ -97,22 +95,22 @@ def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(ma
     assert incident["resolution"] == "rollback"
     assert incident["steps_lost"] == rollback["steps_lost"] == rollback["reached"] - rollback["step"]
     assert 'keepstep_checkpoint_loads_total{kind="rollback"} 1.0' in metrics(job)
-    expected = baseline(make_job("ddp"))
+    expected = baseline("ddp")
     assert job.finish() == expected
     assert len(list(job.checkpoints.glob("step-*/manifest.json"))) == 2
     lost_in_all = lost + rollback["steps_lost"]
     assert f"resumed at step {step}, 1 rollback: {lost_in_all} step" in keepstep(
         "status", "--run", str(job.run_dir)
     )
-    report = json.loads(keepstep("guarantee", "--json", str(job.run_dir)))["checkpoints"]
+    report = json.loads(keepstep("guarantee", "report", "--json", str(job.run_dir)))["checkpoints"]
     assert (report["resumes"], report["steps_lost_between_runs"], report["rollbacks"]) == (3, lost, 1)
 
     job.start()
     assert job.finish() == expected
-    assert "this job already finished at step 300" in job.output
+    assert "this job already finished at step 160" in job.output
 
 
-def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job):
+def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job, baseline):
     job = make_job("fsdp")
 
     # Every process of both nodes gets SIGTERM, which makes node 1 drain.
@@ -132,16 +130,12 @@ def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job)
     job.start(nodes=2)
     job.train()
     assert_resumed(job, step)
-    job.until(lambda: mirrored(job))
+    job.until(lambda: job.status()["mirrors"]["covered"] == 2)
     job.send(signal.SIGKILL, [*job.processes(job.launchers[1:]), job.rank(1)])
     job.until(lambda: job.status().get("state") == "waiting")
     job.launchers[0].terminate()
     step = assert_saved_last_step(job, "rescue", [143, -9])
 
     job.start()
-    assert job.finish() == baseline(make_job("fsdp"))
+    assert job.finish() == baseline("fsdp")
     assert_resumed(job, step)
-
-
-def mirrored(job):
-    return "keepstep_mirrored_ranks 2.0" in metrics(job)

@@ -1,0 +1,135 @@
+"""Which checkpoint a job loads, and how the lost steps are counted."""
+
+import pytest
+
+from keepstep.core.accounting.classify import classify
+from keepstep.core.accounting.job_history import read_history
+from keepstep.core.actions import EndJob, Persist, RecordProgress, StartWorker
+from keepstep.core.checkpoints.types import TrainingProgress
+from keepstep.core.events import CheckpointRejected, ModeChosen, ScriptFailed, StopRequested
+from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE
+from tests.unit.core.checkpointing_job import CheckpointingJob, stored, training
+from tests.unit.core.harness import of
+
+TRANSPARENT = {"transparent": True, "expects_init": False, "default_restart_budget": True}
+
+
+def reject(job, *, damaged=True):
+    name = job.generation.checkpoint
+    job.send(
+        CheckpointRejected(worker=job.generation.ranks[1], name=name, reason="it differs", damaged=damaged)
+    )
+
+
+def lose_all_ranks(job, step):
+    for worker in job.generation.ranks:
+        job.die(worker, step=step)
+    job.advance_time(1)
+
+
+def classified(job):
+    lines = [(n, 1e9 + n, one.kind, one.body) for n, one in enumerate(of(Persist, job.past), 1)]
+    return classify(read_history(lines, 1e9).failures[-1])
+
+
+@pytest.mark.parametrize(
+    ("progress", "lost", "text"),
+    [
+        (TrainingProgress(step=130, state="running"), 30, "cut off after step 130, at least 30 steps lost"),
+        (TrainingProgress(step=130, state="ended"), 30, "ended at step 130, 30 steps lost"),
+        (TrainingProgress(step=100, state="ended"), 0, "no step was lost"),
+        (TrainingProgress(step=130, state="finished"), 0, "already finished at step 130"),
+        (None, 0, "resumed at step 100"),
+    ],
+)
+def test_resume_continues_the_step_count_and_records_what_was_lost(progress, lost, text):
+    job = CheckpointingJob()
+    assert not of(StartWorker, job.past)
+    job.find(stored(100), stored(50), progress=progress).start_ranks()
+    assert (job.generation.checkpoint, job.generation.start_step) == ("old-100", 100)
+    assert [note["steps_lost"] for note in job.notes("resumed")] == [lost] and text in job.log_text()
+    assert job.train(101).machine.snapshot()["state"] == "setup"
+    assert job.train(102).machine.snapshot()["state"] == "running"
+
+
+def test_power_cut_before_the_first_checkpoint_is_counted():
+    job = CheckpointingJob().find(progress=TrainingProgress(step=7)).start_ranks()
+    assert [(note["step"], note["steps_lost"]) for note in job.notes("resumed")] == [(0, 7)]
+
+
+def test_damaged_checkpoints_are_skipped_without_using_the_restart_budget():
+    job = CheckpointingJob(max_restarts=0)
+    listing = (stored(150, problem="bad manifest"), stored(100), stored(50))
+    job.find(*listing, progress=TrainingProgress(step=160)).start_ranks(load=False)
+    reject(job)
+    assert not of(RecordProgress, job.past)  # the next listing still knows the step
+    job.find(*listing, progress=TrainingProgress(step=160)).start_ranks()
+    assert [note["name"] for note in job.notes("rejected")] == ["old-150", "old-100"]
+    assert [(note["step"], note["steps_lost"]) for note in job.notes("resumed")] == [(50, 110)]
+
+
+@pytest.mark.parametrize(
+    "problem", ["damaged", "changed", "world size", "transparent", "aware", "unreadable"]
+)
+def test_job_never_starts_from_step_0_beside_checkpoints(problem):
+    job = CheckpointingJob(**(TRANSPARENT if problem == "aware" else {}))
+    if problem == "unreadable":
+        job.find(error="Permission denied")
+    elif problem in ("world size", "transparent"):
+        job.find(stored(100, world_size=4) if problem == "world size" else stored(100, mode="transparent"))
+    elif problem == "aware":
+        job.find(stored(100)).send(ModeChosen(worker=0, mode="transparent"))
+    else:
+        reject(job.find(stored(100)).start_ranks(load=False), damaged=problem == "damaged")
+        job.find(stored(100))
+    (end,) = of(EndJob, job.past)
+    assert end.exit_code == EXIT_USAGE and "--checkpoint-dir" in end.reason
+    assert not of(RecordProgress, job.past)
+
+
+def test_directory_that_hangs_ends_the_start():
+    job = CheckpointingJob()
+    assert [end.exit_code for end in of(EndJob, job.advance_time(601))] == [EXIT_TEMPFAIL]
+
+
+def test_rollback_loses_only_the_steps_since_the_checkpoint():
+    job = CheckpointingJob().find(stored(100)).start_ranks().train(130)
+    lose_all_ranks(job, 131)
+    job.find(stored(100)).start_ranks().resume_all(101)
+    assert [(note["reached"], note["steps_lost"]) for note in job.notes("rolled_back")] == [(131, 31)]
+    found = classified(job)
+    assert (found.steps_lost, found.at_most, found.resolved) == (31, False, False)
+
+
+def test_job_that_ends_loses_only_the_steps_since_the_checkpoint():
+    job = CheckpointingJob(max_restarts=0).find(stored(100)).start_ranks().train(130)
+    lose_all_ranks(job, 130)
+    assert job.persisted("incident_closed")[0]["steps_lost"] == classified(job).steps_lost == 30
+    assert of(RecordProgress, job.past)[-1].progress.state == "ended"
+
+
+def test_transparent_job_rolls_back_by_default_but_not_in_a_loop():
+    checkpoint = stored(100, mode="transparent")
+    job = CheckpointingJob(**TRANSPARENT).find(checkpoint).start_ranks()
+    assert {(one.bootstrap, one.rank) for one in of(StartWorker, job.past)} == {("restart", None)}
+    for attempt in range(4):  # each fails after a long time, but no further than the first
+        job.train(130 - attempt).advance_time(700)
+        lose_all_ranks(job, 130 - attempt)
+        if attempt < 3:
+            job.find(checkpoint).start_ranks().resume_all(101)
+    assert len(job.notes("rolled_back")) == 3 and "restarted 3 times" in of(EndJob, job.past)[0].reason
+
+
+def test_script_error_in_transparent_mode_is_not_retried_by_default():
+    job = CheckpointingJob(**TRANSPARENT).find(stored(100, mode="transparent")).start_ranks().train(130)
+    job.send(ScriptFailed(worker=0, summary="ValueError", traceback=""))
+    assert of(EndJob, job.die(0, 1))
+
+
+def test_hard_stop_records_the_step_for_the_next_run():
+    job = training()
+    job.send(StopRequested(signal="SIGINT", hard=True))
+    job.die(0, step=11)
+    job.die(1, step=11)
+    progress = of(RecordProgress, job.past)[-1].progress
+    assert (progress.step, progress.state) == (11, "ended")
