@@ -29,6 +29,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
 from benchmarks.support.permit import permit_steps
+from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import kill_to_next_new_step_s, recomputation
 from keepstep.tools.local_job import JobFailed
 from tests.support.cluster import Cluster, Node, Process
@@ -229,7 +230,10 @@ def main(options: Options) -> None:
     schedule_equally()
     os.environ["OMP_NUM_THREADS"] = "1"
     size, choice = QUICK if options.quick else FULL, random.Random(SEED)
-    with tempfile.TemporaryDirectory() as name:
+    with (
+        tempfile.TemporaryDirectory() as name,
+        prefork_servers() if options.quick else contextlib.nullcontext(),
+    ):
         folder = Path(name)
         plain, saving, protected = time_steps(folder, size)
         shard = plain.lines(0, "digest")[-1]
@@ -244,7 +248,8 @@ def main(options: Options) -> None:
             print(f"injecting {size.faults} x {fault}", flush=True)
             with Protected(folder / fault, size).running(spares=1) as job:
                 times_s = inject_faults(job, choice, protected.step_s(), whole_node=fault == "node_loss")
-            figures |= {f"sharded_{fault}_s": median(times_s)} if times_s else {}
+            if times_s:
+                figures |= {f"sharded_{fault}_s": median(times_s), f"sharded_{fault}_max_s": max(times_s)}
             runs.append(job)
         figures |= {
             "kills": size.faults,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -16,6 +17,8 @@ from torch import Tensor
 
 from keepstep.redundancy.shard import Codec, Contents
 from keepstep.transfer.tensor_checksum import device_checksums
+
+_SMALL_BYTES = 32 << 10  # up to this size, a CRC is faster than calling operators
 
 Fingerprints = dict[str, str]  # by tensor name, or by `own_name` of an optimizer
 
@@ -28,10 +31,9 @@ class Checksums:
         self._values: list[int] = [0] * len(tensors)
         by_device: dict[torch.device, list[int]] = {}
         for index, tensor in enumerate(tensors):
-            if not tensor.ndim and tensor.is_cpu and transform is None:  # an optimizer's step count
-                self._values[index] = int.from_bytes(
-                    ctypes.string_at(tensor.data_ptr(), tensor.nbytes), "big"
-                )
+            if tensor.is_cpu and (size_bytes := tensor.nbytes) <= _SMALL_BYTES:
+                small = (tensor if transform is None else transform(index)).contiguous()
+                self._values[index] = zlib.crc32(ctypes.string_at(small.data_ptr(), size_bytes))
             else:
                 by_device.setdefault(tensor.device, []).append(index)
         self._pending = [

@@ -107,9 +107,9 @@ def rebuild_copy(
     """
     recipe, _ = _find(reader, lineage)
     with _reading(reader):
-        described = codec.decode(bytes(reader.read(recipe.state or recipe.updates[-1].state)))[0]
+        description = codec.decode(bytes(reader.read(recipe.state or recipe.updates[-1].state)))[0]
         device = next((local(one).device for one in like.tensors.values()), torch.device("cpu"))
-        shard = structure.scratch_shard(described, like, device)
+        shard = structure.scratch_shard(structure.expand(description), like, device)
     return shard, rebuild(reader, lineage, shard, codec, before_update=before_update)
 
 
@@ -199,12 +199,13 @@ class _Replay:
 
     def _enter(self, step: int, state_key: str) -> Any:
         """Take on the scalars of a step, and load the bases that were taken up to then."""
-        state = self._value(state_key)
-        structure.conform(self._contents, state[0])
+        description, expected, extra = self._value(state_key)
+        described = structure.expand(description)
+        structure.conform(self._contents, described)
         while self._bases and self._bases[-1][0] <= step:
             for part in self._parts(self._bases.pop()[1]):
                 _write(self._contents.at(part.address), part.start, part.values)
-        return state
+        return described, expected, extra
 
     def _apply(self, update: Update) -> list[str]:
         """Replay an update, and return the optimizers that stepped."""

@@ -125,11 +125,11 @@ class Shard:
 
 def local(tensor: Tensor) -> Tensor:
     """Return this rank's part of a tensor, detached."""
-    if isinstance(tensor, DTensor):
+    if type(tensor) is not Tensor and isinstance(tensor, DTensor):
         tensor = tensor._local_tensor
         if hasattr(tensor, "elem"):  # the result of an asynchronous collective
             tensor = tensor.wait()  # type: ignore[attr-defined]
-    return tensor.detach()
+    return tensor if type(tensor) is Tensor and not tensor.requires_grad else tensor.detach()
 
 
 def plain(tensor: Tensor, name: str) -> Tensor:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from typing import Any
 
@@ -15,31 +16,42 @@ from keepstep.redundancy.shard import Address, Contents, Shard, is_bulk, local
 
 # How a state tensor is distributed: its placements and global shape, or None if it is no DTensor.
 Distribution = tuple[list[str], list[int]] | None
+Description = tuple[Any, ...]
 
 
-def describe(shard: Shard, contents: Contents) -> dict[str, Any]:
-    """Return the shapes of bulk tensors and all other values, for `conform` and `install`."""
-    rows, unusual = [], []
+def describe(shard: Shard, contents: Contents) -> Description:
+    """Return the shapes of bulk tensors and all other values, for `expand`."""
+    rows, values, unusual = [], [], []
     for name, states in contents.states.items():
         parameter = shard.tensors[name]
         for owner, state in states.items():
             originals = shard.optimizers[owner].state[parameter]
             for key, value in state.items():
-                form = (str(value.dtype), value.is_cpu, *value.shape) if is_bulk(value) else (value,)
-                rows.append((name, owner, key, *form))
+                if is_bulk(value):
+                    rows.append([name, owner, key, str(value.dtype), value.is_cpu, *value.shape])
+                else:
+                    rows.append([name, owner, key])
+                    values.append(value)
                 if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
                     unusual.append((name, owner, key, _distribution(originals[key])))
-    return {
+    outline = {
         "tensors": {name: _outline(one) for name, one in contents.tensors.items()},
         "groups": {
             owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
             for owner, optimizer in shard.optimizers.items()
         },
         "state": rows,
-        "unusual": unusual,
-        "attributes": contents.attributes,
-        "shared": contents.shared,
     }
+    # The outline is most of it, and JSON is several times faster than a lossless codec.
+    return json.dumps(outline).encode(), values, unusual, contents.attributes, contents.shared
+
+
+def expand(description: Description) -> dict[str, Any]:
+    """Return a description in the form that `conform`, `install` and `scratch_shard` take."""
+    outline, values, unusual, attributes, shared = description
+    described, remaining = json.loads(outline), iter(values)
+    described["state"] = [row if row[3:] else [*row, next(remaining)] for row in described["state"]]
+    return {**described, "unusual": unusual, "attributes": attributes, "shared": shared}
 
 
 def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) -> Shard:

@@ -15,6 +15,7 @@ from torch import Tensor
 
 _COLUMNS = 509  # prime, so that faults at power-of-two strides fall into different columns
 _ROW_BYTES = 8 * _COLUMNS
+_BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and more at half of it
 _CHUNK_BYTES = 16384 * _ROW_BYTES  # bounds the copy of an unaligned tensor
 
 
@@ -35,13 +36,21 @@ def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device
 
 def _sum_columns(data: Tensor, row: Tensor) -> None:
     size = data.numel()
-    tail = size % _ROW_BYTES
-    row[:tail] = data[size - tail :]
+    if size < _ROW_BYTES:
+        row[:size] = data
+        return
+    if tail := size % _ROW_BYTES:
+        row[:tail] = data[size - tail :]
+    sums = row.view(torch.int64)
     for start in range(0, size - tail, _CHUNK_BYTES):
         chunk = data[start : min(start + _CHUNK_BYTES, size - tail)]
         if chunk.storage_offset() % 8:
             chunk = chunk.clone()
-        row.view(torch.int64).add_(chunk.view(torch.int64).view(-1, _COLUMNS).sum(0))
+        words = chunk.view(torch.int64).view(-1, _COLUMNS)
+        if words.is_cpu and (rows := words.shape[0] // _BLOCK_ROWS * _BLOCK_ROWS) > _BLOCK_ROWS:
+            blocks = words[:rows].view(-1, _BLOCK_ROWS, _COLUMNS).sum(1)
+            words = torch.cat((blocks, words[rows:]))
+        sums.add_(words.sum(0))
 
 
 @functools.cache
