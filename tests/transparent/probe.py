@@ -67,7 +67,8 @@ def _parameters(optimizer):
 
 
 def _before_step(optimizer, args, kwargs):
-    _announce_weights("step", _parameters(optimizer))
+    if sys._getframe(2).f_code.co_name != "_local_step":  # ZeRO's inner optimizer is part of the update
+        _announce_weights("step", _parameters(optimizer))
 
 
 def _stock_groups():

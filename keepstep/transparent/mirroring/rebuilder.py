@@ -26,6 +26,8 @@ from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.tensors import TensorState
 
+_ATTEMPTS = 2  # an agent that is busy with a failure may miss a lookup's deadline
+
 
 class Rebuilder:
     """A replacement's access to its rank's mirrors.
@@ -40,7 +42,7 @@ class Rebuilder:
         self._mirror = mirror
         self._tensors = tensors
         self._faults = faults
-        self._lookup = MirrorLookup(session, usable=restorable)
+        self._lookup = MirrorLookup(session, usable=self._usable)
         self._done: Future[TransferResult] = Future()
         self._source: MirrorSource | None = None
         self._lineage: Lineage | None = None
@@ -55,6 +57,17 @@ class Rebuilder:
             self._lookup.before_vote()
         else:
             self._session.machine.mirrored = (self._lineage,)
+
+    def _usable(self, reader: MirrorReader) -> list[Lineage]:
+        """Leave out an uncommitted step whose snapshot the rank has since stored under another lineage."""
+        lineages = sorted(restorable(reader), key=lambda one: one.step)
+        return [one for one in lineages if one.step == lineages[0].step or self._has_snapshot(one)]
+
+    def _has_snapshot(self, lineage: Lineage) -> bool:
+        session = self._session
+        assert session.rank is not None
+        answers = (session.link.fetch("record", session.rank, lineage=lineage.digest) for _ in range(_ATTEMPTS))
+        return any(answer.data is not None for answer in answers)
 
     def rebuild(self, lineage: Lineage) -> TransferResult:
         """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
