@@ -104,6 +104,7 @@ nav:
           - design/transparent/protocol.md
           - design/transparent/snapshots.md
           - design/transparent/tensors.md
+          - design/transparent/mirrors.md
           - design/transparent/collectives.md
           - design/transparent/loaders.md
           - design/transparent/sandbox.md
