@@ -96,10 +96,7 @@ def test_fsdp_trial_has_no_replicas_and_stops_after_the_second_update(
     script = tmp_path / "script.py"
     script.write_text(SHARDED)
     table = replicas("--json", "--ranks", "2", str(script), "3")
-    assert (
-        "no rank has a replica: if any rank is lost, all ranks roll back to the script's own checkpoint"
-        in (table["line"])
-    )
+    assert "no rank has a replica; every rank is mirrored in its own node's agent" in table["line"]
     assert table["without_twin"] == [0, 1]
     named = {row["name"]: row["bytes"] for row in table["alone"] if row["kept"] == "nowhere"}
     assert named["model.0.weight"] == 64 * 64 * 4 // 2
@@ -107,7 +104,7 @@ def test_fsdp_trial_has_no_replicas_and_stops_after_the_second_update(
     monkeypatch.setenv("COLUMNS", "200")
     show(table)
     line = unreplicated_row(capsys.readouterr().out, "model.0.weight")
-    assert line.split() == ["8.19", "kB", "2", "nothing", "parameters", "model.0.weight"]
+    assert line.split() == ["8.19", "kB", "2", "mirrors", "parameters", "model.0.weight"]
     assert not (tmp_path / "the-end").exists()
     error = replicas("--ranks", "1", str(script), "1", expect=2)
     assert "exited before its second optimizer step" in error
