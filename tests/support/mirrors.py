@@ -3,9 +3,9 @@
 import contextlib
 import json
 
-from keepstep.inputs.host_memory import HostMemory
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
+from keepstep.inputs.host_memory import HostMemory
 from keepstep.redundancy.client import MirrorClient
 from keepstep.wire.dial import dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello

@@ -93,7 +93,9 @@ class SteppedJob:
 
         def incident() -> dict[str, Any] | None:
             closed = self.job.ledger("incident_closed")
-            return next((one for one in closed for it in one["victims"] if it["worker"] == row["worker"]), None)
+            return next(
+                (one for one in closed for it in one["victims"] if it["worker"] == row["worker"]), None
+            )
 
         self.job.wait_until(incident, 60, "the incident")
         assert (incident()["resolution"], incident()["bit_exact"]) == ("rebuilt", True), incident()

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from keepstep.agent.mirrors import server
-from keepstep.inputs.host_memory import HostMemory
 from keepstep.errors import WireError
+from keepstep.inputs.host_memory import HostMemory
 from keepstep.redundancy import client as client_module
 from keepstep.redundancy.client import MirrorClient, MirrorError
 from keepstep.transfer.buffers import view
