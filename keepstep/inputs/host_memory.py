@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,6 +27,13 @@ class HostMemory:
     def headroom_bytes(self) -> int:
         """The memory that a new mirror, or a copy for a checkpoint, must leave to everything else."""
         return min(max(int(self.total_bytes * HEADROOM_SHARE), MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
+
+
+def has_room_for_copies(size_bytes: int) -> bool:
+    """Return whether all ranks on this node can copy this much to host memory at once."""
+    memory = read_host_memory()
+    needed_bytes = size_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+    return not memory.total_bytes or needed_bytes <= memory.available_bytes - memory.headroom_bytes
 
 
 def read_host_memory(root: Path = Path("/")) -> HostMemory:

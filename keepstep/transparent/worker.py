@@ -174,7 +174,7 @@ class Worker:
         """End a commit point."""
         if self._replacement is None:
             self._commits.after_update(optimizer)
-        elif self._session.live and isinstance(self._replacement, Replacement):
+        elif self._session.live:
             replacement, self._replacement = self._replacement, None
             replacement.after_update(optimizer)
 

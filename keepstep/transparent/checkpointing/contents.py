@@ -75,7 +75,7 @@ def split(
     owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
     distinct: dict[int, _Named] = {}
-    for path, tensor in named:
+    for path, tensor in dict(named).items():  # the members of a family of optimizers may share a path
         distinct.setdefault(id(tensor), _Named(tensor, [])).paths.append(path)
     inside: dict[str, list[_Named]] = {}
     contents = Contents()

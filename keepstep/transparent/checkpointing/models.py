@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import gc
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from types import CellType, FrameType
 from typing import Any
 
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
@@ -18,8 +19,8 @@ from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 from keepstep.transparent import cpython
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.snapshot.modules import namespace_of
-from keepstep.transparent.tensors.layout import Layout, Role
-from keepstep.transparent.tensors.optimizers import updated_by
+from keepstep.transparent.tensors import zero
+from keepstep.transparent.tensors.optimizers import parameters_of, updated_by
 
 Path = tuple[str, ...]
 
@@ -44,23 +45,54 @@ class Models:
     def _alive(self) -> list[nn.Module]:
         return [root for reference in self._roots if (root := reference()) is not None]
 
-    def paths(self, layout: Layout | None) -> list[tuple[Path, Tensor]]:
-        """Return the models' tensors and the optimizers' state, by path. Any thread, even during a forward pass."""
-        found: list[tuple[Path, Tensor]] = []
+    def weights(self) -> dict[int, tuple[Tensor, list[Path]]]:
+        """Return the models' tensors with their paths, by id. Any thread, even during a forward pass."""
+        found: dict[int, tuple[Tensor, list[Path]]] = {}
         for number, root in enumerate(self._alive()):
             sharded = _sharded_parameters(root)
-            named = module_paths(_numbered("model", number), root)
-            found += [(path, sharded.get(id(tensor), tensor)) for path, tensor in named]
-        names = {id(tensor): path[-1] for path, tensor in reversed(found)}
-        for region in layout.regions if layout is not None else ():
-            owner, _, index, *keys = region.name.split("/")
-            parameter = layout and layout.parameters.get(f"{owner}/{Role.PARAMETER.value}/{index}")
-            optimizer = _numbered("optimizer", region.ordinal)
-            if region.role is Role.STATE and id(parameter) in names:
-                found.append(((optimizer, "state", names[id(parameter)], *keys), region.tensor))
-            elif region.role is Role.PARAMETER and id(region.tensor) not in names:
-                found.append(((optimizer, "params", index), region.tensor))
+            for path, seen in module_paths(_numbered("model", number), root):
+                tensor = sharded.get(id(seen), seen)
+                found.setdefault(id(tensor), (tensor, []))[1].append(path)
         return found
+
+    def paths(self, optimizers: Mapping[str, Optimizer]) -> list[tuple[Path, Tensor]]:
+        """Return what this rank contributes for plain PyTorch. `optimizers` are the local ones, as a mirror names them."""
+        weights, found = self.weights(), []
+        # The other partitions of a ZeroRedundancyOptimizer are out of date until its broadcast.
+        for one in filter(zero.is_zero, list(self._optimizers)):
+            for key in set(map(id, parameters_of(one))) - set(map(id, parameters_of(vars(one)["optim"]))):
+                if key in weights and weights[key][0].requires_grad:
+                    del weights[key]
+        for owner, optimizer in optimizers.items():
+            for index, parameter in enumerate(parameters_of(optimizer)):
+                unnamed = (_optimizer_name(owner), "params", str(index))
+                _, paths = weights.setdefault(id(parameter), (parameter, [unnamed]))
+                found += optimizer_paths(owner, paths[0], optimizer.state.get(parameter, {}))
+        return [(path, tensor) for tensor, paths in weights.values() for path in paths] + found
+
+    def parameters_on(self, rank: int, optimizer: Optimizer) -> tuple[list[list[Tensor]], bool]:
+        """Return this worker's counterparts of the parameters that `optimizer` has on `rank`, by group.
+
+        The flag says that they are a ZeRO partition. Otherwise only those that are shards are known to match.
+        """
+        for one in filter(zero.is_zero, list(self._optimizers)):
+            if vars(one)["optim"] is optimizer:
+                outer: Any = one
+                if rank not in (members := dist.get_process_group_ranks(outer.process_group)):
+                    return [], False
+                return [group["params"] for group in outer._partition_parameters()[members.index(rank)]], True
+        return [group["params"] for group in optimizer.param_groups], False
+
+
+def optimizer_paths(owner: str, parameter: Path, state: Any) -> list[tuple[Path, Tensor]]:
+    """Return the tensors of one parameter's optimizer state."""
+    items = state.items() if isinstance(state, dict) else ()
+    prefix = (_optimizer_name(owner), "state", parameter[-1])
+    return [((*prefix, str(key)), value) for key, value in items if isinstance(value, Tensor)]
+
+
+def _optimizer_name(owner: str) -> str:
+    return _numbered("optimizer", int(owner.partition(".")[0]))
 
 
 def _numbered(name: str, number: int) -> str:

@@ -72,15 +72,16 @@ def completes(offering: Offering, record: Record) -> bool:
     return all(theirs.get(name) == value for name, value in own.items() if name != "waiting")
 
 
-def check_complete(offering: Offering, record: Record) -> None:
-    """Raise CheckpointError if a restore of `record` would find something missing in `offering`."""
+def missing_from(offering: Offering, record: Record) -> str:
+    """Return why a restore of `record` would find `offering` incomplete, or an empty string."""
     values, pieces = offering.values, offering.pieces
     if lost := [name for name in values["regions"] if name not in pieces] + values["overwritten"]:
-        raise CheckpointError(f"the script has overwritten {list_names(lost)} since the last update")
+        return f"the script has overwritten {list_names(lost)} since the last update"
     if kind := next((one for _, one in values["optimizers"] if isinstance(one, str)), ""):
-        raise CheckpointError(f"the optimizer's update has stored a {kind}, which cannot be saved")
+        return f"the optimizer's update has stored a {kind}, which cannot be saved"
     for row in pages.decode(record.state.tensors).rows.values():
-        if row.content is None and not row.flags & Flag.INITIAL and HELD + row.fingerprint not in pieces:
-            raise CheckpointError(
-                f"a tensor of {row.size_bytes} bytes is not in the snapshot, and no rank has it"
-            )
+        # The script's setup builds the initial storages again. Negative slots are copies of regions.
+        needed = row.content is None and row.slot >= 0 and not row.flags & Flag.INITIAL
+        if needed and HELD + row.fingerprint not in pieces:
+            return f"a tensor of {row.size_bytes} bytes is too large for a snapshot, and no survivor has it"
+    return ""

@@ -12,14 +12,17 @@ from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
+from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.state import serialization
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.contents import StoredOffering
+from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
+from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.records import Record
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
@@ -58,9 +61,12 @@ class Resumption:
         self._observer = observer
         self._on_restored = on_restored
         self._warm_up = WarmUp(script)
+        self._mirror: MirrorSource | None = None
+        self._doubts = list(stored.header.doubts)
         self._check_identity()
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         self._record = Record(record.state, dataclasses.replace(record.route, files=stored.history))
+        script.tensors.learn_replicas(record.state.tensors)
         script.collectives.load_results(record.route.setup_results)
 
     def fail(self, reason: str, *, retry: bool = False) -> None:
@@ -77,14 +83,23 @@ class Resumption:
             if self._warm_up.obstacles(self._record.state):
                 return self._warm_up.continue_towards(point, self._record)
             restored = self._restore(point)
-        except CheckpointError as error:
-            self._session.checkpoints.reject(str(error), damaged=isinstance(error, DamagedError))
         except KeepstepError as error:
+            cause = error.__cause__ if isinstance(error, RebuildError) else error
+            if isinstance(cause, CheckpointError):
+                self._session.checkpoints.reject(str(cause), damaged=isinstance(cause, DamagedError))
             self._reject(f"its snapshot cannot be restored: {error}")
         self._connect()
-        self._on_restored(self._record, point.optimizer)
-        self._recovery.start()
+        if not restored.update_due:
+            self._resume(point.optimizer)
         return restored
+
+    def after_update(self, optimizer: Optimizer) -> None:
+        """End a commit point whose update was due after the restore."""
+        tensors = self._script.tensors
+        assert self._mirror is not None
+        tensors.after_update(optimizer)
+        self._doubts.append(self._mirror.verify(tensors.mirrored_optimizers()))
+        self._resume(optimizer)
 
     def _check_identity(self) -> None:
         self._observer.note_modules(is_user_module)
@@ -100,14 +115,25 @@ class Resumption:
             session.log(notice)
         restored = self._warm_up.restore(point, self._record.state)
         self._check_identity()  # the restore has imported the libraries that the script needed later
+        if MIRROR in header.contents:
+            self._mirror = stored_mirror(stored.reader, header.contents[MIRROR])
+            self._script.tensors.rebuild(self._mirror)
+            return dataclasses.replace(restored, update_due=True)
         values = serialization.from_bytes(stored.values)
         offering = StoredOffering(header.contents["cuts"], values, stored.reader.tensors)
-        doubts = [*header.doubts, *self._script.tensors.receive_stored(offering)]
-        doubts += [loaders.after_restore(), identity.hardware_change(header.identity)]
-        if reasons := "; ".join(filter(None, doubts)):
-            session.log(f"warning: the resumed job may not be bit-identical: {reasons}")
-        self._script.tensors.peers.load(header.contents["replicas"].encode())
+        self._doubts += self._script.tensors.receive_stored(offering)
         return restored
+
+    def _resume(self, optimizer: Optimizer) -> None:
+        doubts = [
+            *self._doubts,
+            loaders.after_restore(),
+            identity.hardware_change(self._stored.header.identity),
+        ]
+        if reasons := "; ".join(filter(None, doubts)):
+            self._session.log(f"warning: the resumed job may not be bit-identical: {reasons}")
+        self._on_restored(self._record, optimizer)
+        self._recovery.start()
 
     def _connect(self) -> None:
         """Connect the script's groups as in a recovery in which every log is empty."""

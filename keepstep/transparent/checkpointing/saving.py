@@ -8,14 +8,16 @@ import sys
 import time
 import traceback
 from collections.abc import Iterator
+from typing import Any
 
 import torch
 
 from keepstep.checkpoint.background import BackgroundWriter, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
-from keepstep.checkpoint.pieces import stage
+from keepstep.checkpoint.pieces import Piece, stage
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.replicas.comparison import list_names
+from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.runtime import stop_signal
 from keepstep.trainer.state import serialization
@@ -24,13 +26,14 @@ from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing import contents, parts
 from keepstep.transparent.checkpointing.identity import Observer
+from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
-from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.holdings import Offering
+from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
@@ -121,7 +124,7 @@ class Saver:
             raise CheckpointError("the previous checkpoint is still being written")
         with self._script.tensors.offering() as offering:
             size_bytes = sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0
-            copy = not control.stopping and memory.host_has_room(size_bytes)
+            copy = not control.stopping and has_room_for_copies(size_bytes)
             staged = self._stage(self._rank, self._record, offering, copy=copy)
         staged_s = time.monotonic()
 
@@ -145,22 +148,30 @@ class Saver:
         tensors = self._script.tensors
         if record is None or offering is None:
             raise CheckpointError(NOT_CAPTURED)
-        if stop_signal.script_was_signaled():
-            raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
-        if not parts.completes(offering, record):
-            raise CheckpointError(f"rank {rank} has no replica")
-        parts.check_complete(offering, record)
-        found = contents.split(offering.pieces, tensors.layout, self._models.paths(tensors.layout))
+        if problem := parts.missing_from(offering, record):
+            raise CheckpointError(problem)
+        found = contents.split(
+            offering.pieces, tensors.layout, self._models.paths(tensors.mirrored_optimizers())
+        )
         pieces = stage(found.tensors, paths=found.paths, groups=found.groups, rank=rank, copy=copy)
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()  # the writer's thread reads on another stream
+        return self._staged(
+            rank, record, pieces, {"cuts": found.cuts}, serialization.to_bytes(offering.values)
+        )
+
+    def _staged(
+        self, rank: int, record: Record, pieces: list[Piece], described: dict[str, Any], values: bytes = b""
+    ) -> StagedRank:
+        if stop_signal.script_was_signaled():
+            raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
         return StagedRank(
             rank=rank,
             lineage=self._session.machine.lineage.digest,
             record=record,
             pieces=pieces,
-            values=serialization.to_bytes(offering.values),
-            contents={"cuts": found.cuts, "replicas": tensors.peers.export().decode()},
+            values=values,
+            contents=described,
             identity=self.observer.identity(),
             doubts=self._doubts,
         )
@@ -179,17 +190,23 @@ class Saver:
 
     def save(self, name: str, rank: int) -> int:
         """Write the part of `rank`, which is this worker's or that of a rank which cannot write its own."""
-        directory = self._control.directory
+        directory, tensors = self._control.directory, self._script.tensors
         self._writer.wait(self._timeout_s)
         record = self._record if rank == self._rank else self._fetch(rank)
-        with self._script.tensors.offering() as offering:
-            staged = self._stage(rank, record, offering, copy=False)
-            size_bytes = write_part(directory / name, staged.part(directory))
-            if (
-                offering is not None and not offering.is_valid()
-            ):  # the script runs until it needs a collective
-                raise CheckpointError("the script wrote a tensor while it was being saved")
-        return size_bytes
+        assert record is not None  # `position` has found it
+        with tensors.offering() as offering:
+            if offering is not None and parts.completes(offering, record):
+                problem = parts.missing_from(offering, record)
+                if not problem:
+                    part = self._stage(rank, record, offering, copy=False).part(directory)
+                    size_bytes = write_part(directory / name, part)
+                    if not offering.is_valid():  # the script runs until it needs a collective
+                        raise CheckpointError("the script wrote a tensor while it was being saved")
+                    return size_bytes
+                if not is_mirrored(record.state.tensors):
+                    raise CheckpointError(problem)
+            pieces, described = copy_mirror(self._session, rank, self._models, tensors.mirrored_optimizers())
+            return write_part(directory / name, self._staged(rank, record, pieces, described).part(directory))
 
     def _fetch(self, rank: int) -> Record:
         session = self._session

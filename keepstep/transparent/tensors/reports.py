@@ -41,23 +41,28 @@ class StateReports:
         self.described = False
         self._failed = False
 
+    @property
+    def _first_step(self) -> int:
+        """The step at which all ranks describe their state. One from a checkpoint is complete when it is restored."""
+        return max(FINGERPRINT_STEP, self._session.checkpoints.start_step)
+
     def after_update(self, optimizer: Optimizer, *, recovering: bool) -> None:
         """Call once the update is counted, before the script continues. A replacement calls it after its restore."""
         if self._failed:
             return
         session, layout = self._session, self._tensors.layout
-        step = session.segment.step
+        step, first = session.segment.step, self._first_step
         try:
             if self._mode:
                 self._digested = _named_tensors(optimizer)
             if self._mode == "steps":
                 self._write("fingerprint", step - 1)
             if layout is None:  # protection is off
-                if step == FINGERPRINT_STEP:
+                if step == first:
                     self._describe(Layout(Values({0: optimizer})), step)
-            elif not self.described and is_due(step, recovering):
+            elif not self.described and is_due(step - first + FINGERPRINT_STEP, recovering):
                 self._describe(layout, step)
-            elif not recovering and step > FINGERPRINT_STEP:
+            elif not recovering and step > first:
                 self._compare(layout, step)
         except Exception:
             self._failed = True
@@ -109,8 +114,8 @@ class StateReports:
         parts.append(
             state_part("", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.inline_bytes()})
         )
-        timeouts.measure(session, layout.total_bytes, started_now=step == FINGERPRINT_STEP)
-        if step == FINGERPRINT_STEP:
+        timeouts.measure(session, layout.total_bytes, started_now=step == self._first_step)
+        if step == self._first_step:
             digest = digests.get(PARAMETERS, "")
             session.link.send(
                 FingerprintTaken(

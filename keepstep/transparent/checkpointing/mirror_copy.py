@@ -1,0 +1,117 @@
+"""Save a rank that has no live replica by copying its mirror into the checkpoint.
+
+Only the rank's own script can finish its last update, so the resumed rank rebuilds from the copy as a replacement
+would. For plain PyTorch, the weights are also replayed here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import Mapping
+from typing import Any, cast
+
+import torch
+from torch.optim import Optimizer
+
+from keepstep.checkpoint.manifest import CheckpointError, DamagedError
+from keepstep.checkpoint.pieces import Piece, locate
+from keepstep.checkpoint.reader import PartReader
+from keepstep.core.types import Lineage
+from keepstep.redundancy.client import Entry, MirrorError, MirrorReader
+from keepstep.redundancy.rebuild import RebuildError, reachable, rebuild_copy
+from keepstep.redundancy.shard import Shard
+from keepstep.trainer.mirroring.codec import CODEC
+from keepstep.trainer.runtime.session import Session
+from keepstep.transfer.buffers import memory_of
+from keepstep.transparent.checkpointing.models import Models, optimizer_paths
+from keepstep.transparent.mirroring.sources import MirrorSource
+
+MIRROR = "mirror"  # the key of the copy's description in a header's contents, and the prefix of its tensors
+
+
+def copy_mirror(
+    session: Session, rank: int, models: Models, optimizers: Mapping[str, Optimizer]
+) -> tuple[list[Piece], dict[str, Any]]:
+    """Return the pieces and the contents of `rank` at this worker's step. Raises CheckpointError."""
+    digest, failure = session.machine.lineage.digest, "no mirror reaches that step"
+    with contextlib.ExitStack() as stack:
+        readers = [stack.enter_context(contextlib.closing(one)) for one in session.mirrors.lookup(rank, None)]
+        for reader in readers:
+            try:
+                lineage = next((one for one in reachable(reader) if one.digest == digest), None)
+                if lineage is None:
+                    continue
+                pieces, described = _entries(reader, lineage)
+            except MirrorError as error:
+                failure = str(error)
+                continue
+            try:
+                pieces += _weights(reader, lineage, rank, models, optimizers)
+            except RebuildError as error:
+                session.log(f"warning: plain PyTorch will not find the shard of rank {rank}: {error}")
+            return pieces, {MIRROR: described}
+    raise CheckpointError(f"rank {rank} has no replica, and {failure}")
+
+
+def _entries(reader: MirrorReader, lineage: Lineage) -> tuple[list[Piece], dict[str, Any]]:
+    pieces, entries = [], []
+    for entry in reader.entries.values():
+        data, name = torch.empty(entry.size_bytes, dtype=torch.uint8, device="cpu"), f"{MIRROR}/{entry.key}"
+        digest = hashlib.sha256(reader.read(entry.key, memory_of(data))).hexdigest()
+        pieces.append(Piece(name, data, group=name))  # a file each, because a replay reads them in any order
+        entries.append([entry.key, entry.size_bytes, entry.step, entry.meta.hex(), digest])
+    return pieces, {"lineage": [lineage.digest, lineage.step, lineage.tail], "entries": entries}
+
+
+def _weights(
+    reader: MirrorReader, lineage: Lineage, rank: int, models: Models, optimizers: Mapping[str, Optimizer]
+) -> list[Piece]:
+    """Return those of the rank's parameters and their state that this worker can name."""
+    copy, rebuilt = rebuild_copy(reader, lineage, Shard(optimizers), CODEC)
+    if rebuilt.inexact:
+        raise RebuildError(rebuilt.inexact)
+    weights, pieces = models.weights(), []
+    for owner, optimizer in copy.optimizers.items():
+        groups, is_whole = models.parameters_on(rank, optimizers[owner])
+        for like_group, group in zip(groups, optimizer.param_groups, strict=False):
+            for like, parameter in zip(like_group, group["params"], strict=False):
+                position, paths = locate(like, parameter.shape, rank), weights.get(id(like), (like, []))[1]
+                if not paths or not (position or (is_whole and like.shape == parameter.shape)):
+                    continue
+                pieces.append(Piece("/".join(paths[0]), parameter, tuple(paths), "trained", position))
+                for path, value in optimizer_paths(owner, paths[0], optimizer.state.get(parameter, {})):
+                    if value.shape == parameter.shape or not position:
+                        pieces.append(Piece("/".join(path), value, (path,), "trained", position))
+    return pieces
+
+
+def stored_mirror(part: PartReader, described: Mapping[str, Any]) -> MirrorSource:
+    """Return the commit point in a result of `copy_mirror`."""
+    digest, step, tail = described["lineage"]
+    reader = cast(MirrorReader, _StoredReader(part, described["entries"]))
+    return MirrorSource(reader, Lineage(digest, step, tuple(tail)))
+
+
+class _StoredReader:
+    """A `MirrorReader` of the entries in a checkpoint. Their digests are signed, since some hold Python values."""
+
+    def __init__(self, part: PartReader, entries: list[list[Any]]) -> None:
+        self.node = str(part.path)
+        self.entries = {
+            key: Entry(key=key, size_bytes=size_bytes, step=step, meta=bytes.fromhex(meta))
+            for key, size_bytes, step, meta, _ in entries
+        }
+        self._digests = {key: digest for key, *_, digest in entries}
+        self._part = part
+
+    def read(self, key: str, into: memoryview | None = None) -> memoryview:
+        tensor = self._part.tensor(f"{MIRROR}/{key}")
+        data = memory_of(tensor)
+        if hashlib.sha256(data).hexdigest() != self._digests[key]:
+            raise DamagedError(f"{self.node}: the mirror's entry {key} does not match its signature")
+        if into is None:
+            return memoryview(bytearray(data))
+        target = into.cast("B")[: len(data)]
+        target[:] = data
+        return target

@@ -1,0 +1,120 @@
+"""Unmodified scripts continue bit for bit in a new job, from checkpoints that plain PyTorch can load."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import json
+import signal
+from pathlib import Path
+
+import pytest
+import torch
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+
+from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE
+from tests.transparent.harness import (
+    STEP,
+    Job,
+    Kill,
+    Outcome,
+    Stop,
+    assert_continues,
+    run_baseline,
+    run_protected,
+)
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
+
+EVERY_5 = ("--checkpoint-every", "5steps")
+TWO_NODES = {"nodes": 2, "spares": 0, "options": ("--spare-timeout", "1s")}
+
+
+def first_step(run: Outcome) -> int:
+    return min(one.step for one in run.announcements if one.place == STEP)
+
+
+def newest(job: Job) -> Path:
+    return max(job.checkpoints.glob("step-*/manifest.json")).parent
+
+
+def step_of(checkpoint: Path) -> int:
+    return json.loads((checkpoint / "manifest.json").read_text())["step"]
+
+
+def assert_plain_pytorch_loads(checkpoint: Path, baseline: Outcome, *ignored: str) -> None:
+    """Compare with the state dict that preempted.py has logged."""
+    file = baseline.folder / "converted.pt"
+    dcp_to_torch_save(checkpoint, file)
+    saved = torch.load(file)
+    logged = (baseline.outputs / "weights0.jsonl").read_text().splitlines()[step_of(checkpoint)]
+    digests = {
+        name: hashlib.sha256(one.numpy().tobytes()).hexdigest()[:8] for name, one in saved["model"].items()
+    }
+    assert digests | dict.fromkeys(ignored) == json.loads(logged) | dict.fromkeys(ignored)
+    assert saved["optimizer"]["state"]["body.0.weight"]["exp_avg"].shape == (7, 8)
+
+
+def test_ddp_job_survives_a_power_cut_a_kill_and_a_damaged_checkpoint(tmp_path: Path) -> None:
+    arguments = ["--epochs", "3", "--workers", "1"]  # the script also resumes from a snapshot of its own
+    job = Job("epochs.py", arguments, options=EVERY_5, checkpoints=tmp_path / "checkpoints")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    first = run_protected(tmp_path / "first", job, [Stop(12, saved=10)])
+
+    before = {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
+    changed = dataclasses.replace(job, arguments=["--epochs", "4", *arguments[2:]])
+    refused = run_protected(tmp_path / "refused", changed, after=first)
+    assert refused.exit_code == EXIT_USAGE and not refused.announcements, refused.describe()
+    console = " ".join(refused.console.split())
+    assert "had `--epochs 3` and have `--epochs 4`" in console and "torch.distributed.checkpoint" in console
+    assert before == {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
+
+    second = run_protected(tmp_path / "second", job, [Kill(10, ranks=(0,)), Stop(22, saved=20)], after=first)
+    assert first_step(second) == 10
+    assert [(one["resolution"], one["steps_lost"]) for one in second.incidents if one["victims"]] == [
+        ("rebuilt", 0)
+    ]
+
+    damaged = max(newest(job).glob("*.distcp"), key=lambda path: path.stat().st_size)
+    damaged.write_bytes(damaged.read_bytes()[::-1])
+    third = run_protected(tmp_path / "third", job, after=first)
+    assert first_step(third) < 20 and "does not match its checksum" in " ".join(third.console.split())
+    assert_continues(baseline, first, second, third)
+
+
+def test_fsdp_job_loses_no_step_to_sigterm_or_to_the_lack_of_a_spare(tmp_path: Path) -> None:
+    job = Job("preempted.py", ["fsdp"], checkpoints=tmp_path / "checkpoints")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    first = run_protected(tmp_path / "first", job, [Stop(4, number=signal.SIGTERM)])
+    stopped = newest(job)
+    assert "the script's handler has stopped it" in first.console, first.describe()
+    assert_plain_pytorch_loads(stopped, baseline)
+
+    alone = dataclasses.replace(job, **TWO_NODES)
+    second = run_protected(tmp_path / "second", alone, [Kill(11, at="reduced", node=True)], after=first)
+    assert first_step(second) == step_of(stopped) >= 4
+    assert step_of(newest(job)) == 11, second.describe()
+    # The buffer is that of the interrupted step, and only the lost rank could name its frozen shard.
+    assert_plain_pytorch_loads(newest(job), baseline, "calls", "table.weight")
+
+    third = run_protected(tmp_path / "third", job, [Kill(12, at="reduced")], after=first)
+    assert first_step(third) == 11
+    assert [(one["resolution"], one["steps_lost"]) for one in third.incidents if one["victims"]] == [
+        ("rebuilt", 0)
+    ]
+    assert_continues(baseline, first, second, third)
+
+
+def test_hsdp_survivors_save_a_dead_rank_from_its_replica(tmp_path: Path) -> None:
+    job = Job("preempted.py", ["hsdp"], ranks=4, checkpoints=tmp_path / "checkpoints")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    first = run_protected(
+        tmp_path / "first",
+        dataclasses.replace(job, **TWO_NODES),
+        [Kill(9, ranks=(2,), at="reduced", node=True)],
+    )
+    assert first.exit_code == EXIT_TEMPFAIL and step_of(newest(job)) == 9, first.describe()
+    assert_plain_pytorch_loads(newest(job), baseline, "calls")
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert first_step(second) == 9
+    assert_continues(baseline, first, second)
