@@ -259,6 +259,7 @@ class Agent:
             labels=self._config.labels,
             peer=self._peers.address,
             fills=self._backfill.reported_runs,
+            mirrors=tuple(self._peers.mirrors.store.usage()),
             **self._workers.hello_fields(self._controller.unsent_exits),
         )
 

@@ -28,6 +28,7 @@ class AgentJoined:
         peer: The address at which other nodes reach this agent. The controller only passes it on.
         fills: Backfill job -> run, for each run whose exit the agent has reported or will report.
         pids: Worker -> process ID, for display.
+        mirrors: The ranks whose mirrors it holds, or None if unknown.
     """
 
     node: str
@@ -39,6 +40,7 @@ class AgentJoined:
     peer: str = ""
     fills: Mapping[int, int] = field(default_factory=dict)
     pids: Mapping[int, int] = field(default_factory=dict)
+    mirrors: tuple[int, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

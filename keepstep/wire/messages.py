@@ -273,6 +273,7 @@ class AgentHello:
         peer: The agent's address for other nodes, as "HOST:PORT" ("[HOST]:PORT" for IPv6).
         fills: The run of each backfill job whose exit has been or will be reported on this connection.
         pids: The PID of each live worker that has sent Hello.
+        mirrors: The ranks whose mirrors it holds. A restarted agent has lost them.
     """
 
     version: int
@@ -288,6 +289,7 @@ class AgentHello:
     peer: str = ""
     fills: Mapping[int, int] = field(default_factory=dict)
     pids: Mapping[int, int] = field(default_factory=dict)
+    mirrors: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -273,6 +273,7 @@ def joined_event(hello: AgentHello) -> evt.AgentJoined:
         peer=hello.peer,
         fills=hello.fills,
         pids=hello.pids,
+        mirrors=hello.mirrors,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from keepstep.core.events import AgentJoined
 from keepstep.core.job.broadcast import schedule_broadcast, update_joined_agent
 from keepstep.core.process_status import describe_status
-from keepstep.core.recovery.mirrors import forget_refusals
+from keepstep.core.recovery.mirrors import reconcile_mirrors
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.recovery.worker_loss import process_lost
 from keepstep.core.scheduling.backfill import reconcile_backfill
@@ -18,9 +18,8 @@ from keepstep.core.state.nodes import Link, NodeState
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
     state.members.offer(event.node, event.slots)
+    reconcile_mirrors(state, event, now_s)
     _register_node(state, event)
-    if event.node not in state.absent:
-        forget_refusals(state, event.node)
     state.absent.discard(event.node)
     known = state.members.workers
     for number in event.workers:

@@ -11,14 +11,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from itertools import chain, islice
 
-from keepstep.core.events import MirrorChanged
+from keepstep.core.events import AgentJoined, MirrorChanged
 from keepstep.core.replicas.formatting import name_ranks
 from keepstep.core.replicas.mirror_table import cost_line, mirror_summary
 from keepstep.core.scheduling.placement import NodePicker
 from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import Mirror
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import UNDATED, Link
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
 UNREACHABLE_S = 10.0  # how long a worker retries a connected node before it gets another
@@ -71,6 +71,7 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     mirror = mirrors.by_rank.get(event.rank)
     if mirror is None or state.finishing or not _writes_mirror(state, event):
         return
+    mirrors.reported_s[event.rank] = now_s
     covered_on = event.covered_on if event.covered_on in state.peer_directory.peers() else ""
     mirror = replace(
         mirror,
@@ -97,13 +98,35 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     _report_coverage(state)
 
 
-def forget_refusals(state: JobState, node: str) -> None:
-    """Let a restarted agent be asked again, since it may have been given more memory."""
-    mirrors = state.mirrors
+def reconcile_mirrors(state: JobState, event: AgentJoined, now_s: float) -> None:
+    """Handle an agent that may have restarted: it has lost its mirrors, and may have been given more memory.
+
+    Their workers would only notice at their next step, which does not come during a recovery.
+    """
+    mirrors, node, known = state.mirrors, event.node, state.nodes.get(event.node)
+    if known is None or node in state.absent:
+        return
+    left_s = known.since_s if known.suspect else now_s
+    lost = [
+        rank
+        for rank, mirror in mirrors.by_rank.items()
+        if mirror.covered_on == node
+        and event.mirrors is not None
+        and rank not in event.mirrors
+        and mirrors.reported_s.get(rank, UNDATED) < left_s  # a later report may be newer than the event
+    ]
+    _uncover(state, lost, f"the agent of {node} has restarted", now_s)
     for rank in [rank for rank in mirrors.uncovered if node in mirrors.by_rank[rank].refused_by]:
         mirror = mirrors.by_rank[rank]
         mirrors.put(rank, replace(mirror, refused_by=tuple(one for one in mirror.refused_by if one != node)))
         mirrors.review.add(rank)
+
+
+def _uncover(state: JobState, ranks: Sequence[int], why: str, now_s: float) -> None:
+    for rank in ranks:
+        state.mirrors.put(rank, replace(state.mirrors.by_rank[rank], covered_on=""))
+    if ranks:
+        _warn_uncovered(state, ranks, why, now_s)
 
 
 def _writes_mirror(state: JobState, event: MirrorChanged) -> bool:
@@ -131,9 +154,7 @@ def _notice_nodes(state: JobState, now_s: float) -> None:
     mirrors.nodes_seen, usable = seen, directory.peers()
     if lost := [r for r, one in mirrors.by_rank.items() if one.covered_on and one.covered_on not in usable]:
         nodes = ", ".join(sorted({mirrors.by_rank[rank].covered_on for rank in lost}))
-        for rank in lost:
-            mirrors.put(rank, replace(mirrors.by_rank[rank], covered_on=""))
-        _warn_uncovered(state, lost, f"{nodes} is gone", now_s)
+        _uncover(state, lost, f"{nodes} is gone", now_s)
     for rank, mirror in mirrors.by_rank.items():
         if mirror.node not in usable or mirror.node in draining or mirror.node == _node_of(state, rank):
             mirrors.review.add(rank)

@@ -35,6 +35,7 @@ class Mirrors:
     Attributes:
         uncovered: The ranks in `by_rank` whose last committed step no mirror reaches.
         unreachable_s: Rank -> since when its worker cannot reach the assigned node.
+        reported_s: Rank -> when its worker last reported.
         review: Ranks whose assignment must be checked.
         unneeded: Ranks whose mirrors are dropped when the open incident closes.
         ranks_seen, nodes_seen, several_nodes: The workers and the usable nodes at the last check.
@@ -47,6 +48,7 @@ class Mirrors:
     by_rank: dict[int, Mirror] = field(default_factory=dict)
     uncovered: set[int] = field(default_factory=set)
     unreachable_s: dict[int, float] = field(default_factory=dict)
+    reported_s: dict[int, float] = field(default_factory=dict)
     review: set[int] = field(default_factory=set)
     unneeded: set[int] = field(default_factory=set)
     ranks_seen: tuple[int, ...] = ()
