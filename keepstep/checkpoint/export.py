@@ -16,7 +16,12 @@ import torch
 from torch.distributed.checkpoint import FileSystemWriter
 from torch.distributed.checkpoint.default_planner import create_default_global_save_plan
 from torch.distributed.checkpoint.filesystem import _StorageInfo
-from torch.distributed.checkpoint.metadata import ChunkStorageMetadata, MetadataIndex, TensorProperties
+from torch.distributed.checkpoint.metadata import (
+    ChunkStorageMetadata,
+    MetadataIndex,
+    StorageMeta,
+    TensorProperties,
+)
 from torch.distributed.checkpoint.planner import SavePlan, TensorWriteData, WriteItem, WriteItemType
 from torch.distributed.checkpoint.storage import WriteResult
 
@@ -40,6 +45,12 @@ class _Whole(NamedTuple):
     owner: int
     dtype: str
     size: Shape
+
+
+class _MetadataWriter(FileSystemWriter):
+    def storage_meta(self) -> StorageMeta:
+        """Omit the path: checkpoints are moved, and Python before 3.13 cannot unpickle a newer one's `Path`."""
+        return StorageMeta(save_id=self.save_id)
 
 
 class Export:
@@ -91,5 +102,5 @@ class Export:
                 results.append(WriteResult(index, length, _StorageInfo(chunk.file, offset, length)))
         _, metadata = create_default_global_save_plan([SavePlan(items)])
         metadata.planner_data = paths
-        FileSystemWriter(path, sync_files=False).finish(metadata, [results])
+        _MetadataWriter(path, sync_files=False).finish(metadata, [results])
         layout.sync(path / layout.DCP_METADATA)  # before 2.14, PyTorch syncs it without flushing its buffer

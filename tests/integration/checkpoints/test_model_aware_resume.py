@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 SCRIPT = str(jobs.SCRIPT.with_name("checkpointed.py"))
 NO_REPLACEMENT = ["--max-restarts", "0", "--spare-timeout", "1s"]
-EVERY_KIND = (SCRIPT, "ddp", "zero", "fsdp", "hsdp", "tp", "stages", "--until", "11")  # an epoch has 5 steps
+EVERY_KIND = (SCRIPT, "ddp", "zero", "fsdp", "hsdp", "tp", "stages", "--until", "13")  # an epoch has 5 steps
 
 # Compares checkpoints with the whole weights that ranks 0 and 1 of the baseline gathered at their steps.
 LOAD_WEIGHTS = """
@@ -60,16 +60,16 @@ def test_every_kind_of_parallelism_resumes_exactly_and_loads_in_plain_pytorch(tm
     (corrupt / "manifest.json").touch()  # which of two equal checkpoints is newer
     flip_bit(max(corrupt.glob("*.distcp"), key=lambda file: file.stat().st_size))
 
-    first = run(tmp_path / "1", saved, EVERY_KIND, ranks=4, faults=["rank=3,step=6,at=backward"])
+    first = run(tmp_path / "1", saved, EVERY_KIND, ranks=4, faults=["rank=3,step=8,at=backward"])
     assert "does not match its checksum" in first.output
     rescued = list_checkpoints(saved)[0]
-    assert rescued.step == 6, first.output
+    assert rescued.step == 8, first.output
 
-    second = run(tmp_path / "2", saved, EVERY_KIND, ranks=4, spares=1, faults=["rank=1,step=10,at=forward"])
+    second = run(tmp_path / "2", saved, EVERY_KIND, ranks=4, spares=1, faults=["rank=1,step=12,at=forward"])
     [incident] = second.ledger("incident_closed")
     assert incident["steps_lost"] == 0 and incident["bit_exact"], incident
-    assert_continues(baseline.reports, [first.reports, second.reports], [3, 6])
-    run_without_keepstep(LOAD_WEIGHTS, tmp_path, 3, saved / oldest.name, 6, saved / rescued.name)
+    assert_continues(baseline.reports, [first.reports, second.reports], [3, 8])
+    run_without_keepstep(LOAD_WEIGHTS, tmp_path, 3, saved / oldest.name, 8, saved / rescued.name)
 
 
 def test_replica_saves_a_dead_rank_with_its_own_per_rank_state(tmp_path, references):
