@@ -4,12 +4,13 @@ VENV := .venv
 RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
 SOAK_KILLS ?= 50
+SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
 CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
-BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector
+BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector sharded
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -33,7 +34,7 @@ help:
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
-	@echo "make soak    $(SOAK_KILLS) random kills (SOAK_KILLS=n)"
+	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
 	@echo "make bench   every benchmark; figures as JSON under build/"
 
@@ -100,7 +101,8 @@ format: venv
 	$(RUN)/ruff format .
 
 soak: venv
-	KEEPSTEP_SOAK_KILLS=$(SOAK_KILLS) $(RUN)/python -m pytest tests -m soak --timeout 3600
+	$(if $(SEED),KEEPSTEP_SOAK_SEED=$(SEED)) KEEPSTEP_SOAK_KILLS=$(SOAK_KILLS) $(RUN)/python -m pytest tests -m soak --timeout 3600
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.chaos.campaign --faults $(SOAK_FAULTS) $(if $(SEED),--seed $(SEED))
 
 fuzz: venv
 	KEEPSTEP_FUZZ=$(FUZZ_INPUTS) $(RUN)/python -m pytest tests/unit/wire/test_fuzz.py -n 3 --timeout 0

@@ -343,6 +343,10 @@ class Cluster:
 
     # ---- the controller -----------------------------------------------------------------------------
 
+    def restart_controller(self) -> None:
+        """Run the controller's command again, after it has exited."""
+        self.controller = self._start(self._command)
+
     def signal_controller(self, number: signal.Signals) -> None:
         os.kill(self.controller.process.pid, number)
 

@@ -128,7 +128,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         later = job.nodes["spare0"].agent
         assert later is not None
         later.process.send_signal(signal.SIGSTOP)
-        job.controller = job._start(job._command)
+        job.restart_controller()
         job.wait_until(lambda: "rank 2: worker 2 was killed" in job.controller.output, 30.0, "the death")
         later.process.send_signal(signal.SIGCONT)
         job.wait_until(lambda: stages(job) == ["running"], 60.0, "the backfill job to start", poll_s=0.1)
@@ -148,7 +148,7 @@ def test_training_continues_while_the_controller_is_stopped_or_killed(
         kill(job.controller.process)
         advance_steps(job)
         lost.kill()
-        job.controller = job._start(job._command)
+        job.restart_controller()
         permit(tmp_path, 1000)
         assert_matches_baseline(job, baseline, incidents=2)
         incident, with_node = job.ledger("incident_closed")

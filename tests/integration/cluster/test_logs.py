@@ -59,7 +59,7 @@ def test_follow_includes_new_nodes_and_survives_a_controller_restart(
                 lambda: "the controller is unavailable" in stderr_file.read_text(), 30, "the warning"
             )
             (tmp_path / "continues").touch()
-            job.controller = job._start(job._command)
+            job.restart_controller()
             wait_for_text("continues", 2)
             assert follower.poll() is None
             (tmp_path / "ends").touch()

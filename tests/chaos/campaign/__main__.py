@@ -1,0 +1,55 @@
+"""Run a seeded campaign of combined faults. It needs root, for network namespaces and small disks.
+
+The seed fixes the faults and their order, but not their exact timing. A job that fails prints the command that
+repeats it, and the campaign continues with the next.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import random
+import sys
+import tempfile
+from collections import Counter
+from pathlib import Path
+
+from keepstep.tools.local_job import JobFailed
+from tests.chaos.campaign.plan import draw
+from tests.chaos.campaign.run import Campaign
+
+MAX_FAILED_JOBS = 10
+log = functools.partial(print, flush=True)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.chaos.campaign", description=__doc__)
+    parser.add_argument("--faults", type=int, default=100, help="faults to inject [%(default)s]")
+    parser.add_argument("--seed", type=int, help="seed to repeat [default: random, and printed]")
+    parser.add_argument("--job", type=int, help="run only this job of the seed")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds of faults per job [%(default)s]")
+    parser.add_argument("--keep", type=Path, help="parent of the run directories [default: a temporary one]")
+    arguments = parser.parse_args()
+    seed = random.SystemRandom().randrange(1_000_000) if arguments.seed is None else arguments.seed
+    folder = (arguments.keep or Path(tempfile.mkdtemp(prefix="keepstep-campaign-"))).absolute()
+    log(f"seed {seed}, run directories under {folder}")
+    totals: Counter[str] = Counter()
+    number = arguments.job or 0
+    while totals["faults"] < arguments.faults and totals["failed"] < MAX_FAILED_JOBS:
+        plan = draw(seed, number, arguments.rounds)
+        log(f"job {number}: {plan.mode}, {plan.parallel} ({totals['faults']} faults so far)")
+        try:
+            Campaign(plan, folder / f"job-{number}", totals, log).run()
+        except (AssertionError, JobFailed) as error:
+            totals["failed"] += 1
+            log(f"FAILED: {error}")
+            log(f"repeat: {parser.prog} --seed {seed} --job {number} --rounds {arguments.rounds}")
+        if arguments.job is not None:
+            break
+        number += 1
+    log(f"seed {seed}: " + ", ".join(f"{name} {count}" for name, count in sorted(totals.items())))
+    return 1 if totals["failed"] else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
