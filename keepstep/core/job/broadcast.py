@@ -112,7 +112,7 @@ def schedule_broadcast(state: JobState, now_s: float) -> None:
 def broadcast_changes(state: JobState, now_s: float) -> None:
     """Broadcast pending changes if they are due."""
     broadcast, known = state.broadcast, state.broadcast.known
-    if _has_generation_to_send(state) and not (state.stopping or state.ending):
+    if _tends_mirrors(state):
         update_mirrors(state, now_s)
         changed = known is not None and _mirrors_of(known) != (
             state.mirrors.assigned(),
@@ -128,6 +128,16 @@ def broadcast_changes(state: JobState, now_s: float) -> None:
         if not _same_contents(broadcast.known, found):
             broadcast.next_s = now_s + INTERVAL_S
             announce(state, found.reason)
+
+
+def broadcast_due_s(state: JobState) -> float | None:
+    """Return when `broadcast_changes` must run."""
+    marks = (state.broadcast.due_s, state.mirrors.due_s if _tends_mirrors(state) else None)
+    return min((mark for mark in marks if mark is not None), default=None)
+
+
+def _tends_mirrors(state: JobState) -> bool:
+    return _has_generation_to_send(state) and not (state.stopping or state.ending or state.over)
 
 
 def _has_generation_to_send(state: JobState) -> bool:

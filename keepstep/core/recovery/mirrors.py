@@ -23,6 +23,7 @@ from keepstep.core.state.nodes import UNDATED, Link
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
 UNREACHABLE_S = 10.0  # how long a worker retries a connected node before it gets another
 WARNING_INTERVAL_S = 60.0  # a slow mirror may lose and regain coverage every few steps
+GATHER_S = 0.05  # failures are handled together, because thousands of ranks may report the same one
 MAX_REASON_CHARS = 500
 
 
@@ -54,6 +55,9 @@ def update_mirrors(state: JobState, now_s: float) -> None:
         )
         mirrors.review.update(moved)
         mirrors.ranks_seen = newest.ranks
+    if mirrors.due_s is not None and now_s >= mirrors.due_s:
+        mirrors.review |= mirrors.failed
+        mirrors.failed, mirrors.due_s = set(), None
     if mirrors.review:
         ranks, mirrors.review = mirrors.review, set()
         _review(state, ranks, now_s)
@@ -63,6 +67,7 @@ def update_mirrors(state: JobState, now_s: float) -> None:
         mirrors.unneeded.clear()
     if mirrors.assigned() is not before:
         state.persist("note", mirrors.take_changes())
+        _report_coverage(state)  # the last incomplete mirror may have been given up
 
 
 def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
@@ -90,11 +95,11 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
         else:
             mirrors.unreachable_s.pop(event.rank, None)
         if event.failure:
-            mirrors.review.add(event.rank)
+            mirrors.failed.add(event.rank)
+            mirrors.due_s = mirrors.due_s or now_s + GATHER_S
     mirrors.put(event.rank, mirror)
     if current and event.failure == "unreachable" and not covered_on:
         _warn_uncovered(state, [event.rank], f"{event.node}: {mirror.reason}", now_s)
-    update_mirrors(state, now_s)
     _report_coverage(state)
 
 
@@ -276,7 +281,7 @@ def _report_coverage(state: JobState) -> None:
         nodes = {rank: _node_of(state, rank) for rank in mirrors.by_rank}
         state.log(cost_line(mirror_summary(mirrors.by_rank, nodes, state.config.redundancy)))
     elif mirrors.outage:
-        state.log("all mirrors are complete again")
+        state.log(f"all {'remaining ' if mirrors.uncovered else ''}mirrors are complete again")
     elif not mirrors.saved_uncovered:
         return
     mirrors.summarized, mirrors.outage = True, False

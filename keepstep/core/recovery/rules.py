@@ -11,7 +11,7 @@ from collections.abc import Collection, Sequence
 from keepstep.core.checkpoints.last_save import give_up
 from keepstep.core.checkpoints.rules import advance_checkpoints, checkpoint_deadlines
 from keepstep.core.detection.node_failure import may_explain_report, watch_deadlines
-from keepstep.core.job.broadcast import broadcast_changes, start_generation
+from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
 from keepstep.core.job.observe_mode import observe
 from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
 from keepstep.core.job.startup import advance_startup, restart_all_ranks
@@ -59,8 +59,8 @@ def advance(state: JobState, now_s: float) -> None:
     if state.over is None:
         _advance(state, now_s)
         advance_checkpoints(state, now_s)  # for a generation that has just started or ended
-    enforce_protection(state, now_s)
     broadcast_changes(state, now_s)
+    enforce_protection(state, now_s)
     publish_protection(state)
 
 
@@ -128,7 +128,7 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
     deadlines += watch_deadlines(state, now_s) if state.suspected else []
     deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
     deadlines += checkpoint_deadlines(state)
-    due = [mark for mark in (*deadlines, state.absent_until_s, state.broadcast.due_s) if mark is not None]
+    due = [mark for mark in (*deadlines, state.absent_until_s, broadcast_due_s(state)) if mark is not None]
     return max(now_s, min(due)) if due else None
 
 

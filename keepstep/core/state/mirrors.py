@@ -37,6 +37,7 @@ class Mirrors:
         unreachable_s: Rank -> since when its worker cannot reach the assigned node.
         reported_s: Rank -> when its worker last reported.
         review: Ranks whose assignment must be checked.
+        failed: Ranks that have reported a failure, to be checked at `due_s`.
         unneeded: Ranks whose mirrors are dropped when the open incident closes.
         ranks_seen, nodes_seen, several_nodes: The workers and the usable nodes at the last check.
         retry_s: When the ranks in `unreachable_s` are next checked.
@@ -50,6 +51,8 @@ class Mirrors:
     unreachable_s: dict[int, float] = field(default_factory=dict)
     reported_s: dict[int, float] = field(default_factory=dict)
     review: set[int] = field(default_factory=set)
+    failed: set[int] = field(default_factory=set)
+    due_s: float | None = None
     unneeded: set[int] = field(default_factory=set)
     ranks_seen: tuple[int, ...] = ()
     nodes_seen: object = None

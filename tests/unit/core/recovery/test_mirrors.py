@@ -197,8 +197,12 @@ def test_an_unreachable_mirror_moves_at_once_only_if_its_agent_is_gone_too(disco
     assert assigned(job) != before
 
 
-@pytest.mark.parametrize(("held", "refilled", "expected"), [((0,), False, []), ((), False, [0]), ((), True, [])])
-def test_a_restarted_agent_no_longer_covers_its_ranks(held: tuple, refilled: bool, expected: list[int]) -> None:
+@pytest.mark.parametrize(
+    ("held", "refilled", "expected"), [((0,), False, []), ((), False, [0]), ((), True, [])]
+)
+def test_a_restarted_agent_no_longer_covers_its_ranks(
+    held: tuple, refilled: bool, expected: list[int]
+) -> None:
     job = covered({"a": 1, "b": 1}, "x")
     job.send(AgentDisconnected(node="b", reason="reset"))
     if refilled:
