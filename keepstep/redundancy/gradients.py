@@ -8,12 +8,14 @@ that differs is sent again.
 from __future__ import annotations
 
 import functools
+import threading
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor
+from torch.distributed.tensor import DTensor
 from torch.utils.hooks import RemovableHandle
 
 from keepstep.redundancy.entries import Part
@@ -50,6 +52,7 @@ class GradientLog:
         self._sent: dict[int, _Sent] = {}
         self._misses: Counter[int] = Counter()
         self._open = False
+        self._lock = threading.Lock()
 
     def watch(self, shard: Shard) -> None:
         """Send during the backward passes of the step that begins now."""
@@ -57,14 +60,19 @@ class GradientLog:
         self._ready, self._sent, self._open = {}, {}, True
         for name in self._layout.trained:
             parameter = shard.tensors[name]
-            if parameter.requires_grad and self._hooks.get(name, (None,))[0] is not parameter:
+            watched = self._hooks.get(name, (None,))[0] is parameter
+            if not watched and parameter.requires_grad and not _is_offloaded(parameter):
                 if name in self._hooks:
                     self._hooks[name][1].remove()
                 hook = functools.partial(self._accumulated, name)
                 self._hooks[name] = parameter, parameter.register_post_accumulate_grad_hook(hook)
 
-    def close(self) -> None:
+    def pause(self) -> None:
+        """Stop sending. Unlike `close`, this is safe while backward iterates over a parameter's hooks."""
         self._ready, self._sent, self._open = {}, {}, False
+
+    def close(self) -> None:
+        self.pause()
         while self._hooks:
             self._hooks.popitem()[1][1].remove()
 
@@ -95,9 +103,9 @@ class GradientLog:
         )
 
     def _accumulated(self, name: str, parameter: Tensor) -> None:
-        if self._open:
+        with self._lock:  # backward has a thread per device
             self._calls[name] += 1
-            if self._calls[name] == self._last_calls.get(name):
+            if self._open and self._calls[name] == self._last_calls.get(name):
                 self._guarded(functools.partial(self._send, name, parameter))
 
     def _send(self, name: str, parameter: Tensor) -> None:
@@ -117,6 +125,11 @@ class GradientLog:
                     Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)
                 ]
                 self._sent[group] = _Sent(key, kept)
+
+
+def _is_offloaded(parameter: Tensor) -> bool:
+    """FSDP stops overlapping its copy of a gradient to the host if the parameter has a hook."""
+    return isinstance(parameter, DTensor) and parameter.device.type != parameter.device_mesh.device_type
 
 
 def _place(part: Part) -> tuple[object, ...]:

@@ -89,6 +89,7 @@ class Mirror:
         self._layout: Layout | None = None
         self._gradients: GradientLog | None = None
         self._log: Log | None = None
+        self._retired: list[GradientLog] = []
         self._hooked: list[Optimizer] = []
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
         self._estimate = sizing.Estimate(0, 0, 0)
@@ -112,6 +113,12 @@ class Mirror:
     def reachable(self) -> tuple[Lineage, ...]:
         """The lineages that the mirror has acknowledged."""
         return self._uplink.reachable()
+
+    @property
+    def has_full_snapshots(self) -> bool:
+        """Whether a step changes something that no replay repeats, and is reachable only once it has ended."""
+        findings = self._observer.findings
+        return bool(findings.unpredictable or findings.unreplayable)
 
     @property
     def peak_bytes(self) -> int:
@@ -173,13 +180,15 @@ class Mirror:
     def flush(self) -> bool:
         """Wait, with a bound, until everything that was sent is acknowledged. Returns whether it is."""
         done = self._uplink.flush()
-        self._report(flushed=done)
+        self._report(flushed=done and bool(self.reachable))
         return done
 
     def close(self) -> None:
         """Stop for good. The mirror keeps its entries."""
         self._closed = True
         self._stop()
+        while self._retired:
+            self._retired.pop().close()
 
     # ---- between steps --------------------------------------------------------------------------
 
@@ -190,6 +199,7 @@ class Mirror:
             for owner in observer.prediction.begun:
                 observer.update_ended(owner)
         wrong: list[str] | None = None
+        reason = ""
         if followed and observer.was_applied():
             wrong, reason = observer.step_ended(contents, unchanged=self._resumes_script)
             self._note_deviation(reason)
@@ -197,7 +207,7 @@ class Mirror:
             observer.prediction = None
             observer.changes(contents)
         layout = self._prepare(shard, contents)
-        if wrong:
+        if wrong and reason:
             self._resent |= layout.groups_of(wrong)
         self._update_estimate(shard, contents)
         if (log := self._log) is not None:
@@ -333,6 +343,8 @@ class Mirror:
         self._hooked.append(optimizer)
 
     def _unhook(self) -> None:
+        while self._retired:
+            self._retired.pop().close()
         while self._hooked:
             self._hooked.pop()._optimizer_step_post_hooks.pop(_HOOK_KEY, None)
 
@@ -425,11 +437,12 @@ class Mirror:
             self._report(flushed=False)
 
     def _stop(self) -> None:
-        """Close the connection and forget the log. The post-hooks stay: PyTorch may be iterating over them."""
+        """Close the connection and forget the log. Hooks stay until `_unhook`: this may run inside of one."""
         if self._layout is None and not self._uplink.node:
             return
         if self._gradients is not None:
-            self._gradients.close()
+            self._gradients.pause()
+            self._retired.append(self._gradients)
         self._uplink.close()
         self._uplink.node = ""
         self._layout = self._gradients = self._log = self._next = self._observer.prediction = None

@@ -148,6 +148,19 @@ def test_unsupported_state_is_reported_once(nodes):
     assert not rank.model.head.bias._post_accumulate_grad_hooks
 
 
+def test_mirror_can_be_withdrawn_during_backward(nodes):
+    def backward(rank):
+        rank.mirror.assign("", 0, 0)
+        Rank.backward(rank)
+
+    with unchecked(Rank(nodes)).start() as rank:
+        for parameter in rank.model.head.parameters():  # they follow the mirror's hooks
+            parameter.register_post_accumulate_grad_hook(lambda _: None)
+        assert not rank.train(2).train(1, backward=backward).covered
+        rank.mirror.assign("b", 0, 0)
+        assert rank.train(1).covered
+
+
 def test_another_rank_rebuilds_a_copy_without_the_model(nodes):
     with unchecked(Rank(nodes)).start() as rank:
         lineage = die_after_barrier(rank.train(7))

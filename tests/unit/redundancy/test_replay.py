@@ -279,6 +279,7 @@ def test_change_outside_the_optimizer_ends_promises(nodes, where):
         assert not rank.train(3).mirror.surprise
         assert "changes outside" in rank.train(1, update=update).mirror.surprise
         assert not rank.train(2, update=update).mirror.surprise
+        assert rank.mirror.has_full_snapshots
         rank.train(2)
     assert rank.promised == [2, 3, 4]
 
