@@ -132,7 +132,7 @@ def main() -> None:
             loss.backward()
             nn.utils.clip_grad_norm_(model.parameters(), 0.25)
             if live:
-                write(step=number, loss=loss.item().hex())
+                write(step=number, loss=float(loss.item()).hex())
             if run is not None:
                 run.report(loss=loss.item())
             optimizer.step()
