@@ -49,6 +49,7 @@ nav:
   - Guides:
       - guides/training-script.md
       - guides/state.md
+      - guides/sharded-models.md
       - guides/data-loading.md
       - guides/checkpoints.md
       - guides/trackers.md

@@ -99,11 +99,12 @@ class GPT(nn.Module):
 
 
 def parallelize(model: GPT, how: str, world_size: int, device: torch.device) -> nn.Module:
-    """Wrap the model in DDP, or in HSDP, which shards within pairs of ranks and replicates across them."""
+    """Wrap the model in DDP, FSDP, or HSDP, which shards within pairs of ranks and replicates across them."""
     if how == "ddp":
         return DistributedDataParallel(model)
     shard = 2 if world_size >= 4 and world_size % 2 == 0 else 1
-    mesh = init_device_mesh(device.type, (world_size // shard, shard), mesh_dim_names=("replicate", "shard"))
+    shape = {"shard": world_size} if how == "fsdp" else {"replicate": world_size // shard, "shard": shard}
+    mesh = init_device_mesh(device.type, tuple(shape.values()), mesh_dim_names=tuple(shape))
     for block in model.blocks:
         fully_shard(block, mesh=mesh)
     fully_shard(model, mesh=mesh)
@@ -123,7 +124,7 @@ def warmup_then_cosine(steps: int, warmup: int) -> Callable[[int], float]:
 
 def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--parallel", choices=("ddp", "hsdp"), default="ddp")
+    parser.add_argument("--parallel", choices=("ddp", "hsdp", "fsdp"), default="ddp")
     parser.add_argument("--steps", type=int, default=80, help="optimizer updates, over two epochs")
     parser.add_argument("--batch", type=int, default=4, help="windows per rank and step")
     parser.add_argument("--seed", type=int, default=1)
