@@ -49,7 +49,7 @@ def trial(
         if mirror_helps((holders[rank].node for rank in replicas), several_nodes=nodes > 1)
         for rank in replicas
     }
-    return table_with_summary(table, holders, 0, mirrors, "auto")
+    return table_with_summary(table, holders, 0, mirrors)
 
 
 def _described(

@@ -72,8 +72,7 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
         level = "warning"
         parts.append(
             f"all copies of {alone['place']} (ranks {numbers(alone['ranks'])}) are on node "
-            f"{alone['nodes'][0]}: losing that node would roll all ranks back to the script's own "
-            "checkpoint"
+            f"{alone['nodes'][0]}: losing that node would roll all ranks back to {_rollback_target(table)}"
         )
     for row in table["parts"]:
         if row["check"] == DIFFERS:
@@ -83,6 +82,10 @@ def replica_line(table: Mapping[str, Any]) -> tuple[str, str]:
                 "and cannot be used for recovery"
             )
     return "; ".join(parts), level
+
+
+def _rollback_target(table: Mapping[str, Any]) -> str:
+    return "the last checkpoint" if table.get("checkpoints") else "the script's own checkpoint"
 
 
 def _copies(table: Mapping[str, Any]) -> str:
@@ -119,7 +122,9 @@ def _unreplicated(table: Mapping[str, Any], ranks: Sequence[int]) -> str:
 def _loss(table: Mapping[str, Any], ranks: Sequence[int]) -> str:
     """Describe the state that has only one copy and no mirror, and the cost of losing it."""
     which = "it" if len(ranks) == 1 else "any rank" if len(ranks) == table["world_size"] else "one of them"
-    text = f"{_unreplicated(table, ranks)}: if {which} is lost, all ranks roll back to the script's own checkpoint"
+    text = (
+        f"{_unreplicated(table, ranks)}: if {which} is lost, all ranks roll back to {_rollback_target(table)}"
+    )
     single = [row for row in table["parts"] if row["least_copies"] < 2 and row["part"] != PER_RANK]
     if not single:
         return text

@@ -12,6 +12,7 @@ from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.replicas.formatting import replica_line
 from keepstep.core.replicas.mirror_table import coverage, mirror_summary
 from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
+from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import ABOUT as MIRRORS_NOTE
 from keepstep.core.state.mirrors import Mirror, Mirrors
@@ -40,7 +41,9 @@ def fingerprint_seen(state: JobState, event: FingerprintTaken) -> None:
 def log_replicas(state: JobState) -> None:
     """Log the table's summary, unless the table is incomplete or the job is restarting."""
     if state.replicas.complete and not state.restarting:
-        text, level = replica_line(_table(state.replicas, holders(state), state.mirrors.by_rank, None))
+        text, level = replica_line(
+            _table(state.replicas, holders(state), state.mirrors.by_rank, state.config)
+        )
         state.log(text, level)
 
 
@@ -68,7 +71,7 @@ def replicas(state: JobState) -> dict[str, Any]:
     generation = None if state.newest is None else state.newest.number
     backups = (state.backup_nodes, state.second_backup_nodes)
     return table_with_summary(
-        state.replicas, holders(state), generation, state.mirrors.by_rank, state.config.redundancy, backups
+        state.replicas, holders(state), generation, state.mirrors.by_rank, state.config, backups
     )
 
 
@@ -76,10 +79,14 @@ def _table(
     replica_table: ReplicaTable,
     held_by: Mapping[int, Holder],
     mirrors: Mapping[int, Mirror],
-    redundancy: str | None,
+    config: JobConfig | None,
 ) -> dict[str, Any]:
     nodes = {rank: held_by[rank].node for rank in mirrors if rank in held_by}
-    return {**replica_table.table(held_by), "mirrors": mirror_summary(mirrors, nodes, redundancy)}
+    return {
+        **replica_table.table(held_by),
+        "mirrors": mirror_summary(mirrors, nodes, config.redundancy if config else None),
+        "checkpoints": config.checkpoints is not None if config else None,
+    }
 
 
 def _rank_row(
@@ -106,12 +113,12 @@ def table_with_summary(
     held_by: Mapping[int, Holder],
     generation: int | None,
     mirrors: Mapping[int, Mirror] | None = None,
-    redundancy: str | None = None,
+    config: JobConfig | None = None,
     backups: Sequence[Mapping[str, str]] = (),
 ) -> dict[str, Any]:
     """Return the table with its summary line, which reports progress while the table is incomplete."""
     mirrors = mirrors or {}
-    table = _table(replica_table, held_by, mirrors, redundancy)
+    table = _table(replica_table, held_by, mirrors, config)
     shown: Sequence[int] = range(replica_table.world_size)
     if len(shown) > MAX_ROWS:
         shown = sorted([*dict.fromkeys([*table["mirrors"]["uncovered_ranks"], *range(MAX_ROWS)])][:MAX_ROWS])
