@@ -38,7 +38,7 @@ JOB = Path(__file__).resolve().parent / "workloads" / "sharded_job.py"
 RANKS = 2
 SETTLED = 4  # steps before the first timed step or fault
 TURN = 7  # steps; the timed ones cover a whole period of the rolling snapshot
-BURST = 3  # steps per fault
+BURST = 2  # steps per fault
 LIMIT_S = 300.0
 SEED = 1
 PEAK_METRIC = "keepstep_agent_mirror_peak_bytes{"
@@ -58,7 +58,7 @@ class Size:
 
 
 FULL = Size(
-    {"vocabulary": 3072, "context": 256, "sequences": 4, "width": 512, "layers": 4}, turns=4, faults=10
+    {"vocabulary": 3072, "context": 256, "sequences": 4, "width": 512, "layers": 4}, turns=3, faults=10
 )
 QUICK = Size({"vocabulary": 512, "context": 64, "sequences": 2, "width": 128, "layers": 2}, turns=1, faults=1)
 
