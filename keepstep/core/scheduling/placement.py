@@ -24,7 +24,8 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
     """Choose one spare for each vacant rank, in order. `spares` has at least as many, best first.
 
     A rank's own migration target is preferred, and spares behind bad or slow links come last. Otherwise prefer
-    hot to warm, then distance from the lost node, from the rank's replicas and from its previous node, then age.
+    hot to warm, then a node without the rank's mirror, then distance from the lost node, from the rank's replicas
+    and from its previous node, then age.
     """
     usable = _spares_of_one_node(state, vacant, spares) if state.config.replace_unit == "node" else spares
     victims = {victim.rank: victim for victim in state.incident.victims} if state.incident else {}
@@ -50,6 +51,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
                     state.impairment(name),
                     name in state.links.slow,
                     not hot,
+                    _holds_mirror(state, name, rank),
                     _nearness(state, name, dead),
                     _nearness(state, name, near),
                     _nearness(state, name, previous_node),
@@ -65,7 +67,7 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
 
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
-    """Choose a migration target: hot before warm, then far from the rank's node, then from its replicas."""
+    """Choose a migration target: hot before warm, then away from the rank's mirror, node and replicas."""
     replica_ranks = state.replicas_of(rank)
     near = [
         node for replica in replica_ranks[:MAX_REPLICAS_CONSIDERED] if (node := state.node_of_rank(replica))
@@ -77,6 +79,7 @@ def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
             state.impairment(spare.node),
             spare.node in state.links.slow,
             spare.readiness != "hot",
+            _holds_mirror(state, spare.node, rank),
             _nearness(state, spare.node, own),
             _nearness(state, spare.node, near),
             spare.number,
@@ -257,6 +260,12 @@ def _candidates(state: JobState) -> list[str]:
         del order[bisect_left(order, natural_key(name), key=natural_key)]
     order[:0] = sorted(spare_nodes, key=natural_key)
     return order
+
+
+def _holds_mirror(state: JobState, node: str, rank: int) -> bool:
+    """Return whether running the rank on this node would put both of its copies there for a while."""
+    mirror = state.mirrors.by_rank.get(rank)
+    return mirror is not None and node == (mirror.covered_on or mirror.node)
 
 
 def _nearness(state: JobState, node: str, avoided: Sequence[str]) -> int:

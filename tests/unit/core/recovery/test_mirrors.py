@@ -24,6 +24,7 @@ from keepstep.core.events import (
     StateDescribed,
     StateReceived,
     Ticked,
+    WorkerExited,
     WorkerIdle,
     WorkerSuspected,
 )
@@ -284,6 +285,18 @@ def test_a_rebuild_is_recorded_and_counts_as_resolved() -> None:
     assert incident["rebuilt_from_mirrors"] == {"0": "b"} and incident["members"][0]["replayed"] == 4
     found = classify(FailureRecord(number=1, time_s=0.0, entries=[], incident=incident, closed=True))
     assert found.outcome is Outcome.MIRROR and found.resolved
+
+
+@pytest.mark.parametrize("mirror_node", ["b", "c"])
+@pytest.mark.parametrize("migrates", [False, True])
+def test_a_successor_avoids_the_node_of_its_mirror(mirror_node: str, migrates: bool) -> None:
+    job = described(THREE, "x")
+    report(job, 0, covered_on=mirror_node)
+    job.send(MigrationRequested(rank=0) if migrates else WorkerExited(worker=0, status=-9))
+    job.advance_time(0.1)
+    state = job.machine.state
+    successor = state.moves.by_rank[0].target if migrates else job.generation.ranks[0]
+    assert {state.members.workers[successor].node, mirror_node} == {"b", "c"}
 
 
 def test_a_mirror_that_is_no_longer_needed_stays_until_the_recovery_has_ended() -> None:
