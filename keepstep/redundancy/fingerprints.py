@@ -98,5 +98,10 @@ def digest(fingerprints: Mapping[str, str]) -> str:
     return _hash(sorted(fingerprints.items()))
 
 
+def digest_of(contents: Contents, codec: Codec) -> str:
+    """Return the digest of all fingerprints, as of now."""
+    return digest(PendingFingerprints(contents, codec).read())
+
+
 def _hash(value: object) -> str:
     return hashlib.blake2b(repr(value).encode(), digest_size=8).hexdigest()

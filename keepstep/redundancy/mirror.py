@@ -57,6 +57,7 @@ class Mirror:
     Attributes:
         surprise: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
             may have made the same mistake, so its rebuilt state cannot be called exact.
+        digest: `fingerprints.digest_of` the shard at the last `begin_step`, or "" if it had no mirror then.
     """
 
     def __init__(
@@ -80,7 +81,7 @@ class Mirror:
         self._uplink = Uplink(client, timeout_s, cancelled)
         self._observer = Observer(codec, collectives)
         self.coverage = Coverage()
-        self.surprise = ""
+        self.surprise = self.digest = ""
         self._lineage: Lineage | None = None  # of the live state
         self._next: Lineage | None = None  # after the logged update
         self._extra = b""
@@ -143,7 +144,7 @@ class Mirror:
         """
         if lineage == self._lineage:
             return
-        followed = lineage == self._next
+        followed, self.digest = lineage == self._next, ""
         self._lineage, self._next, self._extra, self.surprise = lineage, None, extra, ""
         self._unhook()
         self._guarded(lambda: self._begin_step(followed=followed))
@@ -206,6 +207,7 @@ class Mirror:
         else:
             observer.prediction = None
             observer.changes(contents)
+        self.digest = fingerprints.digest(observer.expected)
         layout = self._prepare(shard, contents)
         if wrong and reason:
             self._resent |= layout.groups_of(wrong)

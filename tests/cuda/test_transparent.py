@@ -25,3 +25,16 @@ def test_hsdp_with_a_trimmed_log(tmp_path: Path) -> None:
     )
     outcome = check(tmp_path, job, [Kill(2, ranks=(1,), at="reduced")])
     assert [incident.get("restarted_in_place", []) for incident in outcome.incidents] == [[0]]
+
+
+def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
+    job = Job(
+        "unreplicated.py",
+        ["fsdp", "6", "cuda"],
+        options=("--redundancy", "mirror"),
+        environment={SHARD_LIMIT_VARIABLE: "0"},
+        baseline="keepstep",
+        timeout_s=120,
+    )
+    [incident] = check(tmp_path, job, [Kill(3, ranks=(1,), at="reduced")]).incidents
+    assert sorted(incident["rebuilt_from_mirrors"]) == ["0", "1"]

@@ -10,6 +10,7 @@ from keepstep.transparent.tensors import retention, slots
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 from tests.support import tensor_scripts as scripts
+from tests.support.mirrored_tensors import mirrored_job
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers, stop_ranks
 
 WIDTH = 64
@@ -26,6 +27,19 @@ def recover_every_script() -> None:
 
 def test_scripts_recover(lane: Lane) -> None:
     lane.spawn(recover_every_script)
+
+
+def rebuild_from_mirrors() -> None:
+    retention.ALWAYS_COPIED_BYTES = slots.SPARE_INLINE_BYTES = slots.INLINE_BYTES = 0  # forces attachments
+    for script in (scripts.KeepsAverage, scripts.Decays, scripts.StepsTogether):
+        with mirrored_job(script, WIDTH, "cuda") as job:
+            job.train(5)
+            job.assert_continues(job.replace())
+        stop_ranks()
+
+
+def test_scripts_are_rebuilt_from_mirrors(lane: Lane) -> None:
+    lane.spawn(rebuild_from_mirrors)
 
 
 def offload() -> None:

@@ -102,6 +102,11 @@ def test_lightning_trainer(tmp_path):
     assert actual == expected
 
 
+def test_lightning_trainer_with_fsdp(tmp_path):
+    job = Job("lightning_sharded.py", preload=LIGHTNING, options=(*STRICT, "--redundancy", "mirror"))
+    check(tmp_path, job, [Kill(3, ranks=(0,))])
+
+
 def test_lightning_fabric(tmp_path):
     job = Job("lightning_fabric.py", preload=LIGHTNING, volatile=PICKLES, options=STRICT)
     check(tmp_path, job, random_kills(3, steps=18, ranks=2))

@@ -59,10 +59,12 @@ def test_migration_survives_lost_targets_and_the_migrated_rank_stays_protected(t
     assert not any(one["steps_lost"] for one in outcome.incidents)
 
 
-def test_drain_moves_a_rank_without_a_replica_to_another_node(tmp_path: Path) -> None:
-    outcome = check(tmp_path, Job("appending.py", ["--sharded"], nodes=2), [command("drain", "node0")])
+def test_drain_moves_a_rank_without_a_replica_and_its_mirror(tmp_path: Path) -> None:
+    plan = [command("drain", "node0"), Kill(ranks=(0,), at="after the update")]
+    outcome = check(tmp_path, Job("appending.py", ["--sharded"], nodes=2), plan)
     assert_every_segment_ran_once(outcome)
-    [incident] = outcome.incidents
+    incident, failure = outcome.incidents
+    assert failure["rebuilt_from_mirrors"] == {"0": "node1"}
     assert (incident["resolution"], incident["steps_lost"], incident["steps_recomputed"]) == ("moved", 0, 0)
     last_nodes = {one.rank: one.node for one in outcome.announcements}
     assert sorted(last_nodes.values()) == ["node1", "node2"]

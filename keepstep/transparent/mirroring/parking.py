@@ -11,9 +11,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.redundancy.client import MirrorReader, MirrorWriter
+from keepstep.redundancy.fingerprints import digest_of
+from keepstep.redundancy.shard import Shard
+from keepstep.trainer.mirroring.codec import CODEC
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.trainer.state import serialization
@@ -27,8 +31,12 @@ _INDEX = f"{_PREFIX}index"  # written last
 _ATTEMPTS = 3  # the script runs on until it needs a collective, and may write a tensor meanwhile
 
 
-def park(session: Session, tensors: TensorState, lineage: Lineage) -> str:
-    """Store the state at `lineage`, which must be the worker's. Returns "" or why that failed."""
+def park(session: Session, tensors: TensorState, digest: str) -> str:
+    """Store the worker's state. Returns "" or why that failed.
+
+    Args:
+        digest: Of the optimizers' tensors right after the update, or "" if it is not known.
+    """
     assert session.rank is not None
     for _ in range(_ATTEMPTS):
         with tensors.offering() as offering:
@@ -39,13 +47,13 @@ def park(session: Session, tensors: TensorState, lineage: Lineage) -> str:
                 session.identity.node, session.rank, session.generation_number, size_bytes
             )
             with contextlib.closing(writer):
-                stored = _write(writer, offering, lineage, timeout_s(session, "copy"))
+                stored = _write(writer, offering, session.machine.lineage, digest, timeout_s(session, "copy"))
                 if stored or writer.failure:
                     return "" if stored else writer.reason
     return "the script keeps writing to them"
 
 
-def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, limit_s: float) -> bool:
+def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, digest: str, limit_s: float) -> bool:
     writer.drop([_INDEX])
     for index, data in enumerate(offering.pieces.values()):
         host = data.cpu()  # on this thread, whose stream does not wait for the script's
@@ -56,7 +64,7 @@ def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, limit_s: 
             return False
     if not offering.is_valid():
         return False
-    contents = serialization.to_bytes([list(offering.pieces), offering.values])
+    contents = serialization.to_bytes([list(offering.pieces), offering.values, digest])
     position = serialization.to_bytes([lineage.digest, lineage.step, lineage.tail])
     return writer.wait(writer.put(_INDEX, [contents], step=lineage.step, meta=position), limit_s)
 
@@ -72,10 +80,11 @@ class Parked:
 
     def __init__(self, reader: MirrorReader) -> None:
         self._reader = reader
+        self._digest = ""
         self.read_bytes = 0
 
     def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
-        names, values = serialization.from_bytes(bytes(self._reader.read(_INDEX)))
+        names, values, self._digest = serialization.from_bytes(bytes(self._reader.read(_INDEX)))
         sizes = [self._reader.entries[f"{_PREFIX}{index}"].size_bytes for index in range(len(names))]
         specs = tuple(
             TensorSpec(name, "uint8", (size,), size) for name, size in zip(names, sizes, strict=True)
@@ -94,6 +103,14 @@ class Parked:
                 data.copy_(host)
             self.read_bytes += spec.bytes
         return self.read_bytes
+
+    def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
+        """Return why the restored tensors may differ from those right after the update, or ""."""
+        if not self._digest:
+            return "its parked tensors have no checksum"
+        if digest_of(Shard(optimizers).contents(), CODEC) != self._digest:
+            return "the script wrote to its tensors, in a way that Keepstep missed, before they were parked"
+        return ""
 
     def notify(self, key: str, number: int) -> None:
         """The worker that parked the state has exited, so there is nobody to tell."""

@@ -18,6 +18,7 @@ from keepstep.transparent.mirroring.sources import restorable
 from keepstep.transparent.tensors import TensorState, zero
 
 ARGUMENTS = "optimizer.step() is called with arguments, which a replacement could not pass again"
+_NODES_PER_STEP = 2  # a new assignment ends the wait for the old mirror
 
 
 class RankMirror:
@@ -37,10 +38,12 @@ class RankMirror:
             resumes_script=True,
         )
         self._mirror = self._assignment.mirror
-        self._lookup = MirrorLookup(session, usable=restorable)
+        self._lookup = MirrorLookup(session, self._assignment, restorable)
         self._followed: Generation | None = None
+        self._begun: Lineage | None = None
         self._awaited_decision = False
-        self._obstacle = ""
+        self._failure = ""  # the latest; it outlasts the assignment, which the controller may withdraw
+        self._gave_up = False
         self.covered = False
 
     @property
@@ -50,10 +53,17 @@ class RankMirror:
 
     def why_uncovered(self) -> str:
         """Return why the mirror does not reach the last commit point, or "" if the rank has never had one."""
-        coverage = self._mirror.coverage
-        if self._obstacle or coverage.reason:
-            return self._obstacle or coverage.reason
+        if self._failure:
+            return self._failure
+        if self._session.directory.mirrors_pending:
+            return "the controller has not assigned one yet"
         return f"its mirror on {self._assignment.node} is not complete yet" if self.assigned else ""
+
+    def _note_failure(self) -> None:
+        if (coverage := self._mirror.coverage).failure:
+            self._failure = coverage.reason
+        elif self.covered:
+            self._failure = ""
 
     def _follow(self) -> None:
         """An announcement may arrive before the worker has entered its generation, or has its state."""
@@ -78,7 +88,13 @@ class RankMirror:
             self._give_up(obstacle)
             return
         optimizer, contents = zero.local_optimizer(point.optimizer), self._tensors.mirrored_contents()
-        self.covered = self._mirror.log_update(lineage, optimizer, attachments=contents)
+        for _ in range(_NODES_PER_STEP):
+            node = self._assignment.node
+            self._mirror.log_update(lineage, optimizer, attachments=contents)
+            self.covered = lineage in self._mirror.reachable
+            self._note_failure()
+            if self.covered or self._assignment.node == node:
+                break
 
     def after_update(self, *, described: bool) -> None:
         """Call once the update is counted, and after a restore. `described`: the controller knows the state."""
@@ -90,7 +106,9 @@ class RankMirror:
             self._awaited_decision = True
             self._assignment.await_decision()
         self._follow()
-        self._mirror.begin_step(session.machine.lineage)
+        self._mirror.begin_step(lineage := session.machine.lineage)
+        self._begun = lineage
+        self._note_failure()
 
     def adopt(self, rebuilt: Rebuilt) -> None:
         """Continue the mirror from which this worker was rebuilt."""
@@ -104,8 +122,8 @@ class RankMirror:
     def _give_up(self, reason: str) -> None:
         session = self._session
         assert session.rank is not None
-        if not self._obstacle:
-            self._obstacle, node = reason, self._assignment.node
+        if not self._gave_up:
+            self._gave_up, self._failure, node = True, reason, self._assignment.node
             session.link.send(
                 MirrorChanged(
                     worker=session.worker, rank=session.rank, node=node, failure="unsupported", reason=reason
@@ -129,12 +147,13 @@ class RankMirror:
         rank, lineage = session.rank, session.machine.lineage
         if rank is None or not node or not session.machine.has_state:
             return False
+        digest = self._mirror.digest if self._begun == lineage else ""
         self._mirror.close()
         for reader in session.mirrors.lookup(rank, None):
             with contextlib.closing(reader), contextlib.suppress(MirrorError):
                 if lineage in restorable(reader):
                     return False
-        if failure := parking.park(session, self._tensors, lineage):
+        if failure := parking.park(session, self._tensors, digest):
             session.log(
                 f"no mirror holds this rank's tensors, and they cannot be left with its agent: {failure}"
             )

@@ -66,7 +66,9 @@ class Rebuilder:
     def _has_snapshot(self, lineage: Lineage) -> bool:
         session = self._session
         assert session.rank is not None
-        answers = (session.link.fetch("record", session.rank, lineage=lineage.digest) for _ in range(_ATTEMPTS))
+        answers = (
+            session.link.fetch("record", session.rank, lineage=lineage.digest) for _ in range(_ATTEMPTS)
+        )
         return any(answer.data is not None for answer in answers)
 
     def rebuild(self, lineage: Lineage) -> TransferResult:
@@ -99,6 +101,7 @@ class Rebuilder:
         with self._reading(lineage) as reader:
             source = Parked(reader)
             inexact = self._tensors.receive_stored(source)
+        inexact += filter(None, [source.verify(self._tensors.mirrored_optimizers())])
         for reason in inexact:
             self._session.protected.mark_inexact(reason, once=True)
         return TransferResult(source.read_bytes, time.monotonic() - started_s, (), not inexact, reader.node)

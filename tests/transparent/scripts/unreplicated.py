@@ -28,8 +28,10 @@ hidden = 32 if LAYOUT == "pipeline" else 33  # FSDP pads the shards of an odd si
 blocks = [nn.Sequential(nn.Linear(WIDTH, hidden), nn.GELU(), nn.Linear(hidden, WIDTH)) for _ in range(3)]
 model = nn.Sequential(*blocks).to(DEVICE)
 
-# Too large for a snapshot, and a replacement cannot build it: only another rank knows the seed.
-table = torch.randn(1 << 15, WIDTH, generator=torch.Generator().manual_seed(rank)).to(DEVICE)
+# Too large for a snapshot, and a replacement cannot build it: it depends on the other ranks.
+values = torch.randint(-8, 8, (1 << 15, WIDTH), generator=torch.Generator().manual_seed(rank))
+table = values.to(DEVICE) / 8  # its sums are exact in any order
+del values
 dist.all_reduce(table)
 
 if LAYOUT == "fsdp":

@@ -1,0 +1,111 @@
+"""Scripts whose ranks have no replica are rebuilt from mirrors, bit for bit."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+from keepstep.ledger.store import LedgerReader
+from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
+from tests.transparent.harness import (
+    CATCH_UP,
+    RESTORE,
+    Call,
+    Job,
+    Kill,
+    Outcome,
+    assert_equivalent,
+    check,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.drills import DRILLS, WAIT_S, await_drill_result, hold_for_drill, wait_until
+
+MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
+# The collective log is complete early in a step, and trimmed at its end.
+FSDP = Job("unreplicated.py", ["fsdp", "24"], environment={SHARD_LIMIT_VARIABLE: "12000"})
+
+
+@pytest.fixture(scope="module")
+def fsdp_baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
+    return run_baseline(tmp_path_factory.mktemp("fsdp") / "baseline", FSDP)
+
+
+def await_assignment(run_dir: Path) -> None:
+    def is_assigned() -> bool:
+        with LedgerReader(run_dir / "ledger.sqlite") as ledger:
+            return any(one.kind == "note" and one.value()["about"] == "mirrors" for one in ledger.entries())
+
+    wait_until(is_assigned)
+
+
+def failed_checks(outcome: Outcome) -> list[str]:
+    return [note["reason"] for note in outcome.ledger("note") if note["about"] == "self_check"]
+
+
+def rebuilt_ranks(outcome: Outcome) -> list[list[int]]:
+    assert "is not verified as bit-exact" not in outcome.console, outcome.describe()
+    return [sorted(map(int, incident["rebuilt_from_mirrors"])) for incident in outcome.incidents]
+
+
+def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsdp_baseline: Outcome) -> None:
+    plan = [
+        hold_for_drill(5),
+        Call(10, await_drill_result, pace_s=WAIT_S),
+        Kill(11, ranks=(1,), at="reduced"),  # the survivor restarts from its own mirror
+        Kill(15, ranks=(0, 1)),
+        Kill(at=RESTORE),
+        Kill(24, ranks=(1,), at="after the loop"),
+    ]
+    job = dataclasses.replace(FSDP, spares=2, options=(*MIRROR, *DRILLS))
+    outcome = run_protected(tmp_path, job, plan)
+    assert_equivalent(fsdp_baseline, outcome)
+    assert rebuilt_ranks(outcome) == [[0, 1], [0, 1], [1]]
+    assert outcome.incidents[0]["restarted_in_place"] == [0]
+    assert all(incident["bit_exact"] for incident in outcome.incidents), outcome.describe()
+    assert "rebuilt from the rank's mirror" in (outcome.run_dir / "logs" / "drill.log").read_text()
+    assert not failed_checks(outcome)
+
+
+def test_survivor_whose_mirror_was_on_the_lost_node_parks_its_tensors(
+    tmp_path: Path, fsdp_baseline: Outcome
+) -> None:
+    plan = [
+        Call(2, await_assignment, pace_s=WAIT_S),
+        Kill(5, ranks=(1,), at="reduced", node=True),
+        Kill(9, ranks=(0,), at="updated"),
+    ]
+    outcome = run_protected(tmp_path, dataclasses.replace(FSDP, nodes=2), plan)
+    assert_equivalent(fsdp_baseline, outcome)
+    assert rebuilt_ranks(outcome) == [[0, 1], [0]]
+    mirrors = [incident["rebuilt_from_mirrors"]["0"] for incident in outcome.incidents]
+    assert mirrors == ["node0", "node2"]  # its own agent, and then its new mirror
+
+
+def test_zero_is_rebuilt_with_and_without_a_survivor(tmp_path: Path) -> None:
+    kills = [Kill(3, ranks=(0,), at="updated"), Kill(7, ranks=(0, 1), at="reduced")]
+    outcome = check(tmp_path, Job("unreplicated.py", ["zero", "10"], spares=2, options=MIRROR), kills)
+    assert rebuilt_ranks(outcome) == [[0], [0, 1]]
+
+
+def test_pipeline_of_tensor_parallel_stages_is_rebuilt(tmp_path: Path) -> None:
+    job = Job("unreplicated.py", ["pipeline", "6"], ranks=4, options=MIRROR, baseline="torchrun")
+    assert rebuilt_ranks(check(tmp_path, job, [Kill(3, ranks=(0,))])) == [[0]]
+
+
+def test_single_rank_is_rebuilt_again_before_it_has_committed_a_step(tmp_path: Path) -> None:
+    job = Job("unreplicated.py", ["fsdp", "6"], ranks=1, options=MIRROR)
+    outcome = check(tmp_path, job, [Kill(3, ranks=(0,), at="updated"), Kill(at=CATCH_UP)])
+    assert rebuilt_ranks(outcome) == [[0]]
+
+
+def test_rank_whose_mirror_is_refused_trains_on_and_is_reported_as_unprotected(tmp_path: Path) -> None:
+    options = (*MIRROR, "--mirror-memory", "1KiB")
+    outcome = run_protected(
+        tmp_path, Job("unreplicated.py", ["fsdp", "5"], ranks=1, spares=0, options=options)
+    )
+    assert outcome.exit_code == 0, outcome.describe()
+    [reason] = failed_checks(outcome)
+    assert "no mirror does" in reason and "--mirror-memory" in reason
