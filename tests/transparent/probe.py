@@ -28,6 +28,8 @@ def announce(place, weights=""):
     address = variables.get(SOCKET_VARIABLE.encode())
     if address is None or b"RANK" not in variables:
         return
+    if "keepstep.transparent.drill.runner" in sys.modules:  # the harness may be waiting for this drill
+        return
     sandbox = sys.modules.get("keepstep.transparent.sandbox")
     message = {
         "place": place,
