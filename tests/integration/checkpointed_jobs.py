@@ -53,7 +53,7 @@ class CheckpointedJob:
     # ---- launching ----
 
     def start(self, *options: str, nodes: int = 1) -> None:
-        """Run `keepstep run` on each node."""
+        """Run `keepstep run` on each node, after cutting the power to whatever is still running."""
         self._begin()
         if nodes == 1:
             self._spawn("run", "--nproc-per-node", "2", *self._job(options))

@@ -143,6 +143,8 @@ def generation_started(state: JobState, generation: Generation, now_s: float) ->
     """Wait for the members of a fresh generation to load its checkpoint."""
     if state.config.checkpoints is not None:
         state.checkpoints.loading = set(generation.ranks)
+        for number in generation.ranks:
+            state.members.workers[number].step = generation.start_step
         if not generation.checkpoint:
             _all_started(state, generation, now_s)
 
@@ -191,6 +193,8 @@ def _describe_resume(step: int, reached: int, ended: str) -> str:
             f"this job already finished at step {reached}: resuming at step {step}, which repeats {steps} and "
             f"the code after training. {ANOTHER_DIRECTORY}"
         )
+    if ended == "running" and reached == step:
+        return f"resumed at step {step}: the previous run was cut off within seconds of that step"
     if ended == "running":  # the progress is stored every few seconds
         return f"resumed at step {step}: the previous run was cut off after step {reached}, at least {steps} lost"
     if ended == "ended" and reached > step:

@@ -56,7 +56,14 @@ def _may_request(state: JobState) -> bool:
     checkpoints, newest = state.checkpoints, state.newest
     if newest is None or checkpoints.loading is not None or checkpoints.obstacle:
         return False
-    if state.finishing or state.stopping or state.ending or state.incident or state.moves.pending:
+    if (
+        state.finishing
+        or state.stopping
+        or state.ending
+        or state.incident
+        or state.moves.pending
+        or state.absent
+    ):
         return False
     # A save from before a recovery may never complete, because some ranks can have missed its barrier.
     return not any(save.generation == newest.number for save in checkpoints.saves.values())

@@ -33,19 +33,24 @@ from keepstep.core.state.membership import Worker, WorkerStage
 MAX_LISTED_SLOTS = 3
 
 
-def restart_all_ranks(state: JobState, resolution: str, reason: str, now_s: float) -> None:
-    """Kill every worker that has reached init(). The next generation starts from the top of the script."""
+def restart_all_ranks(
+    state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True
+) -> None:
+    """Kill every worker that has reached init(). The next generation starts from the top of the script.
+
+    The restart budget applies only if it is `counted`.
+    """
     assert state.incident is not None
     state.incident.resolution = resolution
-    if not may_restart_all(state, now_s):
-        counted, limit = state.restarts.counted, state.config.max_restarts
-        why = f"the job has already been restarted {counted} times (max restarts {limit})"
+    if counted and not may_restart_all(state, now_s):
+        used, limit = state.restarts.counted, state.config.max_restarts
+        why = f"the job has already been restarted {used} times (max restarts {limit})"
         if needs_explicit_limit(state):
             why = "as under torchrun, all ranks are restarted only if --max-restarts is given"
         state.end(state.last_exit_code or 1, f"{reason}; {why}", now_s)
         return
-    # With checkpoints, only a job that gets past this step counts as healthy again.
-    state.restarts.note(state.published if state.config.checkpoints else 0, now_s)
+    if counted:  # with checkpoints, only a job that gets past this step counts as healthy again
+        state.restarts.note(state.published if state.config.checkpoints else 0, now_s)
     if state.transparent:
         state.start_failures = 0  # those of spares may be due to the sandbox
     state.members.launch.restart_count += 1

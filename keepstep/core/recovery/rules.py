@@ -149,6 +149,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         _handle_early_exits(state, left, gone, now_s)
         return
     state.failure_report = None  # the death explains it
+    if state.absent and not _has_survivor(state):
+        return  # after a power cut the other nodes return without their ranks too, and nothing can be replaced
     if why := never_protected(state, gone):
         end_unprotected(state, why, now_s)
         return
@@ -167,7 +169,11 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         # No worker is left to give a replacement the state or the results of the setup collectives.
         assert state.incident is not None
         state.incident.steps_lost = max(state.incident.steps_lost, state.published)
-        _restart(state, "rollback", f"{state.incident.reason}: no live copy is left", now_s)
+        # A controller that finds no rank alive was started to resume the job, which is no crash loop.
+        relaunched = state.published_before is not None and state.config.checkpoints is not None
+        _restart(
+            state, "rollback", f"{state.incident.reason}: no live copy is left", now_s, counted=not relaunched
+        )
         return
     failed = [number for number in gone if number not in state.in_place]
     colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
@@ -192,6 +198,12 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         state.log(
             f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait"
         )
+
+
+def _has_survivor(state: JobState) -> bool:
+    """Return whether a member is alive on a node that has rejoined this controller."""
+    workers = state.members.workers
+    return any(workers[n].active and workers[n].node not in state.absent for n in state.member_ranks)
 
 
 def _can_rebuild_all(state: JobState, now_s: float) -> bool:
@@ -249,9 +261,9 @@ def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
         _restart(state, "restarted_in_setup", reason, now_s)
 
 
-def _restart(state: JobState, resolution: str, reason: str, now_s: float) -> None:
+def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True) -> None:
     """Restart all ranks, unless the restart budget is exhausted."""
-    restart_all_ranks(state, resolution, reason, now_s)
+    restart_all_ranks(state, resolution, reason, now_s, counted=counted)
     if state.over is None:
         advance_startup(state, now_s)
 

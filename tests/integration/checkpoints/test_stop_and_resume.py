@@ -11,11 +11,14 @@ import urllib.request
 import pytest
 
 from keepstep.ledger.checkpoint_progress import read_progress
+from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
 from tests.integration.checkpointed_jobs import MODES, CheckpointedJob
 from tests.integration.jobs import keepstep
+from tests.support.disks import tiny_disk
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(600), pytest.mark.parametrize("mode", MODES)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
+both_modes = pytest.mark.parametrize("mode", MODES)
 
 
 @pytest.fixture
@@ -51,6 +54,10 @@ def assert_resumed(job, step, steps_lost=0):
     assert (note["step"], note["steps_lost"]) == (step, steps_lost), job.output
 
 
+def is_mirrored(job):
+    return job.status().get("mirrors", {}).get("covered") == 2
+
+
 def metrics(job):
     address = RunDirectory(job.run_dir).address()
     request = urllib.request.Request(
@@ -60,7 +67,8 @@ def metrics(job):
         return reply.read().decode().splitlines()
 
 
-def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(make_job, baseline):
+@both_modes
+def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(make_job, baseline, mode):
     job = make_job("ddp")
 
     # Slurm signals every process, including the ranks and their DataLoader workers.
@@ -75,7 +83,7 @@ def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(ma
     job.train()
     assert_resumed(job, step)
     job.rank(1).terminate()
-    step = assert_saved_last_step(job, "rescue", [75 if "aware" in job.script[0] else 143])
+    step = assert_saved_last_step(job, "rescue", [75 if mode == "model-aware" else 143])
 
     # After a power cut, only the checkpoint directory knows how far the job had come.
     job.start()
@@ -107,10 +115,11 @@ def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(ma
 
     job.start()
     assert job.finish() == expected
-    assert "this job already finished at step 160" in job.output
+    assert "this job already finished at step 120" in job.output
 
 
-def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job, baseline):
+@both_modes
+def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job, baseline, mode):
     job = make_job("fsdp")
 
     # Every process of both nodes gets SIGTERM, which makes node 1 drain.
@@ -119,18 +128,25 @@ def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job,
     job.send(signal.SIGTERM, job.processes()[::-1])
     step = assert_saved_last_step(job, "stop", [143, 143])
 
-    # The controller gets no signal, and SIGTERM is not the nodes' drain signal.
+    # The controller gets no signal. One mode drains both nodes, and in the other they would leave at once.
     job.start_with_controller(agent=("--drain-signal", "USR1"))
     job.train()
     assert_resumed(job, step)
-    job.send(signal.SIGTERM, job.launchers[1:])
-    step = assert_saved_last_step(job, "stop", [143, 143, 143])
+    number = signal.SIGUSR1 if mode == "model-aware" else signal.SIGTERM
+    job.send(number, job.launchers[1:])
+    step = assert_saved_last_step(job, "stop", [128 + number] * 3)
 
-    # A node is lost and there is no spare. The survivor saves the other shard from its mirror.
+    # After a power cut, the controller continues its ledger, in which the mirrors look complete.
+    job.start(nodes=2)
+    job.until(lambda: is_mirrored(job) and read_progress(job.checkpoints).step > step)
+    assert_resumed(job, step)
     job.start(nodes=2)
     job.train()
-    assert_resumed(job, step)
-    job.until(lambda: job.status()["mirrors"]["covered"] == 2)
+    (rollback,) = job.notes("rolled_back")
+    assert rollback["step"] == step and rollback["steps_lost"] > 0
+
+    # A node is lost and there is no spare. The survivor saves the other shard from its mirror.
+    job.until(lambda: is_mirrored(job))
     job.send(signal.SIGKILL, [*job.processes(job.launchers[1:]), job.rank(1)])
     job.until(lambda: job.status().get("state") == "waiting")
     job.launchers[0].terminate()
@@ -139,3 +155,31 @@ def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job,
     job.start()
     assert job.finish() == baseline("fsdp")
     assert_resumed(job, step)
+
+
+def test_full_disk_fails_saves_but_neither_training_nor_the_resume(tmp_path, baseline):
+    with tiny_disk(tmp_path / "disk", "2m") as disk, CheckpointedJob(tmp_path, "model-aware", "ddp") as job:
+        job.checkpoints = disk
+        job.start("--checkpoint-every", "3steps", "--checkpoint-keep", "1")
+        job.until(lambda: job.status() and job.notes("saved"))
+        with (disk / "ballast").open("wb", buffering=0) as ballast:
+            job.until(lambda: fill(ballast) and job.notes("failed"))
+            assert "No space left on device" in job.notes("failed")[0]["reason"]
+            job.train(2)
+            job.kill()
+            fill(ballast)
+            newest = list_checkpoints(disk)[0].step
+            job.start("--checkpoint-every", "3steps")
+            job.until(lambda: fill(ballast) and job.status() and job.notes("failed"))
+        assert job.notes("resumed")[0]["step"] == newest
+        assert 'keepstep_checkpoints_total{outcome="failed"} 0.0' not in metrics(job)
+        (disk / "ballast").unlink()
+        job.until(lambda: job.notes("saved"))
+        assert job.finish() == baseline("ddp")
+
+
+def fill(file):
+    with contextlib.suppress(OSError):
+        while True:
+            file.write(bytes(4096))
+    return True

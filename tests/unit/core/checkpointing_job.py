@@ -37,7 +37,11 @@ class CheckpointingJob(Job):
         )
         self.spec, self.state = spec, self.machine.state
         for node in range(nodes):
-            self.send(AgentJoined(node=f"node{node}", slots=world_size + spares if nodes == 1 else 1))
+            self.send(
+                AgentJoined(
+                    node=f"node{node}", peer=f"node{node}:1", slots=world_size + spares if nodes == 1 else 1
+                )
+            )
 
     def find(self, *checkpoints, progress=None, error=""):
         request = of(FindCheckpoints, self.past)[-1]

@@ -6,7 +6,15 @@ from keepstep.core.accounting.classify import classify
 from keepstep.core.accounting.job_history import read_history
 from keepstep.core.actions import EndJob, Persist, RecordProgress, StartWorker
 from keepstep.core.checkpoints.types import TrainingProgress
-from keepstep.core.events import CheckpointRejected, ModeChosen, ScriptFailed, StopRequested
+from keepstep.core.events import (
+    AgentJoined,
+    CheckpointRejected,
+    MirrorChanged,
+    ModeChosen,
+    ScriptFailed,
+    StopRequested,
+)
+from keepstep.core.job.machine import JobMachine
 from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE
 from tests.unit.core.checkpointing_job import CheckpointingJob, stored, training
 from tests.unit.core.harness import of
@@ -99,6 +107,22 @@ def test_rollback_loses_only_the_steps_since_the_checkpoint():
     assert [(note["reached"], note["steps_lost"]) for note in job.notes("rolled_back")] == [(131, 31)]
     found = classified(job)
     assert (found.steps_lost, found.at_most, found.resolved) == (31, False, False)
+
+
+@pytest.mark.parametrize("redundancy", ["off", "mirror"])
+def test_controller_that_returns_after_a_power_cut_rolls_back_outside_the_budget(redundancy):
+    job = CheckpointingJob(nodes=2, max_restarts=1, redundancy=redundancy)
+    job.find(stored(100)).start_ranks().train(130)
+    for rank, node in job.state.mirrors.assigned().items():
+        job.send(MirrorChanged(worker=rank, rank=rank, node=node, covered_on=node))
+    job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
+    job.state = job.machine.state
+    for node in ("node0", "node1"):
+        job.send(AgentJoined(node=node, slots=1, peer=f"{node}:1"))
+        assert not of(StartWorker, job.advance_time(5))
+    job.find(stored(100), progress=TrainingProgress(step=125)).start_ranks()
+    assert [note["steps_lost"] for note in job.notes("rolled_back")] == [25]
+    assert job.state.restarts.counted == 0
 
 
 def test_job_that_ends_loses_only_the_steps_since_the_checkpoint():
