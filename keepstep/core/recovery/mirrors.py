@@ -109,9 +109,10 @@ def reconcile_mirrors(state: JobState, event: AgentJoined, now_s: float) -> None
     Their workers would only notice at their next step, which does not come during a recovery.
     """
     mirrors, node, known = state.mirrors, event.node, state.nodes.get(event.node)
-    if known is None or node in state.absent:
+    # An agent that rejoins a restarted controller with its workers has kept running, unlike after a power cut.
+    if known is None or (node in state.absent and event.workers):
         return
-    left_s = known.since_s if known.suspect else now_s
+    left_s = known.since_s if known.suspect and node not in state.absent else now_s
     lost = [
         rank
         for rank, mirror in mirrors.by_rank.items()

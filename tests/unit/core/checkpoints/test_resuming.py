@@ -111,14 +111,14 @@ def test_rollback_loses_only_the_steps_since_the_checkpoint():
 
 @pytest.mark.parametrize("redundancy", ["off", "mirror"])
 def test_controller_that_returns_after_a_power_cut_rolls_back_outside_the_budget(redundancy):
-    job = CheckpointingJob(nodes=2, max_restarts=1, redundancy=redundancy)
+    job = CheckpointingJob(nodes=2, max_restarts=0 if redundancy == "off" else 3, redundancy=redundancy)
     job.find(stored(100)).start_ranks().train(130)
     for rank, node in job.state.mirrors.assigned().items():
         job.send(MirrorChanged(worker=rank, rank=rank, node=node, covered_on=node))
     job.machine = JobMachine.resume(job.machine.config, of(Persist, job.past))
     job.state = job.machine.state
     for node in ("node0", "node1"):
-        job.send(AgentJoined(node=node, slots=1, peer=f"{node}:1"))
+        job.send(AgentJoined(node=node, slots=1, peer=f"{node}:1", mirrors=()))
         assert not of(StartWorker, job.advance_time(5))
     job.find(stored(100), progress=TrainingProgress(step=125)).start_ranks()
     assert [note["steps_lost"] for note in job.notes("rolled_back")] == [25]
