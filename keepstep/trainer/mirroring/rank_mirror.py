@@ -82,7 +82,7 @@ class RankMirror:
 
     @property
     def has_full_snapshots(self) -> bool:
-        return self.active and self._mirror.coverage.interval == 1
+        return self.active and self._mirror.has_full_snapshots
 
     @property
     def surprise(self) -> str:

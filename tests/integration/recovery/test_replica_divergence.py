@@ -20,7 +20,8 @@ def final_states(job):
 @pytest.mark.parametrize(("case", "ranks"), [("small", 2), ("experts", 4)])
 def test_state_that_differs_by_design_is_restored_exactly(case, ranks, references, tmp_path):
     faults = ["rank=0,step=7,at=backward", "rank=1,step=14,at=forward", "rank=0,step=21,at=backward"]
-    job = run_job(tmp_path / "run", [DIVERGING, case], ranks=ranks, spares=1, faults=faults, options=NEVER)
+    options = (*NEVER, "--redundancy", "off")  # otherwise the private adapter is large enough for a mirror
+    job = run_job(tmp_path / "run", [DIVERGING, case], ranks=ranks, spares=1, faults=faults, options=options)
     assert_identical(reference(references, [DIVERGING, case], ranks), job)
     closed = [(one["resolution"], one["bit_exact"]) for one in job.ledger("incident_closed")]
     assert closed == [("rebuilt", True)] * 3, job.output
