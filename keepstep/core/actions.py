@@ -260,7 +260,7 @@ class SaveCheckpoint:
 class RescueCheckpoint:
     """Tell a survivor to give up training, and to write the parts of `ranks` into checkpoint `name`.
 
-    The first request has no name, and is answered by `CheckpointOffered`.
+    The first request has no name, lists the missing ranks, and is answered by `CheckpointOffered`.
     """
 
     worker: int

@@ -104,7 +104,8 @@ def _ask_survivors(state: JobState, until_s: float) -> Rescue:
     asked = [n for n in state.member_ranks if workers[n].active and not is_warming_up(state, n)]
     if failed_check(state, SCRIPT):
         asked = []  # a failed step cannot be undone
-    state.actions.extend(RescueCheckpoint(worker=number) for number in asked)
+    missing = tuple(sorted(set(range(state.config.world_size)) - {state.member_ranks[n] for n in asked}))
+    state.actions.extend(RescueCheckpoint(worker=number, ranks=missing) for number in asked)
     return Rescue(asked=set(asked), until_s=until_s)
 
 

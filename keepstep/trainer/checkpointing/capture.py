@@ -12,6 +12,7 @@ from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import Part
+from keepstep.core.types import Lineage
 from keepstep.trainer.checkpointing.optimizer_state import distribution_of, state_name, state_tensors
 from keepstep.trainer.checkpointing.outline import Outline, TensorOutline
 from keepstep.trainer.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
@@ -132,14 +133,15 @@ class Capture:
         )
         return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
 
-    def part(self, rank: int, state: SavedState, pieces: list[Piece], record: bytes | None) -> Part:
-        """Assemble the part of `rank` at this worker's step."""
-        machine = self._session.machine
+    def part(
+        self, rank: int, lineage: Lineage, state: SavedState, pieces: list[Piece], record: bytes | None
+    ) -> Part:
+        """Assemble the part of `rank`."""
         return Part(
             rank=rank,
             world_size=self._session.world_size,
-            step=machine.step_count,
-            lineage=machine.lineage.digest,
+            step=lineage.step,
+            lineage=lineage.digest,
             mode=MODEL_AWARE,
             pieces=pieces,
             blobs={VALUES_BLOB: state.to_bytes(), RECORD_BLOB: record or b""},

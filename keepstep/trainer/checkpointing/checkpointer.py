@@ -119,7 +119,9 @@ class Checkpointer:
             state, tensors = self._capture.state(cursor, 0), self._capture.tensors()
             copy = self._has_room(sum(local_part(tensor).nbytes for tensor in tensors.values()))
             pieces = self._capture.pieces(tensors, state.state_tensors, copy=copy)
-            part = self._capture.part(rank, state, pieces, self._recorder.whole_record())
+            part = self._capture.part(
+                rank, session.machine.lineage, state, pieces, self._recorder.whole_record()
+            )
             size_bytes = 0 if copy else write_part(control.directory / name, part)
         except Exception as error:  # a failed save must not stop training
             done(0, describe_error(error), time.monotonic() - began_s)

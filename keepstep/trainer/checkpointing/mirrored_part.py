@@ -31,7 +31,9 @@ from keepstep.trainer.state.tensors import dtype_named, in_memory_order
 _ZERO = "ZeroRedundancyOptimizer"  # has no state of its own; its inner optimizer is registered too
 
 
-def mirrored_values(reader: MirrorReader, lineage: Lineage, own: ValueTracker) -> tuple[Values, list[str]]:
+def mirrored_values(
+    reader: MirrorReader, lineage: Lineage, own: ValueTracker | None
+) -> tuple[Values, list[str]]:
     """Return the mirrored rank's values at `lineage`, and why they may be inexact.
 
     If the rank did not finish its step, this worker's `own` values show what the end of the block does.
@@ -44,7 +46,8 @@ def mirrored_values(reader: MirrorReader, lineage: Lineage, own: ValueTracker) -
     values = Values.from_bytes(data)
     if at_start or values.final:
         return values, []
-    values, uncertain = predict(values, own.before_update or Values({}), own.at_start or Values({}))
+    before, after = (None, None) if own is None else (own.before_update, own.at_start)
+    values, uncertain = predict(values, before or Values({}), after or Values({}))
     return values, [UNCERTAIN.format(names=list_names(uncertain))] if uncertain else []
 
 

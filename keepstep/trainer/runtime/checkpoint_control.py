@@ -42,8 +42,8 @@ POLL_S = 0.5
 class Rescuer(Protocol):
     """Saves the last committed step outside any generation. The worker never trains again afterwards."""
 
-    def position(self) -> tuple[int, str] | None:
-        """Return the committed steps and their lineage, or None if this worker has no usable state."""
+    def position(self, missing: tuple[int, ...]) -> tuple[int, str] | None:
+        """Return the step and lineage to save while the ranks in `missing` are dead, or None if there is none."""
 
     def save(self, name: str, rank: int) -> int:
         """Write the part of `rank`, which may be another worker's, and return its size in bytes."""
@@ -272,7 +272,7 @@ class CheckpointControl:
         while (request := self._next_rescue()) is not None:
             assert self.rescuer is not None
             if not request.name:
-                self._position = self.rescuer.position()
+                self._position = self.rescuer.position(request.ranks)
                 step, lineage = self._position or (None, "")
                 self._send(CheckpointOffered(worker=self._worker, step=step, lineage=lineage))
                 continue

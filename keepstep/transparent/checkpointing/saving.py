@@ -178,7 +178,7 @@ class Saver:
 
     # ---- the Rescuer of `CheckpointControl` -----------------------------------------------------
 
-    def position(self) -> tuple[int, str] | None:
+    def position(self, missing: tuple[int, ...] = ()) -> tuple[int, str] | None:
         """Return the committed steps and their lineage, if this worker can save them."""
         session, machine = self._session, self._session.machine
         with session.lock:

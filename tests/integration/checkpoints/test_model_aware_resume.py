@@ -81,3 +81,11 @@ def test_replica_saves_a_dead_rank_with_its_own_per_rank_state(tmp_path, referen
     second = run(tmp_path / "1", saved, script, ranks=3)
     baseline = jobs.reference(references, script, 3)
     assert_continues(baseline.reports, [first.reports, second.reports], [0, entry.step])
+
+
+def test_ranks_save_the_previous_step_if_the_dead_ranks_update_is_not_in_its_mirror(tmp_path, references):
+    """A weight average changes outside the optimizer, so the mirrors hold only snapshots of finished steps."""
+    script = (str(jobs.SCRIPT.with_name("sharded.py")), "fsdp", "--average", "--until", "10")
+    first = run(tmp_path / "0", tmp_path / "saved", script, ranks=2, faults=["rank=1,step=8,at=update"])
+    second = run(tmp_path / "1", tmp_path / "saved", script, ranks=2)
+    assert_continues(jobs.reference(references, script, 2).reports, [first.reports, second.reports], [0, 8])
