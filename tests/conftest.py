@@ -5,16 +5,13 @@ from __future__ import annotations
 import gc
 import os
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.prefork.commands import PreforkPopen
-from tests.prefork.servers import shared_servers
-from tests.prefork.workers import SCRIPTS
+from tests.prefork.session import preforked, use_sitecustomize
 from tests.support.distribution import scheduler, sort_longest_first
 
 settings.register_profile(
@@ -31,7 +28,6 @@ JOB_VARIABLES = (
     *(f"KEEPSTEP_{name}" for name in ("SOCKET", "TOKEN", "JOB", "WORKER", "NODE", "SLOT", "PAGE", "RUN_DIR")),
     *("KEEPSTEP_FAULTS", "KEEPSTEP_FINGERPRINT", "KEEPSTEP_DISABLE", "KEEPSTEP_CONFIG"),
 )
-SITECUSTOMIZE_DIR = str(Path(__file__).parent / "prefork")
 
 
 @pytest.fixture(autouse=True, scope="session")
@@ -43,11 +39,7 @@ def _no_outer_job() -> None:
 
 @pytest.fixture(autouse=True, scope="session")
 def _sitecustomize() -> None:
-    """Make subprocesses load tests/prefork/sitecustomize.py."""
-    paths = os.environ.get("PYTHONPATH", "").split(os.pathsep)
-    os.environ["PYTHONPATH"] = os.pathsep.join(
-        [path for path in paths if path and path != SITECUSTOMIZE_DIR] + [SITECUSTOMIZE_DIR]
-    )
+    use_sitecustomize()
 
 
 @pytest.fixture(scope="session")
@@ -59,28 +51,8 @@ def session_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def prefork(session_dir: Path) -> Iterator[None]:
-    """Run jobs with --preload, and fork their fork servers and `keepstep` commands from prefork servers.
-
-    See tests/prefork. Set KEEPSTEP_TEST_PRELOAD=0 to start every process normally.
-    """
-    if os.environ.get("KEEPSTEP_TEST_PRELOAD") == "0":
-        yield
-        return
-    folder = session_dir / "prefork"
-    workers, commands = folder / "workers", folder / "commands"
-    with (
-        shared_servers(
-            folder,
-            ("tests.prefork.workers", str(workers), "torch"),
-            ("tests.prefork.commands", str(commands)),
-        ),
-        pytest.MonkeyPatch.context() as patch,
-    ):
-        patch.setenv("TEST_PREFORK_SOCKET", str(workers))
-        patch.setenv("KEEPSTEP_PRELOAD", "torch")
-        patch.setattr(PreforkPopen, "path", str(commands))
-        patch.setattr(PreforkPopen, "with_torch", f"{workers}{SCRIPTS}")
-        patch.setattr(subprocess, "Popen", PreforkPopen)
+    """Fork jobs' processes from prefork servers. See tests/prefork."""
+    with preforked(session_dir / "prefork"):
         yield
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import functools
 import random
+import signal
 import sys
 import tempfile
 from collections import Counter
@@ -17,22 +18,14 @@ from pathlib import Path
 from keepstep.tools.local_job import JobFailed
 from tests.chaos.campaign.plan import draw
 from tests.chaos.campaign.run import Campaign
+from tests.prefork.session import preforked, use_sitecustomize
 
+COMMAND = "python -m tests.chaos.campaign"
 MAX_FAILED_JOBS = 10
 log = functools.partial(print, flush=True)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.chaos.campaign", description=__doc__)
-    parser.add_argument("--faults", type=int, default=100, help="faults to inject [%(default)s]")
-    parser.add_argument("--seed", type=int, help="seed to repeat [default: random, and printed]")
-    parser.add_argument("--job", type=int, help="run only this job of the seed")
-    parser.add_argument("--rounds", type=int, default=10, help="rounds of faults per job [%(default)s]")
-    parser.add_argument("--keep", type=Path, help="parent of the run directories [default: a temporary one]")
-    arguments = parser.parse_args()
-    seed = random.SystemRandom().randrange(1_000_000) if arguments.seed is None else arguments.seed
-    folder = (arguments.keep or Path(tempfile.mkdtemp(prefix="keepstep-campaign-"))).absolute()
-    log(f"seed {seed}, run directories under {folder}")
+def run_jobs(arguments: argparse.Namespace, seed: int, folder: Path) -> Counter[str]:
     totals: Counter[str] = Counter()
     number = arguments.job or 0
     while totals["faults"] < arguments.faults and totals["failed"] < MAX_FAILED_JOBS:
@@ -43,10 +36,29 @@ def main() -> int:
         except (AssertionError, JobFailed) as error:
             totals["failed"] += 1
             log(f"FAILED: {error}")
-            log(f"repeat: {parser.prog} --seed {seed} --job {number} --rounds {arguments.rounds}")
+            log(f"repeat: {COMMAND} --seed {seed} --job {number} --rounds {arguments.rounds}")
         if arguments.job is not None:
             break
         number += 1
+    return totals
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
+    parser.add_argument("--faults", type=int, default=100, help="faults to inject [%(default)s]")
+    parser.add_argument("--seed", type=int, help="seed to repeat [default: random, and printed]")
+    parser.add_argument("--job", type=int, help="run only this job of the seed")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds of faults per job [%(default)s]")
+    parser.add_argument("--keep", type=Path, help="parent of the run directories [default: a temporary one]")
+    arguments = parser.parse_args()
+    seed = random.SystemRandom().randrange(1_000_000) if arguments.seed is None else arguments.seed
+    folder = (arguments.keep or Path(tempfile.mkdtemp(prefix="keepstep-campaign-"))).absolute()
+    log(f"seed {seed}, run directories under {folder}")
+    for number in (signal.SIGINT, signal.SIGTERM):  # remove the namespaces and disks on the way out
+        signal.signal(number, signal.default_int_handler)
+    use_sitecustomize()
+    with tempfile.TemporaryDirectory() as servers, preforked(Path(servers)):
+        totals = run_jobs(arguments, seed, folder)
     log(f"seed {seed}: " + ", ".join(f"{name} {count}" for name, count in sorted(totals.items())))
     return 1 if totals["failed"] else 0
 

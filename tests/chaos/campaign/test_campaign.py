@@ -31,6 +31,7 @@ JOBS = (
 
 
 @pytest.mark.chaos
+@pytest.mark.usefixtures("prefork")
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("plan", JOBS, ids=lambda plan: f"{plan.mode}-{plan.parallel}")
 def test_combined_faults_end_with_the_baselines_result(plan, tmp_path):
