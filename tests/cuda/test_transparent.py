@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
 
 from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
-from tests.transparent.harness import Job, Kill, check
+from tests.transparent.harness import Job, Kill, assert_continues, check, run_baseline, run_protected
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
@@ -38,3 +39,15 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
     )
     [incident] = check(tmp_path, job, [Kill(3, ranks=(1,), at="reduced")]).incidents
     assert sorted(incident["rebuilt_from_mirrors"]) == ["0", "1"]
+
+
+def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
+    options = ("--checkpoint-every", "5steps", "--max-restarts", "0", "--spare-timeout", "0.1")
+    job = Job("preempted.py", ["fsdp", "cuda"], spares=0, baseline="keepstep")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    job = dataclasses.replace(job, options=options, checkpoints=tmp_path / "checkpoints")
+    first = run_protected(tmp_path / "first", job, [Kill(8, at="reduced")])
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert second.announcements[0].step == 8, first.describe()
+    assert "saved step" in second.console, second.describe()
+    assert_continues(baseline, first, second)

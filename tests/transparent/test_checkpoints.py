@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
-from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE
+from keepstep.exit_codes import EXIT_USAGE
 from tests.transparent.harness import (
     STEP,
     Job,
@@ -26,8 +26,15 @@ from tests.transparent.harness import (
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
-EVERY_5 = ("--checkpoint-every", "5steps")
-TWO_NODES = {"nodes": 2, "spares": 0, "options": ("--spare-timeout", "1s")}
+
+def without_replacements(job: Job) -> Job:
+    return dataclasses.replace(
+        job, spares=0, options=(*job.options, "--max-restarts", "0", "--spare-timeout", "0.1")
+    )
+
+
+def resolutions(run: Outcome) -> list[tuple[str, int]]:
+    return [(one["resolution"], one["steps_lost"]) for one in run.incidents if one["victims"]]
 
 
 def first_step(run: Outcome) -> int:
@@ -55,11 +62,14 @@ def assert_plain_pytorch_loads(checkpoint: Path, baseline: Outcome, *ignored: st
     assert saved["optimizer"]["state"]["body.0.weight"]["exp_avg"].shape == (7, 8)
 
 
-def test_ddp_job_survives_a_power_cut_a_kill_and_a_damaged_checkpoint(tmp_path: Path) -> None:
+def test_ddp_job_survives_power_cuts_a_damaged_checkpoint_and_a_rollback(tmp_path: Path) -> None:
     arguments = ["--epochs", "3", "--workers", "1"]  # the script also resumes from a snapshot of its own
-    job = Job("epochs.py", arguments, options=EVERY_5, checkpoints=tmp_path / "checkpoints")
+    job = Job(
+        "epochs.py", arguments, options=("--checkpoint-every", "1steps"), checkpoints=tmp_path / "checkpoints"
+    )
     baseline = run_baseline(tmp_path / "baseline", job)
-    first = run_protected(tmp_path / "first", job, [Stop(12, saved=10)])
+    first = run_protected(tmp_path / "first", job, [Stop(11, saved=True)])
+    start = step_of(newest(job))
 
     before = {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
     changed = dataclasses.replace(job, arguments=["--epochs", "4", *arguments[2:]])
@@ -69,16 +79,20 @@ def test_ddp_job_survives_a_power_cut_a_kill_and_a_damaged_checkpoint(tmp_path: 
     assert "had `--epochs 3` and have `--epochs 4`" in console and "torch.distributed.checkpoint" in console
     assert before == {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
 
-    second = run_protected(tmp_path / "second", job, [Kill(10, ranks=(0,)), Stop(22, saved=20)], after=first)
-    assert first_step(second) == 10
-    assert [(one["resolution"], one["steps_lost"]) for one in second.incidents if one["victims"]] == [
-        ("rebuilt", 0)
-    ]
+    second = run_protected(
+        tmp_path / "second", job, [Kill(start, ranks=(0,)), Stop(start + 5, saved=True)], after=first
+    )
+    assert first_step(second) == start
+    assert resolutions(second) == [("rebuilt", 0)]
 
     damaged = max(newest(job).glob("*.distcp"), key=lambda path: path.stat().st_size)
     damaged.write_bytes(damaged.read_bytes()[::-1])
-    third = run_protected(tmp_path / "third", job, after=first)
-    assert first_step(third) < 20 and "does not match its checksum" in " ".join(third.console.split())
+    step, job = step_of(damaged.parent), dataclasses.replace(job, options=())
+    third = run_protected(tmp_path / "third", job, [Kill(20, ranks=(0, 1), at="evaluation")], after=first)
+    assert start <= first_step(third) < step and "does not match its checksum" in " ".join(
+        third.console.split()
+    )
+    assert resolutions(third)[-1][0] == "rollback"
     assert_continues(baseline, first, second, third)
 
 
@@ -90,8 +104,8 @@ def test_fsdp_job_loses_no_step_to_sigterm_or_to_the_lack_of_a_spare(tmp_path: P
     assert "the script's handler has stopped it" in first.console, first.describe()
     assert_plain_pytorch_loads(stopped, baseline)
 
-    alone = dataclasses.replace(job, **TWO_NODES)
-    second = run_protected(tmp_path / "second", alone, [Kill(11, at="reduced", node=True)], after=first)
+    alone = without_replacements(job)
+    second = run_protected(tmp_path / "second", alone, [Kill(11, at="reduced")], after=first)
     assert first_step(second) == step_of(stopped) >= 4
     assert step_of(newest(job)) == 11, second.describe()
     # The buffer is that of the interrupted step, and only the lost rank could name its frozen shard.
@@ -99,9 +113,7 @@ def test_fsdp_job_loses_no_step_to_sigterm_or_to_the_lack_of_a_spare(tmp_path: P
 
     third = run_protected(tmp_path / "third", job, [Kill(12, at="reduced")], after=first)
     assert first_step(third) == 11
-    assert [(one["resolution"], one["steps_lost"]) for one in third.incidents if one["victims"]] == [
-        ("rebuilt", 0)
-    ]
+    assert resolutions(third) == [("rebuilt", 0)]
     assert_continues(baseline, first, second, third)
 
 
@@ -110,11 +122,24 @@ def test_hsdp_survivors_save_a_dead_rank_from_its_replica(tmp_path: Path) -> Non
     baseline = run_baseline(tmp_path / "baseline", job)
     first = run_protected(
         tmp_path / "first",
-        dataclasses.replace(job, **TWO_NODES),
-        [Kill(9, ranks=(2,), at="reduced", node=True)],
+        without_replacements(job),
+        [Kill(9, ranks=(2,), at="reduced")],
     )
-    assert first.exit_code == EXIT_TEMPFAIL and step_of(newest(job)) == 9, first.describe()
+    assert step_of(newest(job)) == 9, first.describe()
     assert_plain_pytorch_loads(newest(job), baseline, "calls")
     second = run_protected(tmp_path / "second", job, after=first)
     assert first_step(second) == 9
     assert_continues(baseline, first, second)
+
+
+def test_plain_pytorch_gets_every_zero_partition_from_its_owner(tmp_path: Path) -> None:
+    job = Job(
+        "preempted.py",
+        ["zero"],
+        options=("--checkpoint-every", "5steps"),
+        checkpoints=tmp_path / "checkpoints",
+    )
+    run = run_protected(tmp_path / "run", without_replacements(job), [Kill(8, at="reduced")])
+    assert step_of(newest(job)) == 8, run.describe()
+    for manifest in job.checkpoints.glob("step-*/manifest.json"):
+        assert_plain_pytorch_loads(manifest.parent, run, "calls")

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import random
+import signal
 import statistics
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import pairwise
 
@@ -32,7 +33,8 @@ from tests.transparent.harness.plan import (
 FIRST_STEP_S = 0.02  # assumed until steps have been timed
 STEPS_SPANNED = 1.3  # a random kill may land this many step times after its commit point
 RESTORE_SPAN_S = 0.15
-SAVE_S = 60.0
+SAVE_PACE_S = 0.05  # for each announcement, until the next save has begun
+WAIT_S = 60.0
 
 
 class Injector:
@@ -83,7 +85,7 @@ class Injector:
         elif seen.warming_up or seen.step < entry.step or not self._has_recovered():
             return
         elif isinstance(entry, Stop):
-            self._stop(entry)
+            self._stop(entry, seen)
         elif isinstance(entry, Call):
             threads = ThreadPoolExecutor(1)
             self._call = entry, threads.submit(entry.function, self._launch.run_dir)
@@ -103,13 +105,22 @@ class Injector:
         elif entry.at == RESTORE and seen.warming_up and seen.place == STEP:
             self._arm(seen, RESTORE_SPAN_S)
 
-    def _stop(self, entry: Stop) -> None:
-        directory, deadline_s = self._launch.job.checkpoints, time.monotonic() + SAVE_S
-        while entry.saved is not None and not any(directory.glob(f"step-{entry.saved:09d}-*/manifest.json")):
-            assert time.monotonic() < deadline_s, f"step {entry.saved} was not saved"
-            time.sleep(0.02)
+    def _stop(self, entry: Stop, seen: Announcement) -> None:
+        """Hold the job while it saves, and until it has noticed the signal, so that it cannot outrun either."""
+        if entry.saved:
+            _wait_for(lambda: all(self._checkpoints_from(max(entry.step, seen.step - 1))))
+            if not any(self._checkpoints_from(entry.step)):
+                time.sleep(SAVE_PACE_S)
+                return
         del self._plan[0]
         self._launch.send_signal(entry.number, launcher_only=entry.launcher_only)
+        if entry.number != signal.SIGKILL:
+            _wait_for(lambda: f"stopping on {entry.number.name}" in self._outcome.console)
+
+    def _checkpoints_from(self, step: int) -> list[bool]:
+        """Return whether each checkpoint of `step` or a later one is complete."""
+        folders = self._launch.job.checkpoints.glob("step-*")
+        return [(one / "manifest.json").exists() for one in folders if int(one.name.split("-")[1]) >= step]
 
     def _arm(self, seen: Announcement, span_s: float) -> None:
         self._armed, self.due_s = seen, time.monotonic() + self._random.uniform(0, span_s)
@@ -170,3 +181,10 @@ class Injector:
     def _step_s(self) -> float:
         gaps_s = [later - earlier for earlier, later in pairwise(self._step_times_s)]
         return statistics.median_low(gaps_s) if gaps_s else FIRST_STEP_S
+
+
+def _wait_for(condition: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + WAIT_S
+    while not condition():
+        assert time.monotonic() < deadline_s, "the job neither completed its checkpoint nor began to stop"
+        time.sleep(0.02)

@@ -57,14 +57,14 @@ class Stop:
     """Send a signal to all processes of the job once `step` steps are committed: by default, a power cut.
 
     Attributes:
-        saved: First wait until the job's `checkpoints` directory has a complete checkpoint of this step.
+        saved: Postpone it until there is a complete checkpoint of `step` or a later one.
         launcher_only: Signal only the launcher, as Kubernetes does.
     """
 
     step: int
     _: KW_ONLY
     number: signal.Signals = signal.SIGKILL
-    saved: int | None = None
+    saved: bool = False
     launcher_only: bool = False
 
 

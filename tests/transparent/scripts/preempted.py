@@ -65,7 +65,11 @@ def main():
     torch.manual_seed(rank)
     with open(f"weights{rank}.jsonl", "w") as log:
         for _ in range(STEPS):
-            print(json.dumps({name: digest(one) for name, one in net.state_dict().items()}), file=log)
+            print(
+                json.dumps({name: digest(one) for name, one in net.state_dict().items()}),
+                file=log,
+                flush=True,
+            )
             model(torch.randint(80_001, (4,)).to(DEVICE)).square().mean().backward()
             for parameter in trained if LAYOUT == "manual" else ():
                 dist.all_reduce(parameter.grad)
