@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.ledger.store import LedgerReader
 from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
 from tests.transparent.harness import (
     CATCH_UP,
@@ -21,7 +20,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, WAIT_S, await_drill_result, hold_for_drill, wait_until
+from tests.transparent.harness.drills import DRILLS, WAIT_S, await_drill_result, hold_for_drill
 
 MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
 # The collective log is complete early in a step, and trimmed at its end.
@@ -31,14 +30,6 @@ FSDP = Job("unreplicated.py", ["fsdp", "24"], environment={SHARD_LIMIT_VARIABLE:
 @pytest.fixture(scope="module")
 def fsdp_baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
     return run_baseline(tmp_path_factory.mktemp("fsdp") / "baseline", FSDP)
-
-
-def await_assignment(run_dir: Path) -> None:
-    def is_assigned() -> bool:
-        with LedgerReader(run_dir / "ledger.sqlite") as ledger:
-            return any(one.kind == "note" and one.value()["about"] == "mirrors" for one in ledger.entries())
-
-    wait_until(is_assigned)
 
 
 def failed_checks(outcome: Outcome) -> list[str]:
@@ -73,11 +64,10 @@ def test_survivor_whose_mirror_was_on_the_lost_node_parks_its_tensors(
     tmp_path: Path, fsdp_baseline: Outcome
 ) -> None:
     plan = [
-        Call(2, await_assignment, pace_s=WAIT_S),
         Kill(5, ranks=(1,), at="reduced", node=True),
         Kill(9, ranks=(0,), at="updated"),
     ]
-    outcome = run_protected(tmp_path, dataclasses.replace(FSDP, nodes=2), plan)
+    outcome = run_protected(tmp_path, dataclasses.replace(FSDP, nodes=2, options=MIRROR), plan)
     assert_equivalent(fsdp_baseline, outcome)
     assert rebuilt_ranks(outcome) == [[0, 1], [0]]
     mirrors = [incident["rebuilt_from_mirrors"]["0"] for incident in outcome.incidents]
