@@ -109,6 +109,7 @@ nav:
           - design/transparent/collectives.md
           - design/transparent/loaders.md
           - design/transparent/sandbox.md
+          - design/transparent/checkpoints.md
           - design/transparent/verification.md
       - Fleet monitor:
           - design/network/probes.md

@@ -223,7 +223,8 @@ class JobMachine:
             case StateDescribed():
                 if state_described(state, event):
                     update_mirrors(state, now_s)
-                    log_replicas(state)
+                    if state.incident is None:  # otherwise its end does, when the new workers count as copies
+                        log_replicas(state)
                     state_size_learned(state, now_s)
             case _ if isinstance(event, ReplicaEvent):
                 handle_replica_event(state, event, now_s)

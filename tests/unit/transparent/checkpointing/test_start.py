@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import os
 import sys
 import types
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.transparent.checkpointing import header as headers
+from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, Observer, ScriptIdentity, explain
 from keepstep.transparent.checkpointing.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.launch import Invocation
@@ -87,6 +89,20 @@ def test_each_change_is_named(project: Path, monkeypatch: pytest.MonkeyPatch) ->
     )
     monkeypatch.setenv(DESPITE_VARIABLE, "arguments, versions,")
     assert observe(project, arguments=()).changes(saved) == found[:4]
+
+
+def test_pauses_are_the_times_since_the_save_at_which_no_job_ran(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def pauses_s() -> list[tuple[int, int]]:
+        return [(first // 10**9, last // 10**9) for first, last in start._pauses(tmp_path, 200 * 10**9)]
+
+    monkeypatch.setattr(start, "agent_start_ns", lambda: 1000 * 10**9)
+    (tmp_path / "progress.json").write_text("[")
+    assert pauses_s() == [(215, 1000)]
+    runs = {"old": [0, 50], "saved": [100, 300], "saved nothing": [500, 600], "this": [990, 1001]}
+    (tmp_path / "progress.json").write_text(json.dumps({"runs": runs}))
+    assert pauses_s() == [(315, 500), (615, 990)]
 
 
 def test_header_needs_the_key_of_its_directory(project: Path, tmp_path: Path) -> None:
