@@ -55,13 +55,13 @@ FULL: dict[str, AnyWorld] = {
     "transparent mirrors: a crash and a spurious failure": replace(SHARD_GROUP, flaky=1, fine=True),
     "transparent mirrors: migration, a crash": replace(SHARD_GROUP, plan=1),
     "mirrors: two crashes, two steps, new mirror nodes": replace(TWO, spares=2, crash=2, relocate=True),
-    "mirrors: a lost mirror and a missed acknowledgement": replace(TWO, steps=4, lost=1, missed=1),
+    "mirrors: a lost mirror and a missed acknowledgement": replace(MISSED, lost=1),
     "mirrors: all ranks crash, and one more": replace(BLACKOUT, spares=3, crash=1, relocate=True),
     "mirrors: full snapshots, two crashes": replace(SNAPSHOTS, spares=2, crash=2, relocate=True),
-    "mirrors: a zombie and a crash": replace(ZOMBIE, spares=2, crash=1, relocate=True),
-    "mirrors: migration of a shard, a crash": replace(TWO, spares=2, plan=1, relocate=True),
-    "mirrors: replicas, two crashes": replace(TWO, shards="aa", spares=2, crash=2),
-    "mirrors: controller crash, every phase": replace(TWO, controller=1, fine=True),
+    "mirrors: a zombie and a crash": replace(RELOCATED, steps=2, crash=1, zombie=1),
+    "mirrors: migration of a shard, a crash": replace(TWO, spares=2, steps=1, plan=1, relocate=True),
+    "mirrors: replicas, two crashes": replace(TWO, shards="aa", spares=2, steps=1, crash=2),
+    "mirrors: controller crash, every phase": replace(TWO, steps=1, controller=1, fine=True),
 }
 
 
