@@ -66,7 +66,7 @@ class RankMirror:
             self._failure = ""
 
     def _follow(self) -> None:
-        """An announcement may arrive before the worker has entered its generation, or has its state."""
+        """Apply the assignment in a new generation: it may have arrived before the worker had its state."""
         if self._followed is not self._session.machine.generation:
             self._followed = self._session.machine.generation
             self._assignment.follow()
@@ -79,7 +79,7 @@ class RankMirror:
         self._tensors.set_mirrored(self.assigned)
 
     def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
-        """Send the update that leads to `lineage`, and wait for the mirror. `stored`: so is its snapshot."""
+        """Send the update that leads to `lineage` and wait for the mirror, if its snapshot was `stored`."""
         self._follow()
         obstacle, self.covered = self._tensors.mirror_obstacle(), False
         if obstacle is None or not stored or not self.assigned:
@@ -97,7 +97,11 @@ class RankMirror:
                 break
 
     def after_update(self, *, described: bool) -> None:
-        """Call once the update is counted, and after a restore. `described`: the controller knows the state."""
+        """Call once the update is counted, and after a restore.
+
+        Args:
+            described: Whether the rank has described its state, after which the controller assigns mirrors.
+        """
         session = self._session
         if session.groups.observing:
             self.close()
@@ -148,7 +152,8 @@ class RankMirror:
         if rank is None or not node or not session.machine.has_state:
             return False
         digest = self._mirror.digest if self._begun == lineage else ""
-        self._mirror.close()
+        session.on_announce = lambda: None
+        self._mirror.assign("", rank, session.generation_number)  # unlike `close`, this is thread-safe
         for reader in session.mirrors.lookup(rank, None):
             with contextlib.closing(reader), contextlib.suppress(MirrorError):
                 if lineage in restorable(reader):

@@ -163,7 +163,7 @@ class Capturer:
             "volatile": sorted(holdings.retention.volatile),
             "needed": sorted(holdings.gradients.needed),
             "carried": sorted(holdings.gradients.carried),
-            "replicas": self._peers.export().decode(),
+            "replicas": self._peers.export().decode() if self.mirrored else "",
         }
 
     def resume(self, facts: dict[str, Any]) -> None:
