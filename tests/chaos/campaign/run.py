@@ -14,6 +14,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
+from typing import ClassVar
 
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.machines import SCRIPTS, SPARES, Site, site
@@ -31,6 +32,8 @@ Results = list[list[tuple[int, str]]]  # by rank: each step that it began, and t
 
 class Campaign:
     """One job. `totals` counts its faults, incidents and outcomes."""
+
+    _baselines: ClassVar[dict[str, Results]] = {}  # the longest so far, by parallelism
 
     def __init__(
         self, plan: JobPlan, folder: Path, totals: Counter[str], log: Callable[[str], object]
@@ -157,7 +160,10 @@ class Campaign:
     # ---- the baseline ----
 
     def _compare(self, incidents) -> None:
-        expected = _baseline(self._plan, self._folder / "baseline", self._last_step)
+        expected = self._baselines.get(self._plan.parallel)
+        if expected is None or len(expected[0]) <= self._last_step:
+            expected = _baseline(self._plan, self._folder / "baseline", self._last_step)
+            self._baselines[self._plan.parallel] = expected
         assert all(found["state"] == "closed" for found in incidents), incidents
         wrong = []
         for rank, lines in enumerate(_results(self._folder, self._plan.ranks)):
