@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import os
 import time
 from collections import deque
@@ -32,6 +31,7 @@ ANSWER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
 LOG_AFTER_S = 5.0
 DISK_FULL_RETRY_S = 60.0  # time before retrying a node whose disk was full
+NO_REPLY_RETRY_S = 10.0  # time before retrying a node that did not accept entries
 COMMIT_TIMEOUT_S = 600.0  # matches how long a node continues without a controller
 MAX_BATCH_ENTRIES = 500  # entries per AppendEntries request
 CACHED_ENTRIES = 2000  # entries cached in memory; older ones are read from disk
@@ -304,7 +304,7 @@ class Replicator:
             kit = None if answer.ok else self._succession.kit  # large and constant, so send it only once
             if reply is None:
                 if name not in quorum.seats:
-                    self._ineligible_until_s[name] = math.inf
+                    self._ineligible_until_s[name] = time.monotonic() + NO_REPLY_RETRY_S
                     return
                 await asyncio.sleep(RETRY_S)
                 continue

@@ -48,6 +48,7 @@ class Job:
         self.away: set[str] = set()
         self.silent: set[str] = set()
         self.full: set[str] = set()
+        self.unanswered: set[str] = set()  # their next request times out
         self.logs: list[str] = []
         self.replicator = Replicator(
             self.ledger,
@@ -74,7 +75,8 @@ class Job:
     ) -> list[Answer]:
         (name,) = nodes
         await asyncio.sleep(0)
-        if name in self.away:
+        if name in self.away or name in self.unanswered:
+            self.unanswered.discard(name)
             return [Answer(request=1, ok=False, detail="away")]
         order = from_json(about["order"])
         assert isinstance(order, AppendEntries) and len(about["entries"]) == len(order.hashes)
@@ -149,6 +151,19 @@ def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) ->
         while job.replicator.quorum.followers != ("b", "c"):
             await asyncio.sleep(0.01)
         running.cancel()
+
+    run(work())
+
+
+def test_a_node_that_once_gave_no_reply_can_become_a_follower(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "NO_REPLY_RETRY_S", 0.05)
+    job.unanswered = {"a", "b"}
+
+    async def work() -> None:
+        async with job.running():
+            assert len(job.replicator.quorum.followers) == 2
 
     run(work())
 
