@@ -92,12 +92,14 @@ def _readmit(state: JobState, worker: Worker, now_s: float) -> None:
 
 
 def _register_node(state: JobState, event: AgentJoined) -> None:
-    """Register a node, and persist new labels or addresses for later controllers."""
+    """Register a node, and persist its return, new labels or a new address for later controllers."""
     node = state.nodes.get(event.node)
-    if node is None or (node.labels, node.peer) != (event.labels, event.peer):
+    known = node is not None and (node.labels, node.peer) == (event.labels, event.peer)
+    link = None if node is None else node.link
+    if not known or link is Link.LOST:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
-    elif node.link is not Link.CONNECTED and event.node not in state.absent:
+    if known and link is not Link.CONNECTED and event.node not in state.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)
     state.link(facts, Link.CONNECTED)
@@ -108,8 +110,9 @@ def node_lost(
     state: JobState, node: str, reason: str, now_s: float, first_evidence_s: float | None = None
 ) -> None:
     """Declare a node and all of its workers lost. Its ranks become victims of one incident."""
-    if node in state.nodes:
+    if node in state.nodes and state.nodes[node].link is not Link.LOST:
         state.link(state.nodes[node], Link.LOST)
+        state.persist("note", {"about": "node_lost", "node": node})
     if node not in state.members.slots and not state.has_workers(node):
         return
     in_order = node in state.moves.leaving and not state.has_members(node)

@@ -29,6 +29,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
     `clock_shift_s` is this controller's clock minus the earlier controller's.
     """
     open_incident: Mapping[str, Any] | None = None
+    lost: dict[str, bool] = {}  # by node
     for entry in entries:
         body = entry.body
         match entry.kind:
@@ -45,6 +46,8 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 open_incident = None
             case "note":
                 _restore_note(state, body)
+                if body.get("about") in ("node", "node_lost"):
+                    lost[str(body["node"])] = body["about"] == "node_lost"
                 if body.get("about") == "restart":
                     state.restarts.note(0, float(body["at_s"]) + clock_shift_s)
                     state.restarts.counted = int(body.get("counted", state.restarts.counted))
@@ -56,15 +59,25 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
                 state.over = EndJob(exit_code=int(body["exit_code"]), reason=str(body["reason"]))
                 state.actions.append(state.over)
     state.shards = state.replicas.shards()
-    state.absent = {worker.node for worker in state.members.workers.values()}
-    for worker in state.members.workers.values():
-        worker.stage = WorkerStage.STARTING
-        if worker.number in state.all_members:
-            worker.stage = WorkerStage.RUNNING
+    _restore_workers(state, lost)
     if open_incident is not None:
         # Resumed members will report again, and dead ones are found when their agent rejoins.
         state.incident = incident_from_body(open_incident, clock_shift_s)
         state.log(f"continuing with incident {state.incident.number}: {state.incident.reason}", "warning")
+
+
+def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:
+    """Expect every node with workers to rejoin, except those that were lost and whose ranks were replaced."""
+    workers = state.members.workers
+    members = state.generations[-1].members if state.generations else ()
+    in_use = {workers[number].node for number in members if number in workers}
+    gone = {node for node in state.nodes if lost.get(node) and node not in in_use}
+    for node in sorted(gone):
+        state.link(state.nodes[node], Link.LOST)
+    state.absent = {worker.node for worker in workers.values()} - gone
+    for worker in workers.values():
+        alive = WorkerStage.RUNNING if worker.number in state.all_members else WorkerStage.STARTING
+        worker.stage = WorkerStage.EXITED if worker.node in gone else alive
 
 
 def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:

@@ -253,3 +253,21 @@ def test_failure_report_is_held_until_agents_have_rejoined() -> None:
     later.send(AgentJoined(node="a", slots=2, workers=(0,), peer="a:7"))
     later.advance_time(0.02)
     assert later.generation.ranks == (0, 2)
+
+
+@pytest.mark.parametrize("returned", [False, True])
+def test_restarted_controller_does_not_wait_for_a_node_that_was_lost(returned: bool) -> None:
+    job = Job(JobMachine(JobConfig(world_size=2, spares=1)))
+    job.send(AgentJoined(node="a", slots=1))
+    job.send(AgentJoined(node="b", slots=2))
+    for worker in range(3):
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.send(Progressed(worker=0, generation=0, step=5, published=5))
+    job.send(AgentLost(node="a", reason="its power failed"))
+    job.advance_time(0.02)
+    assert job.generation.ranks == (2, 1)
+    if returned:
+        job.send(AgentJoined(node="a", slots=1))
+    again = Job(JobMachine.resume(job.machine.config, of(Persist, job.past)))
+    again.send(AgentJoined(node="b", slots=2, workers=(1, 2)))
+    assert again.machine.away() == ({"a"} if returned else set())
