@@ -171,7 +171,7 @@ class ValueTracker:
 def leftover_gradients(values: Values) -> dict[str, torch.Tensor] | None:
     """Return the gradients with which the step starts, or None if they are zero."""
     left = serialization.from_bytes(values.items[GRADIENTS]) if GRADIENTS in values.items else _ZEROED
-    return None if left == _ZEROED else left
+    return left if isinstance(left, dict) else None
 
 
 def _all_zero(tensors: Mapping[str, torch.Tensor]) -> bool:

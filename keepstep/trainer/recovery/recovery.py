@@ -17,7 +17,7 @@ from typing import Any, Protocol
 import torch.distributed as dist
 
 from keepstep.core.events import RecoveryInexact, RecoveryPlanned, Resumed, StateReceived
-from keepstep.core.types import Generation, Vote
+from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
     CastVote,
@@ -240,6 +240,10 @@ def exchange_votes(
     recovery_plan = session.machine.recovery_plan
     if recovery_plan is None or not session.is_current(generation):
         return False
+    recomputed = 0 if generation.planned and not in_step else None
+    if recovery_plan.courses[session.worker] is Course.REBUILD and recovery_plan.target is not None:
+        # A live rank may go back a step. A replacement repeats at least the step that its rank was in.
+        recomputed = max(1, session.machine.step_count - recovery_plan.target + in_step)
     session.link.send(
         RecoveryPlanned(
             worker=session.worker,
@@ -249,7 +253,7 @@ def exchange_votes(
             reason=recovery_plan.reason,
             connect_s=connect_s,
             vote_s=time.monotonic() - started_s,
-            recomputed=0 if generation.planned and not in_step else None,
+            recomputed=recomputed,
         )
     )
     return True

@@ -63,6 +63,7 @@ class MirroredJob:
         for incident in incidents:
             assert (incident["resolution"], incident["bit_exact"]) == ("rebuilt", True), incident
             assert incident["rebuilt_from_mirrors"], incident
+            assert 1 <= incident["steps_recomputed"] <= 2, incident
         if name in POSITIONS and not self.repeats_step:
             assert len(incidents[0]["rebuilt_from_mirrors"]) == 1, incidents[0]
 
