@@ -117,20 +117,22 @@ class CheckpointedJob:
         with LedgerReader(self.run_dir / "ledger.sqlite") as ledger:
             return [entry.value() for entry in ledger.entries() if entry.kind == kind]
 
-    def until(self, reached: Callable[[], object]) -> None:
+    def until(self, reached: Callable[[], Any]) -> Any:
+        """Return the first result that is true."""
         deadline_s = time.monotonic() + DEADLINE_S
-        while not reached():
+        while not (result := reached()):
             assert time.monotonic() < deadline_s and self.launchers[0].poll() is None, self.output
             time.sleep(0.05)
+        return result
 
     def train(self, steps: int = 4) -> None:
         """Wait until the job is protected, and has then committed this many steps."""
         self.until(lambda: self.status().get("state") == "running")
-        first = self.status()["published"]
+        first = self.until(self.status)["published"]
         self.until(lambda: self.status().get("published", 0) >= first + steps)
 
     def rank(self, rank: int) -> psutil.Process:
-        return psutil.Process(self.status()["workers"][rank]["pid"])
+        return psutil.Process(self.until(self.status)["workers"][rank]["pid"])
 
     # ---- ending ----
 
