@@ -20,6 +20,7 @@ from tests.integration.jobs import (
     keepstep,
     reference,
     remote_options,
+    run_job,
 )
 from tests.integration.paused_job import HELD, paused_job
 
@@ -177,14 +178,15 @@ def test_source_with_an_aborted_step_sends_its_state_from_the_start_of_the_step(
     assert output.count(" totals 90 ") == 2, output  # each batch was counted once
 
 
-def test_state_too_large_for_one_step_is_copied_after_the_switch(references: Path, tmp_path: Path) -> None:
+def test_state_too_large_for_one_step_is_copied_after_the_switch(tmp_path: Path) -> None:
     """Each step reaches its update within milliseconds and sleeps after it.
 
     The source waits 50 ms for a copy in progress, so 1 GB would only fit at 20 GB/s, checksums included.
     """
     arguments = ("--parallel", "ddp", "--frozen-mb", "1000", "--no-loader", "--until", "60")
-    baseline = reference(references, arguments, 1)
-    with paused_job(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1) as job:
+    unmirrored = ("--redundancy", "off")  # checksums for a mirror would lengthen each step
+    baseline = run_job(tmp_path / "baseline", arguments, ranks=1, options=unmirrored)
+    with paused_job(tmp_path, (*arguments, *HOT, "--step-s", "0.1"), ranks=1, options=unmirrored) as job:
         job.ready("hot")
         job.resume()
         job.ask("moves", rank=0, reason="a test", by="a test")
