@@ -45,6 +45,7 @@ nav:
   - modes.md
   - concepts.md
   - limitations.md
+  - promises.md
   - operations.md
   - Guides:
       - guides/training-script.md
@@ -97,6 +98,9 @@ nav:
       - design/failure-detection.md
       - design/controller-failover.md
       - design/per-rank-state.md
+      - design/mirrored-shards.md
+      - design/mirror-store.md
+      - design/checkpoints.md
       - design/state-transfer.md
       - design/replica-verification.md
       - Transparent mode:

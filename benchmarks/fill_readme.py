@@ -53,6 +53,13 @@ TABLES = {
         "Memory of a rank under torchrun, and what Keepstep adds": "{rank_memory_mb:,.0f} MB, {extra_memory_mb:,.0f} MB",
         "Step at which the first census and drill had passed": "{verified_step:.0f}",
     },
+    "sharded": {
+        "Step time of plain FSDP2 (median)": "{step_s:.2f} s",
+        "Step time relative to that: Keepstep; `dcp.async_save` at every step": "{step_ratio:.3f}; {async_save_ratio:.3f}",
+        "Peak mirror memory, relative to the shard's state": "{mirror_memory_ratio:.2f} × {state_mb:.0f} MB",
+        "Committed steps lost": "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
+        "Jobs bit-identical to plain FSDP2": "{identical_runs:.0f} of {runs:.0f}",
+    },
     "replica_check": {
         "Share of step time, 0.8M parameters": "{check_share_0p8m:.2%}",
         "Share of step time, 16M parameters": "{check_share_16m:.2%}",
