@@ -15,7 +15,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import read_text
 
-FILE_NAME = "progress.json"
+FILE_NAME = layout.PROGRESS
 MAX_BYTES = 1 << 16
 MAX_RUNS = 256
 _DAMAGE = (OSError, UsageError, ValueError, KeyError, TypeError, OverflowError)

@@ -480,9 +480,8 @@ class JobState:
         """Tell the next run in the checkpoint directory how this one ended."""
         checkpoints = self.checkpoints
         if checkpoints.node and checkpoints.loading is None:
-            steps, how = (
-                (self.final_step, "finished") if self.finishing else (self.committed_steps(), "ended")
-            )
+            finished = self.finishing and not self.stopping  # a script may end normally on a stop signal
+            steps, how = (self.final_step, "finished") if finished else (self.committed_steps(), "ended")
             progress = checkpoints.progress(self.config.job, steps, how, now_s)
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
