@@ -45,6 +45,11 @@ def newest(job: Job) -> Path:
     return max(job.checkpoints.glob("step-*/manifest.json")).parent
 
 
+def complete_checkpoints(job: Job) -> dict[Path, bytes]:
+    manifests = job.checkpoints.glob("step-*/manifest.json")
+    return {path: path.read_bytes() for manifest in manifests for path in manifest.parent.iterdir()}
+
+
 def step_of(checkpoint: Path) -> int:
     return json.loads((checkpoint / "manifest.json").read_text())["step"]
 
@@ -71,13 +76,13 @@ def test_ddp_job_survives_power_cuts_a_damaged_checkpoint_and_a_rollback(tmp_pat
     first = run_protected(tmp_path / "first", job, [Stop(11, saved=True)])
     start = step_of(newest(job))
 
-    before = {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
+    before = complete_checkpoints(job)
     changed = dataclasses.replace(job, arguments=["--epochs", "4", *arguments[2:]])
     refused = run_protected(tmp_path / "refused", changed, after=first)
     assert refused.exit_code == EXIT_USAGE and not refused.announcements, refused.describe()
     console = " ".join(refused.console.split())
     assert "had `--epochs 3` and have `--epochs 4`" in console and "torch.distributed.checkpoint" in console
-    assert before == {path: path.read_bytes() for path in job.checkpoints.glob("step-*/*")}
+    assert before == complete_checkpoints(job)
 
     second = run_protected(
         tmp_path / "second", job, [Kill(start, ranks=(0,)), Stop(start + 5, saved=True)], after=first
