@@ -36,6 +36,11 @@ def rebuild_from_mirrors() -> None:
             job.train(5)
             job.assert_continues(job.replace())
         stop_ranks()
+    with mirrored_job(scripts.KeepsAverage, WIDTH, "cuda") as job:
+        job.train(4)
+        successor, inexact = job.replace_from_parked()
+        assert inexact == ""
+        job.assert_continues(successor)
 
 
 def test_scripts_are_rebuilt_from_mirrors(lane: Lane) -> None:

@@ -91,11 +91,15 @@ def test_single_rank_is_rebuilt_again_before_it_has_committed_a_step(tmp_path: P
     assert rebuilt_ranks(outcome) == [[0]]
 
 
-def test_rank_whose_mirror_is_refused_trains_on_and_is_reported_as_unprotected(tmp_path: Path) -> None:
-    options = (*MIRROR, "--mirror-memory", "1KiB")
-    outcome = run_protected(
-        tmp_path, Job("unreplicated.py", ["fsdp", "5"], ranks=1, spares=0, options=options)
-    )
+@pytest.mark.parametrize(
+    ("layout", "options", "why"),
+    [("fsdp", ("--mirror-memory", "1KiB"), "--mirror-memory"), ("scaled", (), "called with arguments")],
+)
+def test_rank_that_cannot_be_mirrored_trains_on_and_is_reported_as_unprotected(
+    tmp_path: Path, layout: str, options: tuple[str, ...], why: str
+) -> None:
+    job = Job("unreplicated.py", [layout, "5"], ranks=1, spares=0, options=(*MIRROR, *options))
+    outcome = run_protected(tmp_path, job)
     assert outcome.exit_code == 0, outcome.describe()
     [reason] = failed_checks(outcome)
-    assert "no mirror does" in reason and "--mirror-memory" in reason
+    assert "no mirror does" in reason and why in reason

@@ -17,7 +17,6 @@ from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import Division, mirrored_optimizers, slot_of_region
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.layout import Layout, Role, Values, local_of
-from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.optimizers import parameters_of
 from keepstep.transparent.tensors.restore import Restore
 
@@ -114,7 +113,7 @@ def _bind(restore: Restore, alive: Mapping[int, Optimizer]) -> Layout:
                 raise RestoreError(f"{region.name} has another size in the mirror")
             local = local_of(region.tensor)
             memory.view_of(bound).copy_(region.data)
-            local.set_(Geometry.of(local).view(bound))
+            local.set_(bound, local.storage_offset(), local.shape, local.stride())
             moved = True
     if unfilled := restore.binder.storages.keys() - set(layout.names):
         raise RestoreError(f"the mirror does not hold {min(unfilled)}")

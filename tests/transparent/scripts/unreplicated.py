@@ -1,6 +1,6 @@
-"""A model that no two ranks share: `unreplicated.py fsdp|zero|pipeline STEPS [cuda]`.
+"""A model that no two ranks share: `unreplicated.py fsdp|zero|pipeline|scaled STEPS [cuda]`.
 
-With four ranks, each stage of the pipeline is tensor-parallel over two.
+With four ranks, each stage of the pipeline is tensor-parallel over two. `scaled` passes an argument to its optimizer.
 """
 
 import os
@@ -40,7 +40,7 @@ if LAYOUT == "fsdp":
         fully_shard(module, mesh=mesh)
 elif LAYOUT == "zero":
     model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
-else:
+elif LAYOUT == "pipeline":
     mesh = init_device_mesh(DEVICE, (2, ranks // 2), mesh_dim_names=("pipeline", "tensor"))
     for block in blocks:
         parallelize_module(block, mesh["tensor"], {"0": ColwiseParallel(), "2": RowwiseParallel()})
@@ -48,7 +48,17 @@ else:
     stage = PipelineStage(model, index, 2, torch.device(DEVICE), group=group)
     pipeline = ScheduleGPipe(stage, 2, loss_fn=nn.functional.mse_loss)
 
-if LAYOUT == "zero":
+
+class Scaled(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self, scale):
+        for parameter in self.param_groups[0]["params"]:
+            parameter -= scale * self.param_groups[0]["lr"] * parameter.grad
+
+
+if LAYOUT == "scaled":
+    optimizer = Scaled(model.parameters(), {"lr": 0.01})
+elif LAYOUT == "zero":
     optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.AdamW, lr=0.01)
 else:
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01, foreach=False)
@@ -76,7 +86,7 @@ history = []
 for _ in range(STEPS):
     backward()
     mark("reduced")
-    optimizer.step()
+    optimizer.step(*([0.5] if LAYOUT == "scaled" else []))
     mark("updated")
     history.append(sum(local(parameter.grad).abs().sum().item() for parameter in model.parameters()))
     scheduler.step()

@@ -103,6 +103,29 @@ def test_large_tensors_come_from_the_mirror_and_a_constant_is_sent_once(monkeypa
         job.assert_continues(job.replace())
 
 
+class NudgesOnce(Script):
+    """Neither the version counter nor the sample shows this write."""
+
+    def after(self, step):
+        super().after(step)
+        if step == 3:
+            self.model[0].weight.data[0, 1] += 0.5
+
+
+def test_parked_tensors_are_those_right_after_the_update():
+    with mirrored_job(scripts.Decays) as job:
+        job.train(4)
+        successor, inexact = job.replace_from_parked()
+        assert inexact == ""
+        job.assert_continues(successor)
+
+
+def test_missed_write_to_parked_tensors_makes_the_recovery_inexact():
+    with mirrored_job(NudgesOnce, LARGE) as job:
+        job.train(4)
+        assert "in a way that Keepstep missed" in job.replace_from_parked()[1]
+
+
 def test_mirror_that_differs_from_the_snapshot_is_rejected():
     with mirrored_job(Script) as job:
         job.train(3)
