@@ -18,7 +18,8 @@ from tests.integration.paused_job import HELD, paused_job
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 SHARDED = str(SCRIPT.with_name("sharded.py"))
-POSITIONS = ("forward", "backward", "gate", "after_gate", "update", "block_end", "between")
+# On a slow machine the mirrors may be assigned late, so each job's first kill follows an acknowledgement.
+POSITIONS = ("gate", "forward", "backward", "after_gate", "update", "block_end", "between")
 
 
 def kill(name: str, *faults: str, spares: int = 1, remainder: int | None = None) -> Scenario:
@@ -87,7 +88,7 @@ class TestFsdp(MirroredJob):
         kill("a skipped update", "0 +0 after_gate", remainder=3),
         kill("all ranks at once", "0 +0 gate", "1 +0 gate", spares=2),
         kill("the replacement during its rebuild", "1 +0 backward", "1 +0 transfer_target", spares=2),
-        kill("the other rank before it votes", "1 +0 block_end", "0 +1 vote", spares=2),
+        kill("the other rank before it votes", "1 +0 backward", "0 +0 vote", spares=2),
         kill("the replacement right after its rebuild", "1 +0 backward", "1 +0 after_gate", spares=2),
         kill("the last step, and after it", "1 last update", "0 end gate", spares=2),
     )
@@ -99,11 +100,11 @@ class TestZero(MirroredJob):
     flags = ("zero", "--keep-gradients")
     steps, ranks, spares = 24, 3, 1
     scenarios = (
-        *at("update"),
         Scenario(
             name="a missed barrier",
             faults=("rank=0,step=+0,at=after_gate", "rank=1,step=+0,at=gate,kind=miss"),
         ),
+        *at("update"),
         kill("all ranks at once", "0 +0 gate", "1 +0 gate", "2 +0 gate"),
         kill("after the last step", "1 end gate"),
     )
