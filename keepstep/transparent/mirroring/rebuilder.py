@@ -26,7 +26,7 @@ from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.tensors import TensorState
 
-_ATTEMPTS = 2  # an agent that is busy with a failure may miss a lookup's deadline
+_ATTEMPTS, _PAUSE_S = 3, 0.5  # an agent that is busy with a failure may miss a lookup's deadline
 
 
 class Rebuilder:
@@ -60,16 +60,16 @@ class Rebuilder:
 
     def _usable(self, reader: MirrorReader) -> list[Lineage]:
         """Leave out an uncommitted step whose snapshot the rank has since stored under another lineage."""
-        lineages = sorted(restorable(reader), key=lambda one: one.step)
-        return [one for one in lineages if one.step == lineages[0].step or self._has_snapshot(one)]
+        return [lineage for lineage in restorable(reader) if self._has_snapshot(lineage)]
 
     def _has_snapshot(self, lineage: Lineage) -> bool:
         session = self._session
         assert session.rank is not None
-        answers = (
-            session.link.fetch("record", session.rank, lineage=lineage.digest) for _ in range(_ATTEMPTS)
-        )
-        return any(answer.data is not None for answer in answers)
+        for attempt in range(_ATTEMPTS):
+            time.sleep(attempt and _PAUSE_S)
+            if session.link.fetch("record", session.rank, lineage=lineage.digest).data is not None:
+                return True
+        return False
 
     def rebuild(self, lineage: Lineage) -> TransferResult:
         """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
