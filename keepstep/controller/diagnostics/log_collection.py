@@ -76,6 +76,7 @@ class LogCollector:
         await asyncio.wait(waits, timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED)
         aborted.cancel()
         everything.cancel()
+        await asyncio.gather(everything, return_exceptions=True)  # else asyncio logs the cancellation
 
     def _local_nodes(self, places: Mapping[int, tuple[str, int]]) -> set[str]:
         """Return the nodes that share this run directory and so have nothing to copy."""

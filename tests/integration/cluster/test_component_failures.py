@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -90,7 +91,8 @@ def test_restarted_agent_adopts_the_running_workers(references: Path, tmp_path: 
         assert_matches_baseline(job, baseline, incidents=2)
         reasons = [incident["reason"] for incident in job.ledger("incident_closed")]
     assert "rank 1: worker 1 is gone while its agent was disconnected" in reasons[0]
-    assert "rank 2: worker 2 was killed by SIGKILL" in reasons[1], "an adopted worker's exit must be detected"
+    # An adopted worker is not the agent's child, so its signal is known only until it is reaped.
+    assert re.search("rank 2: worker 2 (was killed by SIGKILL|is gone) at step", reasons[1])
 
 
 def test_training_continues_while_the_controller_is_stopped_or_killed(

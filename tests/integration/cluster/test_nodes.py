@@ -218,7 +218,8 @@ def test_controller_waits_for_the_last_replica_when_all_ranks_are_stopped(
     references: Path, tmp_path: Path
 ) -> None:
     baseline = reference(references, DDP, 2)
-    with cluster(tmp_path, (*DDP, *PACE), nodes=1, spares=1, permitted=6) as job:
+    options = ("--redundancy", "off")  # a mirror would be another copy
+    with cluster(tmp_path, (*DDP, *PACE), nodes=1, spares=1, permitted=6, options=options) as job:
         job.wait_for_spares(["hot"])
         job.wait_until(
             lambda: any(note["about"] == "state" for note in job.ledger("note")), 30, "the replica table"
