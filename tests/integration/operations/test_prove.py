@@ -123,7 +123,10 @@ def test_unregistered_state_is_detected(small: str, tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @pytest.mark.timeout(300)
-def test_restart_from_the_first_step_is_not_a_success(small: str, tmp_path: Path) -> None:
+def test_restart_from_the_first_step_is_not_a_success(
+    small: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KEEPSTEP_REDUNDANCY", "off")
     code, result, output = prove(
         *ONE_RANK, "--kill", "rank=0,step=5,at=gate", "--keep", str(tmp_path / "kept"), small
     )
