@@ -44,6 +44,7 @@ def run_smoke_tests() -> list[Missing]:
         "DistributedDataParallel on a Python ProcessGroup": (RESET, _use_ddp),
         "a DeviceMesh and its coordinates": (SHARDS, _use_mesh),
         "fully_shard and its state": (FSDP_RESET, _use_fsdp),
+        "ZeroRedundancyOptimizer's partitions": (SHARDS, _use_zero),
         "GradScaler's per-optimizer state": (COMMIT_BARRIER, _use_scaler),
         "a scheduler's mark on its optimizer": (COMMIT_BARRIER, _use_scheduler),
         "a pipeline schedule's losses": (RESET, _use_pipeline),
@@ -159,6 +160,13 @@ def _use_fsdp() -> None:
     _check_attributes("FSDPParam", legacy_fsdp.parameter_groups(state)[0].fsdp_params[0])
     if "shard 0 of 1" not in shard.describe({"weight": model.weight}):
         raise RuntimeError("the shard of a sharded parameter was not identified")
+
+
+def _use_zero() -> None:
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    optimizer = ZeroRedundancyOptimizer([torch.zeros(1, requires_grad=True)], torch.optim.SGD)
+    _check_attributes("ZeroRedundancyOptimizer", optimizer)
 
 
 def _use_scaler() -> None:
