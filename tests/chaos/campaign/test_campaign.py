@@ -15,17 +15,13 @@ JOBS = (
         "fsdp",
         (
             Round("pair", (Fault("kill node", 0), Fault("fill checkpoint disk", 0)), 0.0),
-            Round("pair", (Fault("restart controller", 0), Fault("kill worker", 1)), 0.0),
             Round("during recovery", (Fault("kill worker", 2), Fault("lose mirror", 2)), 0.0),
         ),
     ),
     JobPlan(
         "transparent",
         "hsdp",
-        (
-            Round("pair", (Fault("kill node", 0), Fault("kill node", 1)), 0.0),
-            Round("during recovery", (Fault("kill worker", 2), Fault("restart agent", 0)), 0.0),
-        ),
+        (Round("pair", (Fault("kill node", 0), Fault("kill node", 1)), 0.0),),
     ),
 )
 

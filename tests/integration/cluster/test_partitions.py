@@ -90,7 +90,7 @@ def test_node_with_a_one_way_partition_is_replaced(
 ) -> None:
     """node0 runs rank 0 and hosts the generation's store."""
     baseline = reference(references, ARGUMENTS, 4)
-    agent_options = ("--isolation-timeout", "5") if way == "drop_to" else ()
+    agent_options = ("--isolation-timeout", "5" if way == "drop_to" else "15")
     with (
         network() as net,
         cluster(
@@ -115,9 +115,8 @@ def test_node_with_a_one_way_partition_is_replaced(
         node = job.nodes[victim]
         assert_recovered_quickly(job, node, cut_s)
         assert_nothing_committed_after(job, node)
-        if (
-            way == "drop_from"
-        ):  # they usually get the notice before this, unless a lost packet blocks the stream
+        if way == "drop_from":
+            # They get the notice of replacement. If an unacknowledged packet blocks it, they time out.
             net.heal(victim)
             job.wait_until(lambda: not node.workers(), 30, "the end of its workers")
         else:  # they cannot receive anything

@@ -66,7 +66,7 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
             assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
 
     run_scenario(tmp_path, machine, scenario)
-    assert machine.received[0] == evt.AgentJoined(node="n", slots=3, workers=())
+    assert machine.received[0] == evt.AgentJoined(node="n", slots=3, workers=(), mirrors=())
     exited = machine.received[1]
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
     assert exited.first_evidence_s is not None
@@ -125,7 +125,7 @@ def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
     assert [type(event) for event in machine.received[:4]] == [
         *(evt.AgentJoined, evt.AgentDisconnected, evt.WorkerIdle, evt.AgentJoined)
     ]
-    assert machine.received[3] == evt.AgentJoined(node="n", slots=3, workers=(8,))
+    assert machine.received[3] == evt.AgentJoined(node="n", slots=3, workers=(8,), mirrors=())
 
 
 def _fields(hello: AgentHello) -> dict[str, Any]:
