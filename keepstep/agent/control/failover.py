@@ -227,8 +227,18 @@ class RaftFollower:
         if not trial and not self._persist_vote(before):
             return False
         others = [self._settings["addresses"].get(seat, "") for seat in seats if seat != self._config.node]
-        votes = await asyncio.gather(*(self._request_vote(peer, ballot) for peer in others if peer))
-        return self._voter.has_won(ballot, seats, sum(votes))
+        requests = [asyncio.create_task(self._request_vote(peer, ballot)) for peer in others if peer]
+        votes = 0
+        try:
+            # Waiting for an unreachable voter would give the others time to stand too, and split every vote.
+            for answer in asyncio.as_completed(requests):
+                votes += await answer
+                if self._voter.has_won(ballot, seats, votes):
+                    break
+            return self._voter.has_won(ballot, seats, votes)
+        finally:
+            for request in requests:
+                request.cancel()
 
     async def _request_vote(self, peer: str, ballot: RequestVote) -> bool:
         config = self._config

@@ -216,3 +216,17 @@ def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
     assert (state["seat"], state["term"], tuple(state["seats"])) == ("a", 2, SEATS)
     assert len((folder / ENTRIES_FILE).read_text().splitlines()) == 2
     assert not follower.votes(term=9), "the replica now belongs to the controller"
+
+
+def test_a_majority_decides_without_waiting_for_an_unreachable_voter(tmp_path: Path) -> None:
+    follower = Follower(tmp_path)
+    follower.append("1", seats=("(controller)", "a", "b", "c", "d"))
+    follower._settings["addresses"] = {name: name for name in "bcd"}
+
+    async def vote(peer: str, ballot: RequestVote) -> bool:
+        if peer == "b":
+            await asyncio.Event().wait()
+        return True
+
+    follower._request_vote = vote  # type: ignore[method-assign]
+    assert asyncio.run(asyncio.wait_for(follower._run_ballot(trial=False), 10))
