@@ -26,12 +26,6 @@ _ELEMENTWISE = (
 )
 _SCALER_ATTRIBUTES = ("grad_scale", "found_inf")  # GradScaler sets them around a fused optimizer's step
 _GLOBAL_HOOKS = ("_global_optimizer_pre_hooks", "_global_optimizer_post_hooks")
-_STAND_IN = "_keepstep_stand_in"
-
-
-def is_stand_in(optimizer: Optimizer) -> bool:
-    """Return whether a replay, and not the script, is stepping this optimizer."""
-    return _STAND_IN in vars(optimizer)
 
 
 def is_elementwise(optimizer: Optimizer) -> bool:
@@ -93,7 +87,7 @@ def apply_update(
     attributes.update(vars(optimizer), **contents.attributes[owner])
     for key in ("step", *_SCALER_ATTRIBUTES):  # a scheduler replaces `step` with its own wrapper
         attributes.pop(key, None)
-    attributes.update(scaler, **{_STAND_IN: True})
+    attributes.update(scaler)
     stand_in._optimizer_step_pre_hooks, stand_in._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
     stand_in.state = defaultdict(dict)
     for name, parameter in parameters.items():
@@ -112,7 +106,6 @@ def apply_update(
             contents.tensors[name].copy_(parameter.detach())
         if state := stand_in.state.get(parameter):
             contents.states[name][owner] = state
-    del attributes[_STAND_IN]
     contents.attributes[owner] = {k: v for k, v in custom_attributes(stand_in).items() if is_simple(v)}
 
 

@@ -31,6 +31,11 @@ Component = Link | Device
 Path = tuple[Link, ...]
 
 
+def ends_of(component: Component) -> tuple[Device, ...]:
+    """Return both ends of a link, or the device itself."""
+    return (component.source, component.target) if isinstance(component, Link) else (component,)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
     """A suspect component and the evidence against it.

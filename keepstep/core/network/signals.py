@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from keepstep.core.events import SignalSeen
-from keepstep.core.network.findings import Component, Device, Finding, Link
+from keepstep.core.network.findings import Component, Device, Finding, Link, ends_of
 
 SOURCE = "network"
 UPLINK_LOSS, UPLINK_DELAY = "uplink_loss", "uplink_delay"
@@ -71,12 +71,8 @@ def _is_loss(finding: Finding) -> bool:
     return finding.symptom in ("loss", "corruption")
 
 
-def _ends(component: Component) -> tuple[Device, ...]:
-    return (component.source, component.target) if isinstance(component, Link) else (component,)
-
-
 def _hosts_at(component: Component) -> set[str]:
-    return {end.name for end in _ends(component) if end.kind == "host"}
+    return {end.name for end in ends_of(component) if end.kind == "host"}
 
 
 def _owner(finding: Finding) -> str | None:
@@ -93,7 +89,7 @@ def _hosts_behind(finding: Finding, switches: Mapping[str, Collection[Device]]) 
         if hosts := _hosts_at(suspect):
             found |= hosts
         else:
-            suspect_switches.update(_ends(suspect))
+            suspect_switches.update(ends_of(suspect))
     if suspect_switches:
         found.update(host for host, own in switches.items() if not suspect_switches.isdisjoint(own))
     return found
@@ -131,7 +127,7 @@ def _signal(finding: Finding, nodes: Collection[str]) -> SignalSeen | None:
 
 
 def _name(component: Component) -> str:
-    name = " -> ".join(end.name for end in _ends(component))
+    name = " -> ".join(end.name for end in ends_of(component))
     port = component.port if isinstance(component, Link) and not _hosts_at(component) else ""
     return f"{name} ({port})" if port else name
 

@@ -13,6 +13,8 @@ from typing import Any
 
 from torch.optim import Optimizer
 
+from keepstep.trainer.parallel.zero import inner_optimizer
+
 _postponed: set[int] = set()  # ids of the optimizers whose broadcast waits for `broadcast`
 
 
@@ -34,12 +36,7 @@ def is_zero(optimizer: Optimizer) -> bool:
 
 def local_optimizer(optimizer: Optimizer) -> Optimizer:
     """Return the optimizer that makes this rank's part of the next update, with its current hyperparameters."""
-    if not is_zero(optimizer):
-        return optimizer
-    zero: Any = optimizer
-    zero._sync_param_groups(zero.param_groups, zero.optim.param_groups)
-    inner: Optimizer = zero.optim
-    return inner
+    return inner_optimizer(optimizer) if is_zero(optimizer) else optimizer
 
 
 @functools.cache

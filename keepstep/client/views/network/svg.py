@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from keepstep.client.views.network.formatting import name_list
 from keepstep.client.views.network.layout import Box, Layout, arrange
 from keepstep.client.views.network.suspects import component_name
-from keepstep.core.network.findings import Component, Device, Finding, Link
+from keepstep.core.network.findings import Component, Device, Finding, Link, ends_of
 from keepstep.escaping import for_html, for_terminal
 
 MARGIN = 24
@@ -64,7 +64,7 @@ def fabric_svg(
     marks |= {other: _ALTERNATIVE for finding in findings for other in finding.alternatives}
     marks |= {finding.component: _SUSPECT for finding in findings}
     marked_links = [one for one in marks if isinstance(one, Link)]
-    marked_devices = {end for one in marks for end in _ends(one)}
+    marked_devices = {end for one in marks for end in ends_of(one)}
     layout = arrange(devices, [*links, *marked_links], marked_devices)
 
     lines = _wrap(caption, layout.width)
@@ -88,10 +88,6 @@ def fabric_svg(
         "</svg>",
     ]
     return "\n".join(parts) + "\n"
-
-
-def _ends(component: Component) -> tuple[Device, ...]:
-    return (component.source, component.target) if isinstance(component, Link) else (component,)
 
 
 def _text(text: str) -> str:
