@@ -10,10 +10,10 @@ from pathlib import Path
 from keepstep.client.clocks import Corrector
 from keepstep.client.job import incidents_of_run, status_of
 from keepstep.client.step_reports import Reports, merge, read_reports
+from keepstep.dashboard.stats import RunStats, compute_stats
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
-from keepstep.tools.report.stats import RunStats, compute_stats
 
 
 def collect_stats(run: RunDirectory, node_dirs: Sequence[Path]) -> RunStats:

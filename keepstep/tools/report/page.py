@@ -16,8 +16,8 @@ from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
 from keepstep.core.replicas.formatting import counted
+from keepstep.dashboard.stats import RunStats, Spread, Stall
 from keepstep.escaping import for_terminal
-from keepstep.tools.report.stats import RunStats, Spread, Stall
 
 MAX_POINTS = 800
 MAX_STALLS = 30
