@@ -94,7 +94,8 @@ def test_one_node_survives_signals_a_missing_spare_a_power_cut_and_a_rollback(ma
 
     # All ranks die at once, and the job rolls back within the default restart budget.
     job.start("--checkpoint-every", "10steps", "--checkpoint-keep", "2")
-    job.until(lambda: job.status() and job.notes("saved"))
+    job.train()  # the first save may come before the setup steps are over
+    job.until(lambda: job.notes("saved"))
     assert_resumed(job, step, lost)
     job.send(signal.SIGKILL, [job.rank(0), job.rank(1)])
     job.until(lambda: job.ledger("incident_closed"))

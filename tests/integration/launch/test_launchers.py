@@ -41,12 +41,13 @@ def test_job_matches_baseline_after_losing_a_node_and_the_head_launcher(
             lambda: "the agent of node1 has reconnected" in job.output(0), "the second launcher of node 1"
         )
         assert before and workers_of(job.run_dir(1)) == before, job.logs()
-        permit(tmp_path, 20)
+        permit(tmp_path, 15)
 
         # Kill the agent first, or it would report the worker's death, unlike in a real node loss.
         for process in (job.processes[1], *workers_of(job.run_dir(1)).values()):
             with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
+        permit(tmp_path, 20)  # only now, so that the last steps are the replacement's
         job.until(lambda: job.reached(19), "the first recovery")
         assert 1 in read_reports(job.run_dir(3)).lines, (
             "a spare outside the lost node's rack must be preferred"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import io
-import time
 from typing import Any
 
 from keepstep.client.views import status as status_view
@@ -13,6 +12,7 @@ from keepstep.core.events import AgentDisconnected, AgentJoined, NodeProgressed,
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
+from tests.support.work import lines_run
 from tests.unit.core.harness import Job, of
 
 SLOTS, SPARES = 8, 8
@@ -93,10 +93,9 @@ def test_truncated_status_is_much_cheaper_than_full_status() -> None:
     """It is built about once a second, and blocks the controller's event loop."""
     machine = trained(nodes=400).machine
 
-    def spent_s(most: int | None) -> float:
-        began_s = time.process_time()
-        live_status(machine.snapshot(most), IncidentIndex(), mode="run", started_s=0.0)
-        return time.process_time() - began_s
+    def lines(most: int | None) -> int:
+        return lines_run(
+            lambda: live_status(machine.snapshot(most), IncidentIndex(), mode="run", started_s=0.0)
+        )
 
-    small_s, whole_s = (min(spent_s(most) for _ in range(7)) for most in (status_view.MAX_ROWS, None))
-    assert 3 * small_s < whole_s, f"{small_s * 1e3:.1f} ms of {whole_s * 1e3:.1f} ms"
+    assert 3 * lines(status_view.MAX_ROWS) < lines(None)
