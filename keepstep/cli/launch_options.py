@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from typer.core import TyperCommand, TyperOption
@@ -107,10 +108,15 @@ class LaunchCommand(TyperCommand):
     The command's function finds the flags in `ctx.obj`, as text by key. A flag that was not given is absent.
     """
 
+    EPILOG = _EPILOG
+
     def __init__(self, name: str, **kwargs: Any) -> None:
-        super().__init__(name, **{**kwargs, "epilog": _EPILOG})
-        self._options = [(flag, _option(flag, name)) for flag in FLAGS if name in flag.commands]
+        super().__init__(name, **{**kwargs, "epilog": self.EPILOG})
+        self._options = [(flag, _option(flag, name)) for flag in self.accepted_flags(name)]
         self.params.extend(option for _, option in self._options)
+
+    def accepted_flags(self, name: str) -> Sequence[Flag]:
+        return [flag for flag in FLAGS if name in flag.commands]
 
     def invoke(self, ctx: Any) -> Any:
         values = {flag.key: ctx.params.pop(flag.key) for flag, _ in self._options}
@@ -136,7 +142,7 @@ class LaunchCommand(TyperCommand):
 
 def _option(flag: Flag, command: str) -> TyperOption:
     names = [*([flag.short] if flag.short else []), *_ALIASES.get((command, flag.name), []), f"--{flag.name}"]
-    if command in JOB_COMMANDS and flag.key != flag.name:
+    if command != "agent" and flag.key != flag.name:
         names.append(f"--{flag.key}")  # torchrun accepts underscores too
     default = f" [default: {flag.default_help}]" if flag.metavar and flag.default_help else ""
     return TyperOption(

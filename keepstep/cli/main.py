@@ -27,7 +27,7 @@ from keepstep.errors import InvariantError, KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_INTERNAL, EXIT_INTERRUPTED, EXIT_USAGE
 
 COMMAND_GROUPS = {
-    "Launch Commands": ("run", "controller", "agent", "monitor"),
+    "Launch Commands": ("run", "submit", "controller", "agent", "monitor"),
     "Inspection Commands": ("status", "logs", "incidents", "report", "replicas", "health", "net"),
     "Management Commands": ("migrate", "drain", "undrain", "fill", "policy"),
     "Verification Commands": ("demo", "doctor", "prove"),

@@ -1,0 +1,15 @@
+"""The `keepstep submit` commands."""
+
+from __future__ import annotations
+
+import typer
+
+app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
+
+
+@app.callback()
+def _submit() -> None:
+    """Submit a training job to Slurm or Kubernetes.
+
+    The scheduler places, restarts and preempts; Keepstep moves ranks between the nodes that it gets.
+    """

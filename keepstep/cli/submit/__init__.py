@@ -1,0 +1,1 @@
+"""The subcommands of `keepstep submit`, one module per scheduler."""

@@ -1,0 +1,177 @@
+"""The options that the subcommands of `keepstep submit` share.
+
+A subcommand is registered with `**COMMAND`, declares `Script`, `ScriptArgs` and its scheduler's own options,
+and calls `resolve_submission`.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from keepstep.cli.launch_options import FLAGS, LaunchCommand
+from keepstep.config import parsers
+from keepstep.config.settings import CONFIG_VARIABLE, SETTINGS_BY_KEY, Flag, Group
+from keepstep.config.settings_file import read_settings_file
+from keepstep.errors import UsageError
+
+if TYPE_CHECKING:
+    from keepstep.platforms.api import Submission
+
+Script = Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script.")]
+ScriptArgs = Annotated[
+    list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
+]
+
+
+def _own(name: str, metavar: str, description: str, unset: str = "") -> Flag:
+    return Flag(
+        name=name, group=Group.JOB, commands=(), metavar=metavar, description=description, unset=unset
+    )
+
+
+_OWN_FLAGS = (
+    _own("nodes", "N", "Number of nodes that run ranks.", "1"),
+    _own("spare-nodes", "N", "Number of further nodes that hold only spares.", "0"),
+    _own("gpus-per-node", "N", "GPUs to request for each node.", "0"),
+    _own("nproc-per-node", "N", "Ranks per node.", "one per GPU, or 1"),
+    _own("name", "NAME", "Job name.", "the script name and the time"),
+    _own("dry-run", "", "Print what would be submitted, and submit nothing."),
+)
+_SYNONYMS = {"nnodes": "nodes", "job": "name"}
+# The scheduler decides these, or they differ between nodes.
+_NOT_PASSED = (
+    *("rdzv_endpoint", "rdzv_id", "node_rank", "master_addr", "local_addr", "standalone", "spare_node"),
+    *("bind", "controller_port", "advertise", "net_address", "token_file"),
+)
+_RUN_FLAGS = tuple(flag for flag in FLAGS if "run" in flag.commands)
+_FILES = (
+    *("config", "policy", "net_topology", "ledger_key", "webhook_secret_file"),
+    *("tls_cert", "tls_key", "tls_ca"),
+)
+
+
+class SubmitCommand(LaunchCommand):
+    """A command with the shared options. It also accepts those of `keepstep run`, without listing them."""
+
+    EPILOG = "Other options of `keepstep run`, such as --checkpoint-dir, are passed on to the job."
+
+    def accepted_flags(self, name: str) -> Sequence[Flag]:
+        own = {flag.key for flag in _OWN_FLAGS}
+        return [*_OWN_FLAGS, *(replace(flag, description="") for flag in _RUN_FLAGS if flag.key not in own)]
+
+
+COMMAND: dict[str, Any] = {
+    "cls": SubmitCommand,
+    "context_settings": {"allow_interspersed_args": False},  # arguments after SCRIPT go to the script
+    "options_metavar": "[OPTIONS]",
+}
+
+
+def resolve_submission(
+    ctx: typer.Context, script: str | None, args: Sequence[str] | None, *, shares_files: bool
+) -> Submission:
+    """Validate the shared options and those for `keepstep run`.
+
+    Args:
+        shares_files: Whether the job sees this machine's files and environment. If so, the script, other
+            files, KEEPSTEP_ variables and the settings file are checked too.
+
+    Raises:
+        UsageError: For the first problem.
+    """
+    from keepstep.platforms.api import RunFlag, Submission
+
+    if not script:
+        raise UsageError(f"no script given: {ctx.command_path} [OPTIONS] SCRIPT [ARGS]...")
+    given: dict[str, str] = dict(ctx.obj)
+    for key in _NOT_PASSED:
+        if key in given:
+            raise UsageError(f"--{key.replace('_', '-')} cannot be used with keepstep submit, which sets it")
+    for synonym, key in _SYNONYMS.items():
+        if synonym in given and given.setdefault(key, given[synonym]) != given.pop(synonym):
+            raise UsageError(f"--{synonym} and --{key} are the same option: give only one")
+    configured = _configured(given) if shares_files else {}
+    gpus = _parse(given, "gpus_per_node", parsers.integer(0, parsers.MAX_RANKS), 0)
+    spare_nodes = _parse(given, "spare_nodes", parsers.integer(0, parsers.MAX_RANKS), 0)
+    nodes = _parse(given, "nodes", parsers.nodes, configured.get("nnodes", 1))
+    if "nproc_per_node" in configured:
+        given.setdefault("nproc_per_node", configured["nproc_per_node"])
+    if gpus and given.get("nproc_per_node") in ("gpu", "auto"):
+        del given["nproc_per_node"]
+    per_node = _parse(given, "nproc_per_node", parsers.integer(1, parsers.MAX_RANKS), gpus or 1)
+    name = _parse(given, "name", parsers.job_name, "")
+    given |= {"nnodes": str(nodes), "nproc_per_node": str(per_node)}
+    if spare_nodes and "spares" not in configured:
+        given.setdefault("spares", str(min(spare_nodes * per_node, parsers.MAX_RANKS)))
+    _check_run_flags(given, script, shares_files=shares_files)
+    return Submission(
+        name=name or _generated_name(script),
+        named=bool(name),
+        nodes=nodes,
+        spare_nodes=spare_nodes,
+        ranks_per_node=per_node,
+        gpus_per_node=gpus,
+        flags=tuple(
+            RunFlag(name=flag.name, value=given[flag.key] if flag.metavar else None, commands=flag.commands)
+            for flag in _RUN_FLAGS
+            if flag.key in given
+        ),
+        script=script,
+        args=tuple(args or ()),
+        dry_run="dry_run" in given,
+    )
+
+
+def _parse(given: Mapping[str, str], key: str, parse: parsers.Parse, default: object) -> Any:
+    text = given.get(key, str(default))
+    try:
+        return parse(text) if text or key in given else default
+    except ValueError as error:
+        raise UsageError(f"--{key.replace('_', '-')} {error}") from None
+
+
+def _configured(given: Mapping[str, str]) -> dict[str, str]:
+    """Return the text of the settings that the environment or the settings file gives."""
+    path = given.get("config") or os.environ.get(CONFIG_VARIABLE)
+    file = read_settings_file(path, Path.cwd(), SETTINGS_BY_KEY)
+    found = {key: str(value) for key, value in file.run.items()}
+    for key, setting in SETTINGS_BY_KEY.items():
+        if (text := setting.from_environment(os.environ)[0]) is not None:
+            found[key] = text
+    return found
+
+
+def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool) -> None:
+    """Resolve the options as the job's controller will, so that a mistake does not wait in the queue."""
+    from keepstep.config.options import resolve_run_options
+    from keepstep.config.script_check import Launch, check_script
+
+    module, no_python = (key in given and "run_path" not in given for key in ("module", "no_python"))
+    launch: Launch = "program" if no_python else "module" if module else "script"
+    resolve_run_options(
+        {key: text for key, text in given.items() if shares_files or key not in _FILES},
+        script=script,
+        args=(),
+        launch=launch,
+        both=module and no_python,
+        environ=dict(os.environ) if shares_files else {},
+        directory=Path.cwd() if shares_files else Path("/nonexistent"),
+        controller_only=True,
+    )
+    if shares_files:
+        check_script(script, launch)
+
+
+def _generated_name(script: str) -> str:
+    """Return a unique name that every scheduler accepts: a DNS label of at most 54 characters."""
+    from keepstep.config.options import make_job_name
+
+    name = make_job_name(script).lower()
+    return name if re.match("[a-z]", name) else f"j{name}"
