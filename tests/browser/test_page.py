@@ -64,7 +64,7 @@ def test_chart_marker_links_to_its_incident(chromium: Chromium, address: str) ->
     drawn = chromium.evaluate(
         "[...document.querySelectorAll('.chart path')].map(p => p.getBoundingClientRect().height)"
     )
-    assert len(drawn) == 3 and min(drawn) > 20, "expected loss, loss range and step time"
+    assert len(drawn) == 4 and min(drawn) > 20, "expected loss, loss range, step time and goodput"
     chromium.evaluate("document.querySelector('a.mark').click()")
     assert "killed by SIGKILL" in chromium.evaluate("document.querySelector('article:target').innerText")
     assert (

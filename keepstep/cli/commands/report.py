@@ -45,7 +45,7 @@ def report(
     found = find_run(run_dir, run)
     stats = collect_stats(found, reports or ())
     if html is None:
-        from keepstep.tools.report.page import headline, notes, state_of
+        from keepstep.dashboard.figures import headline, notes, state_of
 
         echo(f"{found}: {state_of(stats)}")
         for name, figure, meaning in headline(stats):

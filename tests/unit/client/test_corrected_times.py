@@ -25,12 +25,12 @@ from keepstep.core.detection.blame import assign_blame
 from keepstep.core.network.clocks import ClockEstimate
 from keepstep.core.network.summary import Summary
 from keepstep.core.network.timeline import ClockHistory
+from keepstep.dashboard.figures import notes
 from keepstep.ledger.clocks import FILE, write_history
 from keepstep.ledger.rundir import Address, RunDirectory
 from keepstep.ledger.store import Ledger
 from keepstep.monitor.network.clocks.tracker import ClockTracker
 from keepstep.tools.report.collect import collect_stats
-from keepstep.tools.report.page import notes
 from tests.support.fabric import fabric_or_skip
 from tests.support.fabric_probers import probers
 from tests.support.skewed_prober import Skew
