@@ -1,0 +1,1 @@
+"""Tests against real schedulers. Run them with `make test-schedulers`."""
