@@ -10,6 +10,9 @@ CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
+KUBERNETES ?= build/kubernetes
+KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
+WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector sharded
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
@@ -21,13 +24,15 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda demo demo-network test test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
+.PHONY: help venv venv-cuda kubernetes demo demo-network test test-schedulers test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    run the test suite"
+	@echo "make test-schedulers  only the tests on real Slurm and Kubernetes (root)"
+	@echo "make kubernetes  install the Kubernetes control plane for these tests (needs micromamba)"
 	@echo "make test-transparent  kill unmodified scripts and compare them with torchrun"
 	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
 	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
@@ -57,14 +62,21 @@ demo-network: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.integration.network.demo build/demo-network
 
 test: venv
-	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent -m "not soak" -n 3 --durations=15
+	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent -m "not soak" -n 3 --durations=15
+
+# Part of `make test`.
+test-schedulers: venv
+	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/schedulers -n 2 --durations=15
+
+kubernetes:
+	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge $(KUBERNETES_PACKAGES)
 
 test-transparent: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/transparent -n 2 --durations=15
 
 # For debugging only: CI never retries.
 retest: venv
-	$(RUN)/python -m pytest tests -m "not soak" --last-failed --last-failed-no-failures none
+	$(WITH_KUBERNETES) $(RUN)/python -m pytest tests -m "not soak" --last-failed --last-failed-no-failures none
 
 # --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv

@@ -12,6 +12,7 @@ import pytest
 
 # These have units of a minute or more. Unlisted paths run after FIRST and before QUICK.
 FIRST = (
+    "tests/schedulers",
     "tests/integration/recovery/test_failures.py",
     "tests/chaos",
     "tests/integration",
@@ -28,6 +29,7 @@ QUICK = (
     "tests/scenarios",
     "tests/browser",
 )
+KUBERNETES = "tests/schedulers/kubernetes"  # one unit, because its tests share a control plane
 SPLIT_BY_TEST = ("tests/unit/wire/test_fuzz.py",)  # quick by default, but an hour under `make fuzz`
 
 
@@ -39,6 +41,8 @@ def sort_longest_first(items: list[pytest.Item]) -> None:
 def unit(nodeid: str) -> str:
     """Return the scheduling unit of a test."""
     path, _, name = nodeid.partition("::")
+    if path.startswith(KUBERNETES):
+        return KUBERNETES
     if "::" in name:
         return f"{path}::{name.partition('::')[0]}"
     return path if path.startswith(QUICK) and path not in SPLIT_BY_TEST else nodeid

@@ -1,6 +1,7 @@
 """Skip tests that lack a system package, or fail them if the package is required.
 
-KEEPSTEP_TEST_NEEDS lists the required Debian packages. `.ci/run` installs them and sets it.
+KEEPSTEP_TEST_NEEDS lists the required Debian packages, and `kubernetes` for its control plane.
+`.ci/run` installs them and sets it.
 """
 
 from __future__ import annotations
