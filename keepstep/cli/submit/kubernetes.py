@@ -1,0 +1,106 @@
+"""The `keepstep submit kubernetes` command."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from typing import Annotated, Any
+
+import typer
+
+from keepstep.cli.output import echo, echo_document, warn
+from keepstep.cli.submit.options import Script, ScriptArgs, resolve_submission
+from keepstep.config import parsers
+from keepstep.errors import KeepstepError, UsageError
+
+MIN_MEMORY_BYTES = 1 << 20
+
+
+def _option(flag: str, metavar: str, description: str) -> Any:
+    return typer.Option(flag, metavar=metavar, help=description, show_default=False)
+
+
+def kubernetes(
+    ctx: typer.Context,
+    script: Script = None,
+    args: ScriptArgs = None,
+    image: Annotated[str, _option("--image", "IMAGE", "Container image with Keepstep and the script. Required.")] = "",
+    namespace: Annotated[str, _option("--namespace", "NAME", "Namespace. [default: that of kubectl]")] = "",
+    context: Annotated[str, _option("--context", "NAME", "Context in the kubeconfig. [default: the current one]")] = "",
+    cpu: Annotated[str, _option("--cpu", "CORES", "CPU request of each node pod, such as 8 or 500m.")] = "",
+    memory: Annotated[str, _option("--memory", "SIZE", "Memory request and limit of each node pod, such as 64GiB.")] = "",
+    priority_class: Annotated[str, _option("--priority-class", "NAME", "PriorityClass of the pods. They preempt pods of lower priority.")] = "",
+    node_selector: Annotated[list[str] | None, _option("--node-selector", "KEY=VALUE", "Label that the machines must have. Repeatable.")] = None,
+    volume: Annotated[list[str] | None, _option("--volume", "CLAIM:PATH", "Mount an existing PersistentVolumeClaim in all pods. Repeatable.")] = None,
+    env: Annotated[list[str] | None, _option("--env", "KEY=VALUE", "Environment variable for all pods. Repeatable.")] = None,
+    env_from_secret: Annotated[list[str] | None, _option("--env-from-secret", "NAME", "Secret whose keys become environment variables. Repeatable.")] = None,
+    image_pull_secret: Annotated[str, _option("--image-pull-secret", "NAME", "Secret with the registry's credentials.")] = "",
+    service_account: Annotated[str, _option("--service-account", "NAME", "Service account of the node pods. [default: no API access]")] = "",
+    storage_class: Annotated[str, _option("--storage-class", "NAME", "StorageClass of the controller's volume. [default: the cluster's]")] = "",
+    run_as_user: Annotated[str, _option("--run-as-user", "UID", "User and group ID of the containers. [default: 1000]")] = "1000",
+    grace_period: Annotated[str, _option("--grace-period", "DURATION", "Time that an evicted pod has to migrate its ranks and exit. [default: 5min]")] = "5min",
+    wait: Annotated[str, _option("--wait", "DURATION", "How long the pods may take to be scheduled before the job is removed; 0 leaves it queued. [default: 2min]")] = "2min",
+) -> None:  # fmt: skip
+    """Submit a job to Kubernetes.
+
+    Creates a Job for the controller, an Indexed Job with one pod per node, and the objects that they need,
+    through kubectl. SCRIPT is a path in the image. `kubectl delete job NAME` removes everything.
+    """
+    from keepstep.platforms.kubernetes import options
+    from keepstep.platforms.kubernetes.kubectl import Kubectl
+    from keepstep.platforms.kubernetes.manifests import RUN_DIRECTORY, build_manifests
+    from keepstep.platforms.kubernetes.submit import submit
+
+    job = options.checked_submission(resolve_submission(ctx, script, args, shares_files=False))
+    if not image:
+        raise UsageError("--image is required before SCRIPT: keepstep submit kubernetes --image IMAGE SCRIPT")
+    pods = options.PodOptions(
+        image=image,
+        namespace=namespace,
+        cpu=cpu,
+        memory_bytes=_parse("--memory", memory, _memory) if memory else 0,
+        priority_class=priority_class,
+        node_selector=options.parse_node_selector(node_selector or ()),
+        volumes=options.parse_volumes(volume or ()),
+        env=options.parse_env(env or ()),
+        secrets=tuple(env_from_secret or ()),
+        pull_secret=image_pull_secret,
+        service_account=service_account,
+        storage_class=storage_class,
+        user=_parse("--run-as-user", run_as_user, parsers.integer(1, 2**31 - 1)),
+        grace_period_s=math.ceil(_parse("--grace-period", grace_period, parsers.positive_duration)),
+    )
+    wait_s = _parse("--wait", wait, parsers.duration)
+    manifests = build_manifests(job, pods)
+    if job.dry_run:
+        from keepstep.platforms.kubernetes.dry_run import as_yaml
+
+        echo_document(as_yaml(manifests))
+        return
+    kubectl = Kubectl(namespace, context)
+    startup = submit(job, manifests, kubectl, wait_s, warn)
+    prefix, name = shlex.join(kubectl.command), job.name
+    if startup.failure:
+        raise KeepstepError(f"job {name} has failed: see {prefix} logs job/{name}\n{startup.failure}")
+    if startup.spare_obstacle:
+        warn(f"warning: a spare node is missing, because its pod {startup.spare_obstacle}")
+    echo(
+        f"job {name} {'has started' if startup.started else 'was submitted'}",
+        f"  logs:    {prefix} logs --follow job/{name}",
+        f"  status:  {prefix} exec job/{name} -- keepstep status --run {RUN_DIRECTORY}",
+        f"  delete:  {prefix} delete job {name}",
+    )
+
+
+def _memory(text: str) -> int:
+    size_bytes = parsers.size(text)
+    if size_bytes < MIN_MEMORY_BYTES:
+        raise ValueError("must be at least 1MiB: give a unit, such as 64GiB")
+    return size_bytes
+
+
+def _parse(flag: str, text: str, parse: parsers.Parse) -> Any:
+    try:
+        return parse(text)
+    except ValueError as error:
+        raise UsageError(f"{flag} {error}") from None

@@ -1,0 +1,141 @@
+"""Run the controller in a pod that Kubernetes may replace at any time (`--kubernetes-pods`).
+
+The exit code tells the Job what to do: 0 completes it, `EXIT_JOB_FAILED` fails it, and any other code starts
+another controller on the same ledger.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from keepstep.agent.tasks import tick
+from keepstep.config.options import RunOptions
+from keepstep.controller.controller import Controller
+from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_FAILED, EXIT_JOB_FAILED, EXIT_TEMPFAIL
+from keepstep.launcher.console import Terminal
+from keepstep.launcher.head import STATUS_SLEEP_FACTOR, launch
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
+from keepstep.platforms.kubernetes import node_pods
+from keepstep.platforms.kubernetes.api import ApiError, JobsApi
+
+POLL_S = 1.0
+RETRY_S = 10.0
+CLEANUP_ATTEMPTS = 6
+
+
+def run_controller_pod(
+    name: str, pods: int, run_dir: RunDirectory, resolve: Callable[[], RunOptions], warn: Callable[[str], None]
+) -> int:
+    """Run the controller of the Job `name`, which was submitted with `pods` node pods.
+
+    `resolve` returns the options. Its UsageError fails the Job, unless an earlier controller has started it.
+    """
+    api = JobsApi(os.environ)
+    started, supervisor = run_dir.ledger.exists(), PodSupervisor(api, name, pods)
+    try:
+        options = resolve()
+        end = _recorded_end(run_dir)  # an earlier pod may have been lost before it could exit
+        if end is None or _was_preempted(end, options):
+            code = launch(options, (), supervisor)
+            end = _recorded_end(run_dir) or ({"exit_code": 0} if code == 0 else None)
+            if end is None:
+                return EXIT_FAILED
+            if _was_preempted(end, options) and not supervisor.deleted:
+                warn("all nodes were told to stop: the next pods resume from the newest checkpoint")
+                return EXIT_FAILED
+    except UsageError as error:
+        if started:  # the ranks may be training, and the previous pod may still hold the ledger's lock
+            raise
+        warn(str(error))
+        end = {"exit_code": EXIT_JOB_FAILED}
+    succeeded = end["exit_code"] == 0
+    if not supervisor.deleted:
+        _end_node_pods(api, name, succeeded, warn)
+    return 0 if succeeded else EXIT_JOB_FAILED
+
+
+def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:
+    if not run_dir.ledger.exists():
+        return None
+    with LedgerReader(run_dir.ledger) as ledger:
+        return next((entry.value() for entry in ledger.entries() if entry.kind == "end"), None)
+
+
+def _was_preempted(end: Mapping[str, Any], options: RunOptions) -> bool:
+    """Return whether the job saved and stopped because all of its ranks' pods were terminating."""
+    return options.checkpoints is not None and str(end.get("reason")).startswith("stopped by SIGTERM")
+
+
+def _end_node_pods(api: JobsApi, name: str, succeeded: bool, warn: Callable[[str], None]) -> None:
+    for left in reversed(range(CLEANUP_ATTEMPTS)):
+        try:
+            return node_pods.end_node_pods(api, name, succeeded=succeeded)
+        except ApiError as error:
+            if not left:
+                return warn(f"cannot end the node pods ({error}): run kubectl delete job {name}")
+            time.sleep(RETRY_S)
+
+
+class PodSupervisor:
+    """Adds pods for quarantined machines, and tells an eviction of this pod from the job's deletion."""
+
+    def __init__(self, api: JobsApi, name: str, pods: int) -> None:
+        self._api, self._name, self._pods = api, name, pods
+        self._terminating = asyncio.Event()
+        self.deleted = False
+
+    def takes_signal(self, number: int) -> bool:
+        if number != signal.SIGTERM or self.deleted:
+            return False
+        self._terminating.set()
+        return True
+
+    async def run(self, controller: Controller, terminal: Terminal) -> None:
+        replacing = asyncio.create_task(self._replace_unusable_pods(controller, terminal))
+        try:
+            await self._terminating.wait()
+        finally:
+            replacing.cancel()
+        self.deleted = await asyncio.to_thread(self._is_deleted)
+        if self.deleted:
+            terminal.log_line(f"the Job {self._name} was deleted: stopping", "warning")
+            controller.request_stop("SIGTERM")
+        elif not controller.ended:
+            terminal.log_line("SIGTERM: training continues, and the next pod resumes from the ledger", "warning")
+            terminal.close()
+            # Every decision is already in the ledger, and an orderly exit would stop the agents.
+            os._exit(EXIT_TEMPFAIL)
+
+    def _is_deleted(self) -> bool:
+        try:
+            job = self._api.get(self._name)
+        except ApiError:
+            return False  # in doubt, leave the job running
+        return job is None or "deletionTimestamp" in job["metadata"]
+
+    async def _replace_unusable_pods(self, controller: Controller, terminal: Terminal) -> None:
+        handled, limit, last_error = 0, node_pods.max_extra_pods(self._pods), ""
+        while True:
+            began_s = time.monotonic()
+            unusable = node_pods.unusable_pods(controller.status(0))
+            pause_s = STATUS_SLEEP_FACTOR * (time.monotonic() - began_s)
+            if unusable > handled:
+                count = self._pods + min(unusable, limit)
+                try:
+                    if await asyncio.to_thread(node_pods.grow, self._api, self._name, count):
+                        terminal.log_line(f"growing to {count} node pods to replace quarantined or drained slots")
+                    if unusable > limit:
+                        terminal.log_line(f"no more pods are added: the limit is {limit}", "warning")
+                    handled = unusable
+                except ApiError as error:
+                    if str(error) != last_error:
+                        terminal.log_line(f"cannot add a node pod: {error}", "warning")
+                    last_error, pause_s = str(error), max(pause_s, RETRY_S)
+            await tick(POLL_S, pause_s)

@@ -1,0 +1,1 @@
+"""Kubernetes: the objects of a job, their submission, and the API calls of the controller's pod."""

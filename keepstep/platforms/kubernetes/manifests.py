@@ -1,0 +1,263 @@
+"""The Kubernetes objects of one job.
+
+The Job NAME runs the controller, and its result is the job's. The Indexed Job NAME-nodes runs one agent per
+machine. Those pods are interchangeable: the first to join get the ranks, and later ones hold spares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from keepstep.exit_codes import EXIT_JOB_FAILED, EXIT_TEMPFAIL
+from keepstep.platforms.api import Submission
+from keepstep.platforms.kubernetes.options import SHARED_MEMORY, STATE_DIRECTORY, PodOptions
+
+Manifest = dict[str, Any]
+
+PORT = 29400
+RUN_DIRECTORY = f"{STATE_DIRECTORY}/run"
+INSTANCE_LABEL = "app.kubernetes.io/instance"
+COMPONENT_LABEL = "app.kubernetes.io/component"
+CONTROLLER, NODE = "controller", "node"
+TOKEN_KEY = "token"
+GPU = "nvidia.com/gpu"
+LEDGER_SIZE = "10Gi"
+CONTROLLER_RETRIES = 20
+NODE_RETRIES = 100  # per index; evictions count too
+UNREACHABLE_S = 60  # until a pod on a dead machine is replaced; the cluster's default is 300
+SHUTDOWN_S = 40  # the end of the grace period, in which workers that did not migrate are stopped
+# A new pod may wait for the Job's back-off (up to 10 min), a machine and its image.
+PATIENCE = "30min"
+
+
+def nodes_job(name: str) -> str:
+    """Return the name of the Indexed Job that runs the agents."""
+    return f"{name}-nodes"
+
+
+def selector(name: str, component: str = "") -> dict[str, str]:
+    """Return the labels of a job's objects, or of one kind of its pods."""
+    labels = {"app.kubernetes.io/name": "keepstep", INSTANCE_LABEL: name}
+    return {**labels, COMPONENT_LABEL: component} if component else labels
+
+
+def build_manifests(job: Submission, pods: PodOptions) -> list[Manifest]:
+    """Return all objects, the controller's Job first. The Secret is still empty."""
+    name = job.name
+
+    def manifest(version: str, kind: str, own_name: str = name, **fields: Any) -> Manifest:
+        metadata = _present(name=own_name, namespace=pods.namespace, labels=selector(name))
+        return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
+
+    rbac = "rbac.authorization.k8s.io"
+    jobs = {"apiGroups": ["batch"], "resources": ["jobs"]}
+    claim = _present(
+        accessModes=["ReadWriteOnce"],
+        storageClassName=pods.storage_class,
+        resources={"requests": {"storage": LEDGER_SIZE}},
+    )
+    service = {
+        "clusterIP": "None",
+        "publishNotReadyAddresses": True,
+        "selector": selector(name, CONTROLLER),
+        "ports": [{"name": CONTROLLER, "port": PORT}],
+    }
+    budget = {
+        # Without spares, one pod at a time can still migrate to its own replacement.
+        "minAvailable": job.nodes if job.spare_nodes else job.nodes - 1,
+        "selector": {"matchLabels": selector(name, NODE)},
+    }
+    return [
+        manifest("batch/v1", "Job", spec=_controller_job(job, pods)),
+        manifest("v1", "PersistentVolumeClaim", spec=claim),
+        manifest("v1", "Secret", type="Opaque"),
+        manifest("v1", "Service", spec=service),
+        manifest("v1", "ServiceAccount"),
+        manifest(
+            f"{rbac}/v1",
+            "Role",
+            rules=[
+                {**jobs, "resourceNames": [name], "verbs": ["get"]},
+                {**jobs, "resourceNames": [nodes_job(name)], "verbs": ["get", "patch"]},
+            ],
+        ),
+        manifest(
+            f"{rbac}/v1",
+            "RoleBinding",
+            roleRef={"apiGroup": rbac, "kind": "Role", "name": name},
+            subjects=[{"kind": "ServiceAccount", "name": name}],
+        ),
+        manifest("policy/v1", "PodDisruptionBudget", spec=budget),
+        manifest("batch/v1", "Job", nodes_job(name), spec=_nodes_job(job, pods)),
+    ]
+
+
+def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
+    arguments = [
+        "--bind=$(POD_IP)",
+        f"--job={job.name}",
+        f"--kubernetes-pods={job.nodes + job.spare_nodes}",
+        f"--log-dir={RUN_DIRECTORY}",
+        "--takeover-timeout=0",
+        *map(_literal, (*job.flags_for("controller"), "--", job.script, *job.args)),
+    ]
+    pod = _pod(
+        job,
+        pods,
+        CONTROLLER,
+        {
+            "command": ["keepstep", "controller"],
+            "args": arguments,
+            "env": _env(job, pods, ("POD_IP", "status.podIP"), {"KEEPSTEP_SPARE_TIMEOUT": PATIENCE}),
+            "ports": [{"name": CONTROLLER, "containerPort": PORT}],
+            "resources": {"requests": {"cpu": "500m", "memory": "512Mi"}},
+        },
+        {STATE_DIRECTORY: {"name": "state", "persistentVolumeClaim": {"claimName": job.name}}},
+    )
+    pod["serviceAccountName"] = job.name
+    pod["securityContext"] |= {"fsGroup": pods.user, "fsGroupChangePolicy": "OnRootMismatch"}
+    away = [{"weight": 100, "podAffinityTerm": _machines_of_node_pods(job)}]
+    pod["affinity"] = {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": away}}
+    return {
+        "backoffLimit": CONTROLLER_RETRIES,
+        # With a failure policy, the next pod starts only after this one has exited: the ledger has one writer.
+        "podFailurePolicy": {
+            "rules": [
+                {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [EXIT_JOB_FAILED]}},
+                {"action": "Ignore", "onExitCodes": {"operator": "In", "values": [EXIT_TEMPFAIL]}},
+                {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
+            ]
+        },
+        "template": {"metadata": {"labels": selector(job.name, CONTROLLER)}, "spec": pod},
+    }
+
+
+def _nodes_job(job: Submission, pods: PodOptions) -> Manifest:
+    arguments = [
+        f"--join={job.name}:{PORT}",
+        "--kubernetes-node=$(POD_NODE)",
+        f"--log-dir={RUN_DIRECTORY}",
+        *([] if job.value_of("slots") else [f"--slots={job.ranks_per_node}"]),
+        *map(_literal, job.flags_for("agent")),
+    ]
+    defaults = {
+        "KEEPSTEP_DRAIN_GRACE": f"{max(pods.grace_period_s - SHUTDOWN_S, pods.grace_period_s / 2):.1f}s",
+        "KEEPSTEP_JOIN_TIMEOUT": PATIENCE,
+        "KEEPSTEP_ISOLATION_TIMEOUT": PATIENCE,
+        "USER": "keepstep",  # torch needs a user name, and the image may have none for this UID
+    }
+    if pods.service_account:  # the `kubernetes` health source works if the account may read nodes
+        defaults["NODE_NAME"] = "$(POD_NODE)"
+    limits = _present(memory=_quantity(pods.memory_bytes), **{GPU: job.gpus_per_node})
+    pod = _pod(
+        job,
+        pods,
+        NODE,
+        {
+            "command": ["keepstep", "agent"],
+            "args": arguments,
+            "env": _env(job, pods, ("POD_NODE", "spec.nodeName"), defaults),
+            "resources": _present(requests=_present(cpu=pods.cpu, **limits), limits=limits),
+        },
+        {
+            STATE_DIRECTORY: {"name": "state", "emptyDir": {}},
+            SHARED_MEMORY: {"name": "shm", "emptyDir": {"medium": "Memory"}},
+        },
+    )
+    pod |= _present(serviceAccountName=pods.service_account, nodeSelector=dict(pods.node_selector))
+    pod["automountServiceAccountToken"] = bool(pods.service_account)
+    pod["shareProcessNamespace"] = True  # the pause container then reaps the children of killed workers
+    # Agents are named after their machines, and a spare beside its rank would fail with it.
+    apart = [_machines_of_node_pods(job)]
+    pod["affinity"] = {"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": apart}}
+    pod["tolerations"] = [
+        *pod.get("tolerations", ()),
+        *(
+            {"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": UNREACHABLE_S}
+            for key in ("node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready")
+        ),
+    ]
+    count = job.nodes + job.spare_nodes
+    return {
+        "completionMode": "Indexed",
+        "completions": count,
+        "parallelism": count,
+        "backoffLimitPerIndex": NODE_RETRIES,
+        # A failure policy would delay the replacement until the old pod has exited. A draining pod could then
+        # not migrate to it, and a pod on a dead machine would never be replaced.
+        "podReplacementPolicy": "TerminatingOrFailed",
+        "template": {"metadata": {"labels": selector(job.name, NODE)}, "spec": pod},
+    }
+
+
+def _pod(
+    job: Submission, pods: PodOptions, component: str, container: Manifest, own: Mapping[str, Manifest]
+) -> Manifest:
+    """Return what both kinds of pod share. `own` has the pod's own volumes by mount path."""
+    claims = {  # one volume per claim, which may be mounted twice
+        claim: {"name": f"volume-{number}", "persistentVolumeClaim": {"claimName": claim}}
+        for number, claim in enumerate(dict.fromkeys(pods.volumes.values()))
+    }
+    mounts = {**own, **{path: claims[claim] for path, claim in pods.volumes.items()}}
+    container = _present(
+        name=component,
+        image=pods.image,
+        **container,
+        envFrom=[{"secretRef": {"name": secret}} for secret in pods.secrets],
+        volumeMounts=[{"name": volume["name"], "mountPath": path} for path, volume in mounts.items()],
+        securityContext={"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}},
+        terminationMessagePolicy="FallbackToLogsOnError",
+    )
+    return _present(
+        restartPolicy="Never",
+        terminationGracePeriodSeconds=pods.grace_period_s,
+        priorityClassName=pods.priority_class,
+        imagePullSecrets=[{"name": pods.pull_secret}] if pods.pull_secret else [],
+        securityContext={
+            "runAsNonRoot": True,
+            "runAsUser": pods.user,
+            "runAsGroup": pods.user,
+            "seccompProfile": {"type": "RuntimeDefault"},
+        },
+        tolerations=[{"key": GPU, "operator": "Exists", "effect": "NoSchedule"}] if job.gpus_per_node else [],
+        containers=[container],
+        volumes=[*own.values(), *claims.values()],
+    ) | {"enableServiceLinks": False}
+
+
+def _env(
+    job: Submission, pods: PodOptions, own_field: tuple[str, str], defaults: Mapping[str, str]
+) -> list[Manifest]:
+    """Return a container's variables. Settings in `defaults` yield to --env and to flags."""
+    variable, path = own_field
+    values = {**defaults, **{name: _literal(value) for name, value in pods.env.items()}}
+    return [
+        {"name": "KEEPSTEP_JOB_TOKEN", "valueFrom": {"secretKeyRef": {"name": job.name, "key": TOKEN_KEY}}},
+        {"name": variable, "valueFrom": {"fieldRef": {"fieldPath": path}}},
+        *({"name": name, "value": value} for name, value in values.items()),
+    ]
+
+
+def _machines_of_node_pods(job: Submission) -> Manifest:
+    return {
+        "topologyKey": "kubernetes.io/hostname",
+        "labelSelector": {"matchLabels": selector(job.name, NODE)},
+    }
+
+
+def _literal(text: str) -> str:
+    """Escape the text, in which the kubelet would expand $(NAME) and reduce $$ to $."""
+    return text.replace("$", "$$")
+
+
+def _quantity(size_bytes: int) -> str:
+    if not size_bytes:
+        return ""
+    units = (("Gi", 1 << 30), ("Mi", 1 << 20), ("", 1))
+    return next(f"{size_bytes // unit}{suffix}" for suffix, unit in units if size_bytes % unit == 0)
+
+
+def _present(**fields: Any) -> Manifest:
+    """Return the fields that are not empty."""
+    return {key: value for key, value in fields.items() if value}

@@ -1,0 +1,150 @@
+"""The options of `keepstep submit kubernetes`, and the checks that need no cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import PurePosixPath
+
+from keepstep.errors import UsageError
+from keepstep.inputs.messages import quoted
+from keepstep.platforms.api import Submission
+
+STATE_DIRECTORY = "/var/lib/keepstep"
+SHARED_MEMORY = "/dev/shm"
+MAX_NAME = 51  # a pod's host name is NAME-nodes-INDEX, in at most 63 characters
+_UNIQUE_SUFFIX = 21  # the time and random digits that end a generated name
+_NAME = re.compile(r"[a-z]([a-z0-9-]*[a-z0-9])?")
+_OBJECT_NAME = re.compile(r"[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?")
+_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+_LABEL_KEY = re.compile(r"([a-z0-9.-]+/)?[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+_CPU = re.compile(r"[0-9]+m|[0-9]+(\.[0-9]{1,3})?")
+_OWN_VARIABLES = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "POD_IP", "POD_NODE")
+_FIXED_FLAGS = {
+    "log-dir": f"the run directory is on the controller's volume, in {STATE_DIRECTORY}",
+    "takeover-timeout": "Kubernetes replaces the controller",
+    "drain-signal": "Kubernetes sends SIGTERM",
+    "slurm-borrow": "use --priority-class",
+    "slurm-partition": "use --node-selector",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PodOptions:
+    """Where and how a job's pods run. An empty text or 0 leaves the choice to the cluster.
+
+    Attributes:
+        cpu: The request of each node pod, as a Kubernetes quantity.
+        memory_bytes: The request and the limit of each node pod.
+        volumes: The names of existing claims, by mount path.
+        secrets: The Secrets whose keys become environment variables.
+        service_account: The account of the node pods, which otherwise have no API token.
+        grace_period_s: The time between SIGTERM and SIGKILL.
+    """
+
+    image: str
+    namespace: str = ""
+    cpu: str = ""
+    memory_bytes: int = 0
+    priority_class: str = ""
+    node_selector: Mapping[str, str] = field(default_factory=dict)
+    volumes: Mapping[str, str] = field(default_factory=dict)
+    env: Mapping[str, str] = field(default_factory=dict)
+    secrets: tuple[str, ...] = ()
+    pull_secret: str = ""
+    service_account: str = ""
+    storage_class: str = ""
+    user: int = 1000
+    grace_period_s: int = 300
+
+    def __post_init__(self) -> None:
+        if not re.fullmatch(r"[!-~]+", self.image):
+            raise UsageError(
+                f"--image must be an image such as registry.example.com/train:1, not {quoted(self.image)}"
+            )
+        if self.cpu and not _CPU.fullmatch(self.cpu):
+            raise UsageError(f"--cpu must be a number of cores, such as 8 or 500m, not {quoted(self.cpu)}")
+        optional = {
+            "--namespace": self.namespace,
+            "--priority-class": self.priority_class,
+            "--image-pull-secret": self.pull_secret,
+            "--service-account": self.service_account,
+            "--storage-class": self.storage_class,
+        }
+        for flag, name in (
+            *((flag, name) for flag, name in optional.items() if name),
+            *(("--env-from-secret", name) for name in self.secrets),
+            *(("--volume", name) for name in self.volumes.values()),
+        ):
+            if not _OBJECT_NAME.fullmatch(name):
+                raise UsageError(
+                    f"{flag} needs a name of lowercase letters, digits, '-' and '.', not {quoted(name)}"
+                )
+
+
+def parse_env(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of --env. Raises UsageError."""
+    found = _pairs("--env", texts, _VARIABLE)
+    for name in _OWN_VARIABLES:
+        if name in found:
+            raise UsageError(f"--env cannot set {name}, which keepstep submit controls")
+    return found
+
+
+def parse_node_selector(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of --node-selector. Raises UsageError."""
+    return _pairs("--node-selector", texts, _LABEL_KEY)
+
+
+def _pairs(flag: str, texts: Iterable[str], keys: re.Pattern[str]) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for text in texts:
+        key, equals, value = text.partition("=")
+        if not equals or not keys.fullmatch(key):
+            raise UsageError(f"{flag} must be KEY=VALUE with a valid key, not {quoted(key + equals)}")
+        _require_utf8(value, f"{flag} {key}")
+        if found.setdefault(key, value) != value:
+            raise UsageError(f"{flag} sets {key} twice")
+    return found
+
+
+def parse_volumes(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of --volume into claims by mount path. Raises UsageError."""
+    found: dict[str, str] = {}
+    for text in texts:
+        claim, _, path = text.partition(":")
+        if not path.startswith("/") or ":" in path:
+            raise UsageError(f"--volume must be CLAIM:/PATH, such as datasets:/data, not {quoted(text)}")
+        _require_utf8(path, "--volume")
+        path = str(PurePosixPath(path))
+        if path in (*found, "/", STATE_DIRECTORY, SHARED_MEMORY):
+            raise UsageError(f"--volume cannot mount {quoted(path)}, which is already in use")
+        found[path] = claim
+    return found
+
+
+def checked_submission(job: Submission) -> Submission:
+    """Return the job with a name that Kubernetes accepts. Raises UsageError if it cannot run there."""
+    if not job.named and len(job.name) > MAX_NAME:
+        job = replace(job, name=job.name[: MAX_NAME - _UNIQUE_SUFFIX] + job.name[-_UNIQUE_SUFFIX:])
+    if not _NAME.fullmatch(job.name) or len(job.name) > MAX_NAME:
+        raise UsageError(
+            f"--name must have at most {MAX_NAME} lowercase letters, digits and '-', begin with a letter and "
+            f"not end with '-', not {quoted(job.name)}"
+        )
+    for flag in job.flags:
+        if flag.name in _FIXED_FLAGS:
+            raise UsageError(f"--{flag.name} cannot be used on Kubernetes: {_FIXED_FLAGS[flag.name]}")
+        if not {"controller", "agent"} & set(flag.commands):
+            raise UsageError(f"--{flag.name} cannot be used on Kubernetes: only keepstep run has it")
+    for text in (job.script, *job.args, *map(str, job.flags)):
+        _require_utf8(text, f"the argument {quoted(text)}")
+    return job
+
+
+def _require_utf8(text: str, what: str) -> None:
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise UsageError(f"{what} is not valid UTF-8, which Kubernetes requires") from None
