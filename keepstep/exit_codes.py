@@ -10,6 +10,9 @@ EXIT_INTERNAL = 70  # EX_SOFTWARE: a bug in Keepstep
 EXIT_TEMPFAIL = 75  # EX_TEMPFAIL: no spare or no controller in time, or a migration that is still running
 EXIT_INTERRUPTED = 130
 
+# The controller's pod on Kubernetes
+EXIT_JOB_FAILED = 3  # the job has ended with an error, so the pod must not be replaced
+
 # `keepstep prove`
 EXIT_IDENTICAL = 0
 EXIT_DIFFERENT = 1

@@ -61,6 +61,21 @@ FLAGS: tuple[Flag, ...] = (
         "Agents use this to replace a failed controller.",
     ),
     Flag(
+        name="kubernetes-pods",
+        group=Group.CLUSTER,
+        commands=("controller",),
+        metavar="N",
+        description="Run in the Kubernetes Job named by --job, which has this many node pods. Set by keepstep "
+        "submit kubernetes.",
+    ),
+    Flag(
+        name="kubernetes-node",
+        group=Group.CLUSTER,
+        commands=("agent",),
+        metavar="NAME",
+        description="Run in a pod on this Kubernetes node. Set by keepstep submit kubernetes.",
+    ),
+    Flag(
         name="local-ranks-filter",
         group=Group.LOGGING,
         commands=RUN_ONLY,

@@ -70,6 +70,7 @@ class NodeOptions:
     net_address: str | None = None  # None: the advertised address
     net_port: int = 0
     mirror_memory_bytes: int = 0
+    drained_exit_code: int = 0
     unranked: bool = False  # a launcher without a node rank; several may share one address
     trust: Credentials
 

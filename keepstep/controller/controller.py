@@ -203,6 +203,11 @@ class Controller:
         status = live_status(snapshot, self.incidents, mode=self.spec.mode, started_s=self._started_s)
         return {**status, "deputies": list(self.replicator.quorum.followers)}
 
+    @property
+    def ended(self) -> bool:
+        """Whether the job has ended, so that only the shutdown remains."""
+        return self._end is not None
+
     def replicas(self) -> dict[str, Any]:
         """Return the number and location of live replicas for each part of the state."""
         return {"job": self.spec.job, **self._machine.replicas()}

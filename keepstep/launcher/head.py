@@ -17,7 +17,7 @@ import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
@@ -65,7 +65,17 @@ AGENT_END_TIMEOUT_S = 20.0
 STATUS_SLEEP_FACTOR = 200  # after building a status, sleep at least this many times as long as that took
 
 
-def launch(options: RunOptions, warnings: Sequence[str]) -> int:
+class Supervisor(Protocol):
+    """Connects a running controller to a scheduler that replaces nodes, and the controller itself."""
+
+    async def run(self, controller: Controller, terminal: Terminal) -> None:
+        """Run beside the controller. Cancelled when that exits."""
+
+    def takes_signal(self, number: int) -> bool:
+        """Return True to handle a signal that would otherwise stop the job."""
+
+
+def launch(options: RunOptions, warnings: Sequence[str], supervisor: Supervisor | None = None) -> int:
     """Run a new job, or resume one whose controller died, and return its exit code.
 
     Raises UsageError only before anything has been started.
@@ -95,7 +105,7 @@ def launch(options: RunOptions, warnings: Sequence[str]) -> int:
         raise
     over = False
     try:
-        job = _Job(options, run_dir, ledger, (host, port), advertise, resumed)
+        job = _Job(options, run_dir, ledger, (host, port), advertise, resumed, supervisor)
         named = options.endpoint or options.bind
         name = None if is_wildcard(named.host) else named.host
         app = build_app(
@@ -150,8 +160,10 @@ class _Job:
         bound: tuple[str, int],
         advertise: str,
         resumed: resume.ResumedRun | None,
+        supervisor: Supervisor | None = None,
     ) -> None:
         self._options = options
+        self._supervisor = supervisor
         self._bound = bound
         self._resumed = resumed
         self._advertise = advertise
@@ -167,6 +179,7 @@ class _Job:
         )
         spec = _spec(options) if resumed is None else resumed.spec
         config = replace(_machine_config(options), job=spec.job, checkpoints=spec.checkpoints)
+        config = replace(config, nodes_are_replaced=supervisor is not None)
         self._mode = _expected_mode(config)
         self._entries = () if resumed is None else resumed.entries
         self.controller = Controller(
@@ -250,6 +263,9 @@ class _Job:
             contact_task = asyncio.create_task(
                 failover.contact_absent_nodes(self.controller, self._entries, server.url, options)
             )
+            supervising = self._supervisor and asyncio.create_task(
+                self._supervisor.run(self.controller, self.terminal)
+            )
             if self.monitor is not None:
                 self.monitor.start()
             if self._webhook is not None:
@@ -262,6 +278,8 @@ class _Job:
                 status_task.cancel()
                 heads_task.cancel()
                 contact_task.cancel()
+                if supervising is not None:
+                    supervising.cancel()
                 if self.monitor is not None:
                     await self.monitor.close()
                 if agent is not None:
@@ -363,6 +381,8 @@ class _Job:
                 loop.remove_signal_handler(number)
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
+        if self._supervisor is not None and self._supervisor.takes_signal(number):
+            return
         self._stop_signals += 1
         name = signal.Signals(number).name
         if self._stop_signals == 1:

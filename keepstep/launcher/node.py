@@ -126,7 +126,7 @@ class _Node:
             assert self._signal is not None
             where = ", and its ranks were migrated" if self._agent.draining.done else ""
             log_line(f"{name} has left the job after {self._signal.name}{where}")
-            return 0 if self._agent.draining.done else 128 + self._signal
+            return node.drained_exit_code if self._agent.draining.done else 128 + self._signal
         log_line(
             f"job {info.job} has ended with exit code {ended.exit_code}: {ended.reason}".removesuffix(": ")
         )

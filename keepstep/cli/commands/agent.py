@@ -21,6 +21,10 @@ def agent(ctx: typer.Context) -> None:
     from keepstep.config import options
 
     resolved, endpoint = options.resolve_agent_options(ctx.obj, environ=os.environ, directory=Path.cwd())
+    if "kubernetes_node" in ctx.obj:
+        from keepstep.launcher.kubernetes.agent import in_pod
+
+        resolved = in_pod(resolved, ctx.obj["kubernetes_node"])
     from keepstep.launcher.node import join as serve
 
     raise typer.Exit(serve(resolved, endpoint, ()))

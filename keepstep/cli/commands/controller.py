@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -35,7 +36,8 @@ def controller(
 
         raise typer.Exit(run_successor(Path(given["take_over"])))
     module, no_python = "module" in given, "no_python" in given
-    resolved = options.resolve_run_options(
+    resolve = partial(
+        options.resolve_run_options,
         given,
         script=script,
         args=tuple(args or ()),
@@ -45,6 +47,12 @@ def controller(
         directory=Path.cwd(),
         controller_only=True,
     )
+    if "kubernetes_pods" in given:
+        from keepstep.cli.output import warn
+        from keepstep.launcher.kubernetes.controller import run_controller_pod
+
+        raise typer.Exit(run_controller_pod(given, resolve, warn))
+    resolved = resolve()
     from keepstep.launcher.head import launch
 
     raise typer.Exit(launch(resolved, ()))

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import typer
 
+from keepstep.cli.submit.kubernetes import kubernetes
+from keepstep.cli.submit.options import COMMAND
+
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
 
@@ -13,3 +16,6 @@ def _submit() -> None:
 
     The scheduler places, restarts and preempts; Keepstep moves ranks between the nodes that it gets.
     """
+
+
+app.command(**COMMAND)(kubernetes)

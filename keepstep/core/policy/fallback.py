@@ -1,7 +1,8 @@
 """Reuse slots that the policy has quarantined when no others are left: a degraded machine is better than
 none.
 
-Slots that failed their self-tests, and nodes that a user drained, are never reused.
+Slots that failed their self-tests, and nodes that a user drained, are never reused. Neither is any slot if a
+scheduler replaces nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from keepstep.core.state.job_state import JobState
 
 def reuse_quarantined_slots(state: JobState, missing: int, subject: str) -> None:
     """Lift enough quarantines to start `missing` workers, counting slots that are free or about to be."""
-    if not state.policy_quarantined:
+    if not state.policy_quarantined or state.config.nodes_are_replaced:
         return
     avoided = state.moves.draining.keys() | state.suspected
     ending = [worker for worker in state.members.inactive() if worker.alive]

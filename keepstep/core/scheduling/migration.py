@@ -34,6 +34,7 @@ from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY, Migration, Migr
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
+LEAVING_REASON = "it is shutting down"
 
 
 # ---- requests ---------------------------------------------------------------------------------------
@@ -136,7 +137,7 @@ def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> Non
     """Drain a node that is shutting down, until it has left or rejoined."""
     if drain_rejection(state, event.node) is None:
         state.moves.leaving.add(event.node)
-        reason = f"it is shutting down ({event.reason})"
+        reason = f"{LEAVING_REASON} ({event.reason})"
         drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
 
 

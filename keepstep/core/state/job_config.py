@@ -48,6 +48,7 @@ class JobConfig:
         switch_timeout_s: How long a planned switch may wait for its step before it is forced.
         scale_switch_timeout: Extend that timeout for long steps and large state.
         can_preempt: Machines can be preempted from a scheduler.
+        nodes_are_replaced: A scheduler adds a node for a quarantined one, so a rank waits instead of reusing it.
         redundancy: Which ranks are mirrored: "mirror" (all), "off", or "auto" (see `recovery.mirrors`).
         policy: The health policy.
         checkpoints: None if the job saves no checkpoints.
@@ -96,6 +97,7 @@ class JobConfig:
     switch_timeout_s: float = 60.0
     scale_switch_timeout: bool = True
     can_preempt: bool = False
+    nodes_are_replaced: bool = False
     redundancy: str = "auto"
     policy: Policy = field(default_factory=Policy)
     checkpoints: CheckpointSpec | None = None

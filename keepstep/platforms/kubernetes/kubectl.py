@@ -31,7 +31,9 @@ class Kubectl:
         """Run kubectl, on `objects` if there are any. Raises SchedulerError with the first reason only."""
         stdin = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}) if objects else ""
         try:
-            return call_scheduler([*self.command, *arguments, *(["--filename=-"] if objects else [])], stdin=stdin)
+            return call_scheduler(
+                [*self.command, *arguments, *(["--filename=-"] if objects else [])], stdin=stdin
+            )
         except SchedulerError as error:
             lines = [line.strip() for line in error.stderr.splitlines() if line.strip()]
             lines = [line for line in lines if not _NOISE.match(line)]
@@ -45,7 +47,9 @@ class Kubectl:
     def create(self, objects: Sequence[Manifest], *flags: str) -> str:
         """Create objects. Returns their UIDs."""
         # Client-side validation would only hide an unreachable cluster behind a failed schema download.
-        return self.run("create", "--validate=false", "--output=jsonpath={.metadata.uid}", *flags, objects=objects)
+        return self.run(
+            "create", "--validate=false", "--output=jsonpath={.metadata.uid}", *flags, objects=objects
+        )
 
     def items(self, kind: str, *flags: str) -> list[dict[str, Any]]:
         """List the objects of one kind."""

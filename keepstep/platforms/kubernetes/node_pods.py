@@ -7,7 +7,6 @@ other pods away. The Job grows by one pod to make up for it.
 
 from __future__ import annotations
 
-import hashlib
 import math
 import time
 from collections import Counter
@@ -19,18 +18,9 @@ from keepstep.core.state.nodes import Link
 from keepstep.platforms.kubernetes.api import JobsApi
 from keepstep.platforms.kubernetes.manifests import nodes_job
 
-MAX_NODE_NAME = 64
 EXIT_TIMEOUT_S = 30.0
 SETTLE_S = 5.0  # a pod stops being ready some time before the kubelet reports its result
 POLL_S = 0.5
-
-
-def agent_name(machine: str) -> str:
-    """Return the agent's name on a Kubernetes node, so that a quarantine applies to later pods there too."""
-    if len(machine) <= MAX_NODE_NAME:
-        return machine
-    digest = hashlib.sha256(machine.encode()).hexdigest()[:8]
-    return f"{machine[: MAX_NODE_NAME - len(digest) - 1]}-{digest}"
 
 
 def unusable_pods(status: Mapping[str, Any]) -> int:

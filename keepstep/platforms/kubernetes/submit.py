@@ -24,7 +24,11 @@ _RBAC_KINDS = ("ServiceAccount", "Role", "RoleBinding")
 
 
 def submit(
-    job: Submission, manifests: Sequence[Manifest], kubectl: Kubectl, wait_s: float, note: Callable[[str], None]
+    job: Submission,
+    manifests: Sequence[Manifest],
+    kubectl: Kubectl,
+    wait_s: float,
+    note: Callable[[str], None],
 ) -> Startup:
     """Create the objects, and wait up to `wait_s` seconds for the job to start. `note` reports progress.
 
@@ -139,6 +143,8 @@ def _remove(job: Submission, objects: Sequence[Manifest], kubectl: Kubectl, own:
     # Not the Secret, which a user may be allowed to create but not to read.
     named = [f"{one['kind']}/{one['metadata']['name']}" for one in objects if one["kind"] != "Secret"]
     with contextlib.suppress(SchedulerError):
-        while kubectl.run("get", "--ignore-not-found", "--output=name", *named) and time.monotonic() < until_s:
+        while (
+            kubectl.run("get", "--ignore-not-found", "--output=name", *named) and time.monotonic() < until_s
+        ):
             time.sleep(POLL_S / 2)
     return ""

@@ -11,9 +11,11 @@ import os
 import signal
 import time
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from keepstep.agent.tasks import tick
+from keepstep.config import parsers
 from keepstep.config.options import RunOptions
 from keepstep.controller.controller import Controller
 from keepstep.errors import UsageError
@@ -31,12 +33,19 @@ CLEANUP_ATTEMPTS = 6
 
 
 def run_controller_pod(
-    name: str, pods: int, run_dir: RunDirectory, resolve: Callable[[], RunOptions], warn: Callable[[str], None]
+    given: Mapping[str, str], resolve: Callable[[], RunOptions], warn: Callable[[str], None]
 ) -> int:
-    """Run the controller of the Job `name`, which was submitted with `pods` node pods.
+    """Run the controller with the flags in `given`, and return the pod's exit code.
 
     `resolve` returns the options. Its UsageError fails the Job, unless an earlier controller has started it.
     """
+    if "job" not in given or "log_dir" not in given:
+        raise UsageError("--kubernetes-pods requires --job and --log-dir")
+    try:
+        pods = parsers.integer(1)(given["kubernetes_pods"])
+    except ValueError as error:
+        raise UsageError(f"--kubernetes-pods {error}") from None
+    name, run_dir = given["job"], RunDirectory(Path(given["log_dir"]))
     api = JobsApi(os.environ)
     started, supervisor = run_dir.ledger.exists(), PodSupervisor(api, name, pods)
     try:
@@ -108,7 +117,9 @@ class PodSupervisor:
             terminal.log_line(f"the Job {self._name} was deleted: stopping", "warning")
             controller.request_stop("SIGTERM")
         elif not controller.ended:
-            terminal.log_line("SIGTERM: training continues, and the next pod resumes from the ledger", "warning")
+            terminal.log_line(
+                "SIGTERM: training continues, and the next pod resumes from the ledger", "warning"
+            )
             terminal.close()
             # Every decision is already in the ledger, and an orderly exit would stop the agents.
             os._exit(EXIT_TEMPFAIL)
@@ -130,7 +141,9 @@ class PodSupervisor:
                 count = self._pods + min(unusable, limit)
                 try:
                     if await asyncio.to_thread(node_pods.grow, self._api, self._name, count):
-                        terminal.log_line(f"growing to {count} node pods to replace quarantined or drained slots")
+                        terminal.log_line(
+                            f"growing to {count} node pods to replace quarantined or drained slots"
+                        )
                     if unusable > limit:
                         terminal.log_line(f"no more pods are added: the limit is {limit}", "warning")
                     handled = unusable

@@ -1,0 +1,1 @@
+"""The controller and the agents in the pods that `keepstep submit kubernetes` creates."""
