@@ -10,12 +10,13 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 NODES = 6
+GPUS = 2  # per node; Slurm allocates them, but they are only files
 START_LIMIT_S = 30.0
-COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "squeue", "scontrol", "sinfo", "scancel")
+COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "squeue", "scontrol", "sinfo", "scancel")
 
 CONFIG = """
 ClusterName=lab
@@ -45,7 +46,8 @@ SlurmdParameters=config_overrides
 AccountingStorageType=accounting_storage/none
 JobAcctGatherType=jobacct_gather/none
 JobRequeue=1
-NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 State=UNKNOWN
+GresTypes=gpu
+NodeName=n[1-{nodes}] NodeHostname=localhost NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs=2 RealMemory=500 Gres=gpu:{gpus} State=UNKNOWN
 PartitionName=train Nodes=n[1-{nodes}] Default=YES MaxTime=INFINITE State=UP PriorityTier=100
 PartitionName=scav Nodes=n[1-{nodes}] MaxTime=INFINITE State=UP PriorityTier=1
 """
@@ -61,9 +63,14 @@ def missing() -> str:
 
 @dataclass(frozen=True)
 class Slurm:
-    """A running cluster. Slurm commands need its `environment`."""
+    """A running cluster. Slurm commands need its `environment`.
+
+    Attributes:
+        daemons: By name: "munged", "slurmctld", and the node names "n1" to "n6".
+    """
 
     folder: Path
+    daemons: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     @property
     def environment(self) -> dict[str, str]:
@@ -95,13 +102,20 @@ def _free_port() -> int:
 
 
 @contextlib.contextmanager
-def slurm(folder: Path) -> Iterator[Slurm]:
-    """Yield a cluster with all nodes idle. Cancel its jobs and stop its daemons on exit."""
+def slurm(folder: Path, extra: str = "") -> Iterator[Slurm]:
+    """Yield a cluster with all nodes idle. Cancel its jobs and stop its daemons on exit.
+
+    Args:
+        extra: Further lines of slurm.conf.
+    """
     folder.mkdir(parents=True)
     folder.chmod(0o755)
     first = _free_port()
-    text = CONFIG.format(folder=folder, port=first, first=first + 1, last=first + NODES, nodes=NODES)
-    (folder / "slurm.conf").write_text(text)
+    text = CONFIG.format(folder=folder, port=first, first=first + 1, last=first + NODES, nodes=NODES, gpus=GPUS)
+    (folder / "slurm.conf").write_text(f"{text}{extra}\n")
+    for number in range(GPUS):
+        (folder / f"gpu{number}").symlink_to(("/dev/null", "/dev/zero")[number])
+    (folder / "gres.conf").write_text(f"Name=gpu File={folder}/gpu[0-{GPUS - 1}]\n")
     for name in ("state", "spool"):
         (folder / name).mkdir()
     key = folder / "munge.key"
@@ -114,19 +128,16 @@ def slurm(folder: Path) -> Iterator[Slurm]:
         ["slurmctld", "-D", "-c"],
         *(["slurmd", "-D", "-N", f"n{number}"] for number in range(1, NODES + 1)),
     ]  # fmt: skip
-    running = []
     try:
         with (folder / "daemons.out").open("w") as out:
             for command in daemons:
-                running.append(
-                    subprocess.Popen(
-                        command,
-                        env=cluster.environment,
-                        stdin=subprocess.DEVNULL,
-                        stdout=out,
-                        stderr=out,
-                        start_new_session=True,
-                    )
+                cluster.daemons[command[-1] if command[0] == "slurmd" else command[0]] = subprocess.Popen(
+                    command,
+                    env=cluster.environment,
+                    stdin=subprocess.DEVNULL,
+                    stdout=out,
+                    stderr=out,
+                    start_new_session=True,
                 )
                 if command[0] == "munged":
                     _await(lambda: (folder / "munge.socket").exists(), "munged")
@@ -136,6 +147,7 @@ def slurm(folder: Path) -> Iterator[Slurm]:
         with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):
             cluster.run("scancel", "--full", "--user", "root")
             _await(lambda: not cluster.run("squeue", "--noheader"), "all jobs to end")
+        running = list(cluster.daemons.values())
         for daemon in reversed(running):
             daemon.send_signal(signal.SIGTERM)
         for daemon in running:
