@@ -136,6 +136,7 @@ class RunOptions:
     checkpoints: CheckpointSpec | None = None
     rank_inferred: bool = False  # --node-rank was not given
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
+    inferred_flags: tuple[str, ...] = ()  # what a restart outside the Slurm step must add to the command
 
     @property
     def workers_may_outlive(self) -> bool:

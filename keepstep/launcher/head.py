@@ -241,7 +241,8 @@ class _Job:
                     named=options.failover_state is None,
                 )
                 if options.workers_may_outlive:
-                    again = build_restart_command(sys.argv, options.script, self._run_dir.path, os.environ)
+                    argv = [*sys.argv[:2], *options.inferred_flags, *sys.argv[2:]]
+                    again = build_restart_command(argv, options.script, self._run_dir.path, os.environ)
                     has_ranks = options.node is not None
                     resume.save_job_file(
                         self._run_dir, self.controller.spec, *self._bound, again, ranks_beside=has_ranks

@@ -89,7 +89,7 @@ class LaunchedJob:
         self._console_read = 0
         # fmt: off
         command = [
-            sys.executable, "-m", "keepstep", "run",
+            sys.executable, "-m", "keepstep", "run", "--standalone",
             "--nproc-per-node", str(ranks), "--spares", str(spares), "--log-dir", str(run_dir),
             *(["--module"] if module else []), str(script), *arguments,
         ]

@@ -1,0 +1,1 @@
+"""Options that `keepstep run` takes from Slurm when srun starts it."""
