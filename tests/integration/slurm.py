@@ -15,7 +15,7 @@ from pathlib import Path
 
 NODES = 6
 GPUS = 2  # per node; Slurm allocates them, but they are only files
-START_LIMIT_S = 30.0
+START_LIMIT_S = 90.0
 COMMANDS = ("munged", "slurmctld", "slurmd", "sbatch", "srun", "squeue", "scontrol", "sinfo", "scancel")
 
 CONFIG = """
@@ -87,14 +87,15 @@ class Slurm:
         return self.run("squeue", "--noheader", "--jobs", job, "--format", "%T %r")
 
 
-def _free_port() -> int:
-    """Return the first port of a range that is currently free."""
+def _reserve_ports(lock: socket.socket) -> int:
+    """Return the first port of a free range, which no other cluster takes while `lock` is open."""
     for first in range(17100, 19000, 20):
         with contextlib.ExitStack() as held:
             try:
                 for port in range(first, first + NODES + 1):
                     one = held.enter_context(socket.socket())
                     one.bind(("127.0.0.1", port))
+                lock.bind(f"\0keepstep-test-slurm-{first}")
             except OSError:
                 continue
             return first
@@ -110,8 +111,11 @@ def slurm(folder: Path, extra: str = "") -> Iterator[Slurm]:
     """
     folder.mkdir(parents=True)
     folder.chmod(0o755)
-    first = _free_port()
-    text = CONFIG.format(folder=folder, port=first, first=first + 1, last=first + NODES, nodes=NODES, gpus=GPUS)
+    lock = socket.socket(socket.AF_UNIX)
+    first = _reserve_ports(lock)
+    text = CONFIG.format(
+        folder=folder, port=first, first=first + 1, last=first + NODES, nodes=NODES, gpus=GPUS
+    )
     (folder / "slurm.conf").write_text(f"{text}{extra}\n")
     for number in range(GPUS):
         (folder / f"gpu{number}").symlink_to(("/dev/null", "/dev/zero")[number])
@@ -155,6 +159,7 @@ def slurm(folder: Path, extra: str = "") -> Iterator[Slurm]:
                 daemon.wait(5)
             daemon.kill()
             daemon.wait()
+        lock.close()
 
 
 def _all_idle(cluster: Slurm) -> bool:

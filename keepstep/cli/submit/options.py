@@ -17,8 +17,8 @@ import typer
 
 from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.config import parsers
-from keepstep.config.settings import CONFIG_VARIABLE, SETTINGS_BY_KEY, Flag, Group
-from keepstep.config.settings_file import read_settings_file
+from keepstep.config.explicit import explicit_settings
+from keepstep.config.settings import Flag, Group
 from keepstep.errors import UsageError
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def resolve_submission(
     for synonym, key in _SYNONYMS.items():
         if synonym in given and given.setdefault(key, given[synonym]) != given.pop(synonym):
             raise UsageError(f"--{synonym} and --{key} are the same option: give only one")
-    configured = _configured(given) if shares_files else {}
+    configured = explicit_settings(given, os.environ, Path.cwd()) if shares_files else {}
     gpus = _parse(given, "gpus_per_node", parsers.integer(0, parsers.MAX_RANKS), 0)
     spare_nodes = _parse(given, "spare_nodes", parsers.integer(0, parsers.MAX_RANKS), 0)
     nodes = _parse(given, "nodes", parsers.nodes, configured.get("nnodes", 1))
@@ -135,17 +135,6 @@ def _parse(given: Mapping[str, str], key: str, parse: parsers.Parse, default: ob
         return parse(text) if text or key in given else default
     except ValueError as error:
         raise UsageError(f"--{key.replace('_', '-')} {error}") from None
-
-
-def _configured(given: Mapping[str, str]) -> dict[str, str]:
-    """Return the text of the settings that the environment or the settings file gives."""
-    path = given.get("config") or os.environ.get(CONFIG_VARIABLE)
-    file = read_settings_file(path, Path.cwd(), SETTINGS_BY_KEY)
-    found = {key: str(value) for key, value in file.run.items()}
-    for key, setting in SETTINGS_BY_KEY.items():
-        if (text := setting.from_environment(os.environ)[0]) is not None:
-            found[key] = text
-    return found
 
 
 def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool) -> None:

@@ -15,8 +15,15 @@ from keepstep.config.options import RunOptions
 from keepstep.config.settings import resolve
 from keepstep.config.srun import rendezvous
 from keepstep.config.srun.layout import binding_warning, has_endpoint, is_manual, layout
+from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
-from keepstep.platforms.slurm.allocation import Step, current_step, default_port, node_address
+from keepstep.platforms.slurm.allocation import (
+    Step,
+    current_step,
+    default_port,
+    node_address,
+    terminate_other_tasks,
+)
 
 # Set for workers and backfill jobs, which inherit the variables of the step that runs their agent.
 _NESTED = ("KEEPSTEP_PAGE", "KEEPSTEP_SOCKET", "KEEPSTEP_FILL")
@@ -78,15 +85,32 @@ def options_in_step(
 
     port = default_port(step.job, step.number)
     if TOKEN_VARIABLE in environ or settings["token_file"] is not None:
-        yield finish(None if has_endpoint(explicit) else Endpoint(node_address(step.nodes[0]), port), environ)
+        endpoint = None if has_endpoint(explicit) else Endpoint(node_address(step.nodes[0]), port)
+        options = finish(endpoint, environ)
+        with _ending_step_on_error(step, options):
+            yield options
         return
     # Check the options first, so that a mistake ends every node instead of leaving some waiting.
     checked = finish(Endpoint("127.0.0.1", port), {**environ, TOKEN_VARIABLE: new_token()})
-    with _invitation(step, checked, settings, directory, notify) as invitation:
+    with (
+        _ending_step_on_error(step, checked),
+        _invitation(step, checked, settings, directory, notify) as invitation,
+    ):
         environ[TOKEN_VARIABLE] = invitation.token  # the resolver removes it again
         options = finish(invitation.endpoint, environ)
         token_flag = f"--token-file={RunDirectory(options.run_dir).token_file.absolute()}"
         yield replace(options, inferred_flags=(*options.inferred_flags, token_flag))
+
+
+@contextlib.contextmanager
+def _ending_step_on_error(step: Step, options: RunOptions) -> Iterator[None]:
+    """If the controller cannot start, keep the other nodes from waiting for it until --join-timeout."""
+    try:
+        yield
+    except UsageError:
+        if step.is_task and not options.joins:
+            terminate_other_tasks(step)
+        raise
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import signal
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -18,7 +19,7 @@ from keepstep.platforms.api import SchedulerError, call_scheduler
 # Above torchrun's defaults and the workers' MASTER_PORT, and below the ephemeral range.
 PORTS = range(30_000, 32_768)
 MAX_NODES = 65_536
-SCONTROL_TIMEOUT_S = 20.0
+COMMAND_TIMEOUT_S = 20.0
 _FIRST_SPECIAL_STEP = 0xFFFF_FFF0  # the batch script, and the interactive shell of salloc
 _NUMBER = re.compile(r"[0-9]{1,10}")
 _TASK_COUNT = re.compile(r"([0-9]{1,10})(?:\(x[0-9]+\))?")
@@ -100,11 +101,18 @@ def node_names(nodelist: str) -> list[str]:
 def node_address(name: str) -> str:
     """Return a node's NodeAddr, or its name where scontrol is unavailable, as in most containers."""
     try:
-        shown = call_scheduler(["scontrol", "--oneliner", "show", "node", name], timeout_s=SCONTROL_TIMEOUT_S)
+        shown = call_scheduler(["scontrol", "--oneliner", "show", "node", name], timeout_s=COMMAND_TIMEOUT_S)
     except SchedulerError:
         return name
     found = re.search(r"\bNodeAddr=(\S+)", shown)
     return found[1] if found else name
+
+
+def terminate_other_tasks(step: Step) -> None:
+    """Send SIGTERM to the tasks of this process's own step, if scancel is available. This one ignores it."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    with contextlib.suppress(SchedulerError):
+        call_scheduler(["scancel", "--signal=TERM", f"{step.job}.{step.number}"], timeout_s=COMMAND_TIMEOUT_S)
 
 
 def default_port(job: int, step: int = 0) -> int:
