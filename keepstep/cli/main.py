@@ -28,7 +28,16 @@ from keepstep.exit_codes import EXIT_FAILED, EXIT_INTERNAL, EXIT_INTERRUPTED, EX
 
 COMMAND_GROUPS = {
     "Launch Commands": ("run", "submit", "controller", "agent", "monitor"),
-    "Inspection Commands": ("status", "logs", "incidents", "report", "replicas", "health", "net"),
+    "Inspection Commands": (
+        "status",
+        "dashboard",
+        "logs",
+        "incidents",
+        "report",
+        "replicas",
+        "health",
+        "net",
+    ),
     "Management Commands": ("migrate", "drain", "undrain", "fill", "policy"),
     "Verification Commands": ("demo", "doctor", "prove"),
     "Analysis Commands": ("cost", "simulate", "guarantee"),

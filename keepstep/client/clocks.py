@@ -11,6 +11,8 @@ from typing import Any
 from keepstep.client.job import Job, RemoteJob, RequestFailed, Warn, fetch
 from keepstep.core.network.timeline import ClockHistory, Corrected, Timeline
 from keepstep.ledger.clocks import FILE, MAX_BYTES, parse_history, read_stored_history
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
 
 REFRESH_INTERVAL_S = 5.0
 NOTABLE_ERROR_NS = 50_000_000
@@ -101,6 +103,13 @@ class Corrector:
             self._doubted.add(node)
             named = len(self._doubted) <= MAX_NODES_NAMED
             self.warn_once(message if named else "the times of further nodes are uncorrected or uncertain")
+
+
+def worker_nodes(run: RunDirectory) -> dict[int, str]:
+    """Return the node of every worker that the job has had, which says whose clock stamped its reports."""
+    with LedgerReader(run.ledger) as reader:
+        notes = (entry.value() for entry in reader.entries() if entry.kind == "note")
+        return {note["worker"]: note["node"] for note in notes if note.get("about") == "worker"}
 
 
 def with_corrected_times(incident: Mapping[str, Any], job: Job) -> dict[str, Any]:

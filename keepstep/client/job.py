@@ -114,12 +114,16 @@ def controller_of(job: Job) -> Address:
 def request(job: Job, path: str, body: Mapping[str, Any]) -> None:
     """POST to the job's controller. Raises UsageError if it rejects the request, or RequestFailed."""
     address = controller_of(job)
+    status, error = post(address, path, body)
+    if status not in (200, 202):
+        raise UsageError(error or f"the controller at {address.url} returned HTTP status {status}")
+
+
+def post(address: Address, path: str, body: Mapping[str, Any]) -> tuple[int, str]:
+    """POST to the controller, and return the HTTP status and any error message. Raises RequestFailed."""
     data = json.dumps(body).encode()
     status, answer = _exchange(address, "POST", path, data, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S)
-    if status not in (200, 202):
-        raise UsageError(
-            _error_message(answer) or f"the controller at {address.url} returned HTTP status {status}"
-        )
+    return status, _error_message(answer)
 
 
 def _exchange(

@@ -28,6 +28,10 @@ TURN_ON = "start the job with --net-monitor, or run `keepstep monitor` on each h
 Document = dict[str, Any]
 
 
+class MonitorOffError(UsageError):
+    """The job has no fleet monitor, or none that has saved measurements."""
+
+
 def find_monitored_run(named: str | None) -> RunDirectory:
     """Return the given directory of a job or standalone monitor, or the newest one. Raises UsageError."""
     if named is not None:
@@ -71,7 +75,7 @@ def network_document(job: Job, name: str) -> Document:
             text = fetch(address, f"/api/net/{name}", MAX_RESPONSE_BYTES).decode(errors="replace")
             return _parse(text, name, address.url) | {"run_dir": str(job), "live": True, "silence": None}
     except NoSuchRoute:
-        raise UsageError(f"the fleet monitor of {job} is off: {TURN_ON}") from None
+        raise MonitorOffError(f"the fleet monitor of {job} is off: {TURN_ON}") from None
     except (RequestFailed, AccessDeniedError) as error:
         if isinstance(job, RemoteJob) or not _saved_file(job, name).exists():
             raise
@@ -79,7 +83,7 @@ def network_document(job: Job, name: str) -> Document:
     assert isinstance(job, RunDirectory)
     file = _saved_file(job, name)
     if not file.exists():
-        raise UsageError(
+        raise MonitorOffError(
             f"{job} has no network measurements: its fleet monitor was off, or stopped before it saved any; "
             f"to turn it on, {TURN_ON}"
         )

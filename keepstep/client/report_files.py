@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+
+from keepstep.errors import UsageError
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +39,7 @@ class ReportFiles:
                 file.seek(offset)
                 lines = file.read().split(b"\n")[:-1]
             for line in lines:
-                start, fields = _parse(line)
+                start, fields = parse_entry(line)
                 self._offsets[path] = offset + len(line) + 1
                 if start or fields is None:
                     self.torn_lines += 1
@@ -46,7 +48,14 @@ class ReportFiles:
                 offset = self._offsets[path]
 
 
-def _parse(line: bytes) -> tuple[int, dict[str, Any] | None]:
+def check_node_dirs(node_dirs: Iterable[Path]) -> None:
+    """Raise UsageError unless each value of --reports is a run directory."""
+    for folder in node_dirs:
+        if not (folder / "reports").is_dir():
+            raise UsageError(f"--reports {folder}: not a run directory, because it has no reports/")
+
+
+def parse_entry(line: bytes) -> tuple[int, dict[str, Any] | None]:
     """Return where the line's entry starts, and its fields (None if it has no entry).
 
     If a worker dies while writing, its replacement's first entry may follow the fragment on the same line.

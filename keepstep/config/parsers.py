@@ -11,7 +11,7 @@ import signal
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from keepstep.config.addresses import Endpoint, parse_endpoint
@@ -216,6 +216,19 @@ def nodes(text: str) -> int:
 def endpoint(text: str) -> Endpoint:
     """Parse HOST:PORT. The port defaults to torchrun's."""
     return parse_endpoint(text)
+
+
+def dashboard(text: str) -> Endpoint | Literal["off"]:
+    """Parse HOST:PORT, a port on loopback, a host with any free port, or "off"."""
+    text = text.strip()
+    if text.lower() in ("off", "no", "false"):
+        return "off"
+    if text.lower() in ("on", "yes", "true"):
+        text = "0"
+    try:
+        return parse_endpoint(f"127.0.0.1:{text}" if text.isdecimal() else text, default_port=0)
+    except ValueError:
+        raise ValueError(f"must be PORT, HOST:PORT or off, not {quoted(text)}") from None
 
 
 def labels(text: str) -> dict[str, str]:

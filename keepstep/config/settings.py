@@ -632,6 +632,16 @@ SETTINGS = (
         failover=True,
     ),
     Setting(
+        name="dashboard",
+        group=Group.MONITORING,
+        commands=JOB_COMMANDS,
+        parse=parsers.dashboard,
+        metavar="[HOST:]PORT",
+        default_text="127.0.0.1:0",
+        description="Address of the live dashboard, or off. Port 0 is any free port.",
+        failover=True,
+    ),
+    Setting(
         name="metrics-port",
         group=Group.MONITORING,
         commands=NODE_COMMANDS,

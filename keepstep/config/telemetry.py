@@ -1,4 +1,4 @@
-"""Options for metrics, the webhook and ledger signing."""
+"""Options for the dashboard, metrics, the webhook and ledger signing."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.agent.metrics_listener import MetricsAddress
+from keepstep.config.addresses import Endpoint
 from keepstep.config.auth import check_token, read_secret, read_token_file
 from keepstep.errors import UsageError
 from keepstep.ledger.signing import Signer
@@ -23,12 +24,14 @@ class Telemetry:
         secret: The secret that signs webhook requests.
         open_metrics: Whether loopback clients may read metrics without a token.
         signer: Signs the ledger heads.
+        dashboard: Where the dashboard listens; None if it is off.
     """
 
     webhook: str | None = None
     secret: str | None = None
     open_metrics: bool = False
     signer: Signer | None = None
+    dashboard: Endpoint | None = None
 
     def __repr__(self) -> str:
         secret = "given" if self.secret else None
@@ -55,6 +58,7 @@ def resolve_telemetry(settings: Mapping[str, Any], environ: MutableMapping[str, 
         secret=secret,
         open_metrics=settings["open_metrics"],
         signer=None if key is None else Signer(read_secret(key, "the key file"), f"the key file {key}"),
+        dashboard=None if settings["dashboard"] == "off" else settings["dashboard"],
     )
 
 

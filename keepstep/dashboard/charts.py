@@ -57,7 +57,7 @@ def charts(stats: RunStats) -> list[Chart]:
     several = any(spread.low != spread.high for spread in stats.losses.values())
     found = [
         _chart("Loss", "mean and range over the ranks" if several else "", stats.losses, stats),
-        _chart("Step time", "seconds", as_spreads(stats.step_times_s), stats),
+        _chart("Step time", "seconds", stats.step_time_spreads or as_spreads(stats.step_times_s), stats),
         _chart(
             "Goodput",
             "percent, since the first step",

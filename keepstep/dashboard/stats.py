@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from statistics import median
 from typing import Any
+
+import numpy as np
 
 from keepstep.client.step_reports import Reports
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
 WARMUP_STEPS = 4  # the first steps build buckets, caches and compiled code
+STEP_ROW = np.dtype(
+    [("step", "i8"), ("generation", "i4"), ("time_s", "f8"), ("loss", "f8"), ("has_loss", "?")]
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -46,6 +49,7 @@ class RunStats:
     losses: Mapping[int, Spread] = field(default_factory=dict)
     non_finite_steps: int = 0  # steps in which some rank reported a non-finite loss
     step_times_s: Mapping[int, float] = field(default_factory=dict)
+    step_time_spreads: Mapping[int, Spread] = field(default_factory=dict)  # keeps merged points' extremes
     median_step_s: float = 0.0
     stalls: Sequence[Stall] = ()
     missing_ranks: Sequence[int] = ()
@@ -71,6 +75,11 @@ class RunStats:
         return max(held, key=lambda stall: stall.lasted_s).step if held else None
 
 
+def step_row(step: int, generation: int, time_s: float, loss: float | None) -> tuple[float, ...]:
+    """Return one report as a row of `STEP_ROW`."""
+    return step, generation, time_s, math.nan if loss is None else loss, loss is not None
+
+
 def compute_stats(
     status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: Reports, now_s: float
 ) -> RunStats:
@@ -79,74 +88,85 @@ def compute_stats(
     `status` and `incidents` are the JSON output of those commands. `now_s` is the Unix time, used for a
     running job.
     """
+    rows = [
+        np.array([step_row(one.step, one.generation, one.time_s, one.loss) for one in lines], STEP_ROW)
+        for _, lines in sorted(reports.lines.items())
+    ]
+    missing = sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks()))
+    return stats_of_rows(status, incidents, rows, now_s, missing_ranks=missing)
+
+
+def stats_of_rows(
+    status: Mapping[str, Any],
+    incidents: Sequence[Mapping[str, Any]],
+    rows_by_rank: Sequence[np.ndarray],
+    now_s: float,
+    *,
+    missing_ranks: Sequence[int] = (),
+    max_points: int | None = None,
+) -> RunStats:
+    """Like `compute_stats`, from an array of `STEP_ROW` per rank. A rank's last row of a step counts.
+
+    With `max_points`, neighbouring steps of the curves are merged. The other figures use every step.
+    """
     started_s = status.get("started_s")
-    lines = [line for rank in reports.ranks() for line in reports.lines[rank]]
-    if not lines:
+    rows_by_rank = [rows for rows in rows_by_rank if len(rows)]
+    if not rows_by_rank:
         span_s = 0.0 if started_s is None else (status.get("ended_s") or now_s) - started_s
         stalled_s = _covered_s(_when(one, now_s) for one in incidents if _stops_training(one))
         return RunStats(
             status=status, incidents=incidents, span_s=span_s, lost_to_incidents_s=min(stalled_s, span_s)
         )
-    begun_s = min(line.time_s for line in lines)
-    losses, non_finite_steps = _losses(reports)
-    passed = _step_ends(reports)
-    spans = _spans(passed, begun_s)
-    times = {step: end_s - start_s for step, (start_s, end_s) in spans.items()}
-    first = min(passed)
-    median_step_s = median([seconds for step, seconds in times.items() if step != first] or [0.0])
-    stalls = _stalls(spans, median_step_s, _delayed_steps(spans, incidents, now_s))
-    if times[first] <= median_step_s:  # this is only the skew between the ranks, not a step time
-        del times[first]
+    begun_s = min(float(rows["time_s"].min()) for rows in rows_by_rank)
+    counted = np.concatenate([_last_of_each_step(rows) for rows in rows_by_rank])
+    steps, places = np.unique(counted["step"], return_inverse=True)
+    # A step ends when the last rank reports it. The first starts at the earliest report, in case of a restart.
+    ends_s = np.full(len(steps), begun_s)
+    np.maximum.at(ends_s, places, counted["time_s"])
+    edges_s = np.maximum.accumulate(np.concatenate([[begun_s], ends_s]))
+    times_s = np.diff(edges_s)
+    median_step_s = float(np.median(times_s[1:])) if len(steps) > 1 else 0.0
+    stalls = _stalls(steps, edges_s, median_step_s, _delayed_steps(steps, edges_s, incidents, now_s))
+
+    width = 1 if max_points is None else math.ceil(len(steps) / max_points)
+    point_of = steps[np.arange(len(steps)) // width * width]
+    first = int(times_s[0] <= median_step_s)  # if so, it is only the skew between the ranks
+    step_times = _spreads(point_of[first:], times_s[first:])
+    finite = np.isfinite(counted["loss"])
     return RunStats(
         status=status,
         incidents=incidents,
-        losses=losses,
-        non_finite_steps=non_finite_steps,
-        step_times_s=times,
+        losses=_spreads(point_of[places][finite], counted["loss"][finite]),
+        non_finite_steps=len(np.unique(places[counted["has_loss"] & ~finite])),
+        step_times_s={step: spread.mean for step, spread in step_times.items()},
+        step_time_spreads=step_times,
         median_step_s=median_step_s,
         stalls=stalls,
-        missing_ranks=sorted(set(range(int(status.get("world_size") or 0))) - set(reports.ranks())),
-        span_s=max(passed.values()) - begun_s,
+        missing_ranks=missing_ranks,
+        span_s=float(edges_s[-1]) - begun_s,
         startup_s=None if started_s is None else begun_s - started_s,
         lost_to_incidents_s=sum(stall.lost_s for stall in stalls if stall.incidents),
         lost_otherwise_s=sum(stall.lost_s for stall in stalls if not stall.incidents),
+        steps_per_point=width,
     )
 
 
-def _losses(reports: Reports) -> tuple[dict[int, Spread], int]:
-    """Return the loss spread by step, and the number of steps with a non-finite loss."""
-    values: dict[int, list[float]] = {}
-    wrong = set()
-    for rank in reports.ranks():
-        for step, line in reports.counted(rank).items():
-            if line.loss is not None and math.isfinite(line.loss):
-                values.setdefault(step, []).append(line.loss)
-            elif line.loss is not None:
-                wrong.add(step)
-    spreads = {
-        step: Spread(low=min(found), mean=sum(found) / len(found), high=max(found))
-        for step, found in sorted(values.items())
+def _last_of_each_step(rows: np.ndarray) -> np.ndarray:
+    newest_first = rows[::-1]
+    return newest_first[np.unique(newest_first["step"], return_index=True)[1]]
+
+
+def _spreads(steps: np.ndarray, values: np.ndarray) -> dict[int, Spread]:
+    """Return the spread of the values that belong to each step."""
+    keys, places, counts = np.unique(steps, return_inverse=True, return_counts=True)
+    lows, highs = np.full(len(keys), np.inf), np.full(len(keys), -np.inf)
+    np.minimum.at(lows, places, values)
+    np.maximum.at(highs, places, values)
+    means = np.bincount(places, values) / counts
+    return {
+        step: Spread(low=low, mean=mean, high=high)
+        for step, low, mean, high in zip(*(one.tolist() for one in (keys, lows, means, highs)), strict=True)
     }
-    return spreads, len(wrong)
-
-
-def _step_ends(reports: Reports) -> dict[int, float]:
-    """Return when the last rank reported each step. For a recomputed step, use the final report."""
-    passed: dict[int, float] = {}
-    for rank in reports.ranks():
-        for step, line in reports.counted(rank).items():
-            passed[step] = max(passed.get(step, 0.0), line.time_s)
-    return dict(sorted(passed.items()))
-
-
-def _spans(passed: Mapping[int, float], begun_s: float) -> dict[int, tuple[float, float]]:
-    """Return each step's start and end. The first starts at the earliest report, in case of a restart."""
-    spans = {}
-    last_s = begun_s
-    for step, end_s in passed.items():
-        spans[step] = (last_s, max(last_s, end_s))
-        last_s = max(last_s, end_s)
-    return spans
 
 
 def _when(incident: Mapping[str, Any], now_s: float) -> tuple[float, float]:
@@ -161,42 +181,42 @@ def _stops_training(incident: Mapping[str, Any]) -> bool:
 
 
 def _delayed_steps(
-    spans: Mapping[int, tuple[float, float]], incidents: Sequence[Mapping[str, Any]], now_s: float
+    steps: np.ndarray, edges_s: np.ndarray, incidents: Sequence[Mapping[str, Any]], now_s: float
 ) -> dict[int, list[int]]:
-    """Return incident numbers by delayed step: the recovery plan's target, or else the longest overlapped."""
+    """Return incident numbers by the index of the step that they delayed.
+
+    That is the recovery plan's target, or else the longest step that they overlap. Step `i` lasts from
+    `edges_s[i]` to `edges_s[i + 1]`.
+    """
     found: dict[int, list[int]] = {}
-    steps = list(spans)  # also in time order
-    starts_s, ends_s = [start_s for start_s, _ in spans.values()], [end_s for _, end_s in spans.values()]
     for incident in incidents:
         since_s, until_s = _when(incident, now_s)
-        touched = steps[bisect_right(ends_s, since_s) : bisect_left(starts_s, until_s)]
-        if touched:
-            longest = max(touched, key=lambda step: spans[step][1] - spans[step][0])
-            target = incident.get("target")
-            found.setdefault(target if target in touched else longest, []).append(int(incident["number"]))
+        start = int(np.searchsorted(edges_s[1:], since_s, side="right"))
+        stop = int(np.searchsorted(edges_s[:-1], until_s, side="left"))
+        if start < stop:
+            target = np.flatnonzero(steps[start:stop] == incident.get("target"))
+            place = target[0] if len(target) else np.diff(edges_s[start : stop + 1]).argmax()
+            found.setdefault(start + int(place), []).append(int(incident["number"]))
     return found
 
 
 def _stalls(
-    spans: Mapping[int, tuple[float, float]], median_step_s: float, touched: Mapping[int, Sequence[int]]
+    steps: np.ndarray, edges_s: np.ndarray, median_step_s: float, delayed: Mapping[int, Sequence[int]]
 ) -> list[Stall]:
     """Return the steps that incidents delayed, and other unusually slow steps."""
-    found = []
+    times_s = np.diff(edges_s)
     limit_s = max(STALL_FACTOR * median_step_s, median_step_s + STALL_MIN_S)
-    for place, (step, (start_s, end_s)) in enumerate(spans.items()):
-        lasted_s = end_s - start_s
-        if step in touched or lasted_s > limit_s:
-            found.append(
-                Stall(
-                    step=step,
-                    at_s=start_s,
-                    lasted_s=lasted_s,
-                    lost_s=max(0.0, lasted_s - median_step_s),
-                    incidents=tuple(touched.get(step, ())),
-                    early=place < WARMUP_STEPS,
-                )
-            )
-    return found
+    return [
+        Stall(
+            step=int(steps[place]),
+            at_s=float(edges_s[place]),
+            lasted_s=float(times_s[place]),
+            lost_s=max(0.0, float(times_s[place]) - median_step_s),
+            incidents=tuple(delayed.get(place, ())),
+            early=place < WARMUP_STEPS,
+        )
+        for place in sorted({*delayed, *np.flatnonzero(times_s > limit_s).tolist()})
+    ]
 
 
 def _covered_s(spans: Iterable[tuple[float, float]]) -> float:

@@ -45,6 +45,7 @@ from keepstep.launcher import failover
 from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.archive import archive_previous_run
 from keepstep.launcher.console import Terminal
+from keepstep.launcher.dashboard import OnDemandDashboard
 from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
 from keepstep.launcher.prober import build_prober
@@ -53,7 +54,7 @@ from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger, LedgerWriteFailed
 from keepstep.platforms.slurm.preemption import Slurm
-from keepstep.wire.auth import read_token
+from keepstep.wire.auth import read_token, view_token
 from keepstep.wire.messages import JobSpec
 
 if TYPE_CHECKING:
@@ -229,6 +230,7 @@ class _Job:
             log_line(f"resuming from ledger entry {count}; waiting for agents at {server.url}")
         if options.node is None or options.endpoint is not None:
             log_line(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
+        dashboard = OnDemandDashboard(self._run_dir, log_line)
         with self._signals():
             server.start()
             try:
@@ -253,6 +255,9 @@ class _Job:
                     f"not find it: {error}",
                     "warning",
                 )
+            else:
+                if options.telemetry.dashboard is not None:
+                    dashboard.start(options.telemetry.dashboard, view_token(self.controller.token, job))
             if options.slurm_borrow is not None:
                 backend = slurm_backend(options, self._run_dir, server.url, job)
                 self.controller.preemption = PreemptionRunner(backend, self.controller.report)
@@ -288,6 +293,7 @@ class _Job:
                 if self._webhook is not None:
                     await self._webhook.close()
                 await server.stop()
+                await dashboard.close()
         heads.seal()
         log_line(summary(self.controller, code, self._ledger.head, time.monotonic() - self._started_s))
         return code

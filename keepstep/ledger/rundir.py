@@ -103,6 +103,11 @@ class RunDirectory:
         terms = {int(term): path for path in folders if (term := path.name.split("-")[1]).isdecimal()}
         return RunDirectory(terms[max(terms)]) if terms else self
 
+    def root(self) -> RunDirectory:
+        """Return the node's run directory, if this is a later controller's subdirectory of it."""
+        nested = self.path.match("controller-[0-9]*-*") and (self.path.parent / "logs").is_dir()
+        return RunDirectory(self.path.parent) if nested else self
+
     def make(self) -> None:
         """Create the directory and its subdirectories. Raises UsageError if it is not writable."""
         try:

@@ -17,6 +17,7 @@ import socket
 import subprocess
 import sys
 import time
+import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -137,6 +138,20 @@ def test_packaged_data_files_are_found(installed: Installation) -> None:
     assert json.loads(installed.run("keepstep simulate llama3 --gpus 16 --json"))
     installed.run("keepstep report baseline --html report.html")
     assert "<html" in (installed.folder / "report.html").read_text(encoding="utf-8")
+
+
+@pytest.mark.usefixtures("baseline")
+def test_dashboard_serves_every_asset_and_the_figures(installed: Installation) -> None:
+    with installed.start("keepstep dashboard baseline --no-browser", stdout=subprocess.PIPE) as server:
+        assert server.stdout is not None
+        base, token = server.stdout.readline().split()[-1].split("#token=")
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        opener.addheaders = [("Authorization", f"Bearer {token}")]
+        for asset in (ROOT / "keepstep" / "dashboard" / "static").iterdir():
+            with opener.open(f"{base}static/{asset.name}", timeout=TIMEOUT_S) as answer:
+                assert answer.read() == asset.read_bytes()
+        with opener.open(f"{base}api/figures", timeout=TIMEOUT_S) as answer:
+            assert json.load(answer)["charts"]
 
 
 def test_gpu_test_workload_is_installed(installed: Installation) -> None:

@@ -43,6 +43,7 @@ from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
+from keepstep.ledger.report_chunks import read_chunks
 from keepstep.wire.flight_recorder import waited_ns
 
 # Stacks are requested from a worker that has been in one collective for longer than this.
@@ -121,6 +122,7 @@ class IncidentDiagnostics:
         rpc_handlers.add("evidence-files", self._files)
         rpc_handlers.add("logs", self._logs)
         rpc_handlers.add("last-lines", self._last_lines)
+        rpc_handlers.add("reports", self._reports)
         rpc_handlers.add("stands", self._rank_states)
         rpc_handlers.add("loop-exits", self._loop_exits)
         rpc_handlers.add("waited-for", self._mark_waited_for)
@@ -246,6 +248,12 @@ class IncidentDiagnostics:
         self.log_indexer.poll()
         lines = await asyncio.to_thread(last_lines, self._run_dir, self._node, self.redactor)
         return json.dumps([line.to_list() for line in lines]).encode() if lines else b""
+
+    async def _reports(self, about: Mapping[str, Any]) -> bytes:
+        """Handle "reports" {ranks, cursors}: return the next chunks of these ranks' step reports as JSON."""
+        ranks = [int(rank) for rank in about["ranks"]]
+        cursors = {str(file): int(offset) for file, offset in dict(about["cursors"]).items()}
+        return json.dumps(await asyncio.to_thread(read_chunks, self._run_dir, ranks, cursors)).encode()
 
     # ---- stall detection ----
 

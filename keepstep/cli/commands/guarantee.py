@@ -82,12 +82,12 @@ def report(
     Each failure is shown with the evidence for its classification. Set --target, --credit and
     --contract-start to the terms that the provider and its customer agreed on.
     """
+    from keepstep.client.ledgers import find, parse_date, read_all, size_bytes
     from keepstep.client.views.progress_bar import progress_bar
     from keepstep.core.accounting.guarantee import Terms
     from keepstep.core.accounting.guarantee import report as count
     from keepstep.errors import UsageError
     from keepstep.inputs.quantities import percentage
-    from keepstep.tools.guarantee.ledgers import find, parse_date, read_all, size_bytes
     from keepstep.tools.guarantee.view import as_page, as_text
 
     if as_json + as_html + as_markdown > 1:
@@ -132,7 +132,7 @@ def verify(
 
     Reports the first entry that was altered, removed or moved.
     """
-    from keepstep.tools.guarantee.ledgers import verify_and_summarize
+    from keepstep.client.ledgers import verify_and_summarize
 
     echo(*verify_and_summarize(ledger, head or (), public_key))
 

@@ -41,8 +41,8 @@ def health(
     if as_json:
         echo_json(answer)
         return
-    from keepstep.cli.health_view import health_table
     from keepstep.client.views.console import Console
+    from keepstep.client.views.health import health_table
 
     Console().print(health_table(answer, everything=everything))
 

@@ -165,8 +165,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if spares is not None and status.get("generation") is not None:
         lines.append(_spares_line(spares, status.get("spares_wanted") or 0, status.get("slots_free") or 0))
     lines += _unreachable_agent_lines(status.get("nodes") or ())
-    if without_backup := status.get("unkept_ranks"):
-        lines.append(f"per-rank state without a backup: ranks {_format_ranks(without_backup)}")
+    lines += _backup_lines(status)
     if (mirrors := status.get("mirrors")) and (mirrors["covered"] or mirrors["uncovered_ranks"]):
         lines.append(_mirrors_line(mirrors))
     if len(followers := status.get("deputies") or ()) > 1:
@@ -177,6 +176,28 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if stages:
         lines.append("backfill jobs: " + ", ".join(f"{count} {stage}" for stage, count in stages.items()))
     return lines
+
+
+def risk_lines(status: Mapping[str, Any]) -> list[str]:
+    """Return what would make a recovery slow, inexact or impossible although protection is on."""
+    lines = [waiting_line(status)] if status["waiting_for"] else []
+    if (spares := status["spares"]) is not None and not spares["hot"] + spares["warm"]:
+        wanted = status["spares_wanted"]
+        without = "no spares: recovery would have to wait for a new worker to start"
+        lines.append(_spares_line(spares, wanted, status["slots_free"]) if wanted else without)
+    lines += _unreachable_agent_lines(status["nodes"]) + _backup_lines(status)
+    if (mirrors := status.get("mirrors")) and mirrors["uncovered_ranks"]:
+        lines.append(_mirrors_line(mirrors))
+    if (verification := status.get("verification")) and not verification["verified"]:
+        lines.append(mode_line(status))
+    if status["ledger_lost"]:
+        lines.append("the ledger cannot be written: a controller could not resume the job from it")
+    return lines
+
+
+def _backup_lines(status: Mapping[str, Any]) -> list[str]:
+    ranks = status.get("unkept_ranks")
+    return [f"per-rank state without a backup: ranks {_format_ranks(ranks)}"] if ranks else []
 
 
 def _mirrors_line(mirrors: Mapping[str, Any]) -> str:

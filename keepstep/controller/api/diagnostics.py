@@ -1,4 +1,4 @@
-"""Read-only routes that fetch incident diagnostics and logs from the nodes, and their clocks' history."""
+"""Read-only routes that fetch diagnostics, logs and step reports from the nodes, and their clocks' history."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ MAX_ABOUT_BYTES = 48 << 10
 
 
 def routes(controller: Controller) -> list[BaseRoute]:
-    """Return `/api/incidents/N/evidence/NODE`, `/api/nodes/NODE/logs?about=JSON` and `/api/clock-history`."""
+    """Return `/api/incidents/N/evidence/NODE`, `/api/nodes/NODE/{logs,reports}` and `/api/clock-history`."""
 
     async def archive(request: Request) -> Response:
         number, node = request.path_params["number"], request.path_params["node"]
@@ -33,6 +33,10 @@ def routes(controller: Controller) -> list[BaseRoute]:
     async def logs(request: Request) -> Response:
         about = _parse_query(request.query_params.get("about", "{}"))
         return await _fetch(controller, request.path_params["node"], "logs", about, "application/json")
+
+    async def reports(request: Request) -> Response:
+        about = _parse_query(request.query_params.get("about", "{}"))
+        return await _fetch(controller, request.path_params["node"], "reports", about, "application/json")
 
     async def clock_history(request: Request) -> Response:
         try:
@@ -45,6 +49,7 @@ def routes(controller: Controller) -> list[BaseRoute]:
         Route("/api/clock-history", clock_history),
         Route("/api/incidents/{number:int}/evidence/{node}", archive),
         Route("/api/nodes/{node}/logs", logs),
+        Route("/api/nodes/{node}/reports", reports),
     ]
 
 

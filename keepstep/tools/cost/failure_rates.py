@@ -59,9 +59,9 @@ def _of_ledger(place: Path, node_gpus: int) -> SourcedRate:
 
     Failures are counted as in the guarantee report, which includes migrations after a health warning.
     """
+    from keepstep.client.ledgers import ledger_at
     from keepstep.core.accounting.job_history import read_history
     from keepstep.ledger.store import LedgerReader
-    from keepstep.tools.guarantee.ledgers import ledger_at
 
     path = ledger_at(place)
     with LedgerReader(path) as reader:

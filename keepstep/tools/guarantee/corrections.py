@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from keepstep.client.ledgers import history_of, verified_entries
 from keepstep.core.accounting.classify import Cause, classify
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
 from keepstep.inputs.messages import quoted
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
-from keepstep.tools.guarantee.ledgers import history_of, verified_entries
 
 
 def add_correction(

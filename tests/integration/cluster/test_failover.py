@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from keepstep.client.step_reports import compare
+from keepstep.dashboard.documents import Documents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import workers_of
@@ -58,6 +59,8 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         job.until(lambda: "node1 or node2 will take over the job" in job.output(0), "two followers")
         output = keepstep("status", "--run", str(job.run_dir(0)))
         assert re.search("if the controller fails, one of node., node. will replace it", output), output
+        dashboard = Documents(RunDirectory(job.run_dir(0)))
+        assert dashboard.state()["connection"] == "live"
         permit(tmp_path, 20)
         job.until(lambda: job.reached(10), "step 10")
         for process in (job.processes[0], *workers_of(job.run_dir(0)).values()):
@@ -72,6 +75,8 @@ def test_job_matches_baseline_after_permanent_loss_of_node_0(references: Path, t
         assert address is not None
         old_status = keepstep("status", "--run", str(job.run_dir(0)))
         assert f"the job continues there:\n  keepstep status --join {address.url}" in old_status
+        job.until(lambda: dashboard.state()["connection"] == "live", "the dashboard to follow the controller")
+        assert dashboard.state()["status"]["run_dir"] == address.url
         with LedgerReader(run_dir.ledger) as ledger:
             (closed,) = [entry.value() for entry in ledger.entries() if entry.kind == "incident_closed"]
         assert closed["total_s"] > 2, "the incident must include the time without a controller"

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.cli.health_view import health_table
 from keepstep.client.views.console import Console
+from keepstep.client.views.health import health_table
 from keepstep.controller.health import MAX_READINGS, HealthMonitor
 from keepstep.core.events import OTHERS, ComputeTimed, HealthSeen, SignalSeen
 from keepstep.core.policy.engine import AffectedRanks, PolicyEngine

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from keepstep.cli.main import run
+from keepstep.client.ledgers import read_all, size_bytes
 from keepstep.ledger import store
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
-from keepstep.tools.guarantee.ledgers import read_all, size_bytes
 from tests.unit.core.accounting.generated import DAY_S, FAULTS, START_S, Generated
 from tests.unit.tools.test_guarantee import guarantee
 

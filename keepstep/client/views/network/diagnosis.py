@@ -31,7 +31,7 @@ _STATUSES = {
 def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
     """Yield the suspects with their evidence, and what was not measured. `document` must have `coverage`."""
     fabric = Fabric(document)
-    if verdict := _verdict(document, fabric):
+    if verdict := verdict_line(document, fabric):
         yield Text(verdict, "bold")
     for number, finding in enumerate(fabric.findings[:MAX_FINDINGS], 1):
         yield Text(f"{number}. {headline(finding)}", "bold red")
@@ -47,7 +47,7 @@ def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
             f"Last window: {seen['sent']:,} probes in {seen['directions']:,} directions, "
             f"{seen['lost']:,} lost ({percent(seen['lost'] / seen['sent'])}), {seen['corrupt']:,} damaged."
         )
-    for line in _gaps(document):
+    for line in gap_lines(document):
         yield Text(line, "yellow")
     rejected: Counter[str] = Counter()
     for host in document["hosts"]:
@@ -58,21 +58,21 @@ def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
         yield Text(f"Packets rejected since the start: {', '.join(counts)}.")
 
 
-def diagnosis_svg(document: Document) -> str:
-    """Return the fabric as SVG, with the suspects marked. The caption says how current it is."""
+def diagnosis_svg(document: Document, *, brief: bool = False) -> str:
+    """Return the fabric as SVG, with the suspects marked. Unless `brief`, the caption lists them."""
     fabric = Fabric(document)
-    caption = [_verdict(document, fabric), state_line(document)]
+    caption = [verdict_line(document, fabric), state_line(document)]
     caption += [f"{number}. {headline(one)}" for number, one in enumerate(fabric.findings[:MAX_FINDINGS], 1)]
     return fabric_svg(
         fabric.devices,
         fabric.links,
         fabric.findings,
         silent=_silent_hosts(document),
-        caption=[*filter(None, caption), *_gaps(document)],
+        caption=[state_line(document)] if brief else [*filter(None, caption), *gap_lines(document)],
     )
 
 
-def _verdict(document: Document, fabric: Fabric) -> str:
+def verdict_line(document: Document, fabric: Fabric) -> str:
     """Summarise the findings. Their absence counts only where probes were measured on known paths."""
     when = "" if document["state"] == "live" else " at the last measurement"
     seen = document["coverage"]
@@ -102,7 +102,7 @@ def _silent_hosts(document: Document) -> list[str]:
     return [host["host"] for host in document["hosts"] if host["status"] in ("silent", "invalid")]
 
 
-def _gaps(document: Document) -> Iterator[str]:
+def gap_lines(document: Document) -> Iterator[str]:
     """Describe the hosts and paths that the diagnosis does not cover."""
     if unreachable := [f"{source} -> {target}" for source, target in document["coverage"]["unreachable"]]:
         yield f"No probe arrived (a firewall, a wrong --net-address or a dead link): {name_list(unreachable)}"

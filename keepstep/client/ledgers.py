@@ -1,4 +1,4 @@
-"""Find, verify and deduplicate the ledgers for `keepstep guarantee`."""
+"""Find, verify and deduplicate the ledgers from which the guarantee is computed."""
 
 from __future__ import annotations
 

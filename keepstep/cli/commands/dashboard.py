@@ -1,0 +1,42 @@
+"""The `keepstep dashboard` command."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from keepstep.cli.job_options import Join, TokenFile, find_job
+from keepstep.cli.output import echo, warn
+
+
+def dashboard(
+    run_dir: Annotated[str | None, typer.Argument(metavar="[RUN_DIR]", help="Run directory of the job. [default: the newest in keepstep-runs]", show_default=False)] = None,
+    run: Annotated[str | None, typer.Option("--run", metavar="DIR", help="Same as RUN_DIR.", show_default=False)] = None,
+    join: Join = None,
+    token_file: TokenFile = None,
+    bind: Annotated[str, typer.Option("--bind", metavar="[HOST:]PORT", help="Address to listen on. Port 0 is any free port.")] = "127.0.0.1:0",
+    reports: Annotated[list[Path] | None, typer.Option("--reports", metavar="DIR", help="Also read the step reports in this run directory of another node. Can be repeated.", show_default=False)] = None,
+    no_browser: Annotated[bool, typer.Option("--no-browser", help="Only print the URL.", show_default=False)] = False,
+) -> None:  # fmt: skip
+    """Open the live dashboard of a running or finished job.
+
+    Prints a URL and serves it until interrupted. The URL gives read-only access.
+    """
+    from keepstep.client.report_files import check_node_dirs
+    from keepstep.config import parsers
+    from keepstep.errors import UsageError
+    from keepstep.inputs.messages import quoted
+
+    try:
+        endpoint = parsers.dashboard(bind)
+    except ValueError:
+        endpoint = "off"
+    if endpoint == "off":
+        raise UsageError(f"--bind must be PORT or HOST:PORT, not {quoted(bind)}")
+    check_node_dirs(reports or ())
+    job = find_job(run_dir, run, join, token_file)
+    from keepstep.dashboard.standalone import serve
+
+    serve(job, endpoint, reports or (), browser=not no_browser, show=echo, warn=warn)

@@ -1,0 +1,31 @@
+"""The URL of a dashboard. The launcher imports this module, so it must stay light."""
+
+from __future__ import annotations
+
+import socket
+
+from keepstep.config.addresses import is_loopback, is_wildcard
+from keepstep.wire.address import format_address
+
+
+def page_url(listener: socket.socket, token: str) -> str:
+    """Return the page's URL. The token is in the fragment, which browsers never send to a server."""
+    host, port = listener.getsockname()[:2]
+    return (
+        f"http://{format_address(socket.gethostname() if is_wildcard(host) else host, port)}/#token={token}"
+    )
+
+
+def is_private(listener: socket.socket) -> bool:
+    """Return whether only this machine can connect."""
+    return is_loopback(listener.getsockname()[0])
+
+
+def exposure_warning(listener: socket.socket) -> str | None:
+    """Return a warning if other machines can connect."""
+    if is_private(listener):
+        return None
+    return (
+        "the dashboard uses plain HTTP, so its tokens cross the network unencrypted: prefer loopback and "
+        "an SSH tunnel"
+    )

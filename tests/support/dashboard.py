@@ -1,0 +1,66 @@
+"""An HTTP client for dashboards, which asks as the page does."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import re
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+DEADLINE_S = 90.0
+_URL = re.compile(r"dashboard: http://(\S+)/#token=(\S+)\n")
+
+
+@dataclass(frozen=True)
+class Viewer:
+    """Somebody who has a dashboard's URL."""
+
+    address: str
+    token: str
+
+    @classmethod
+    def of(cls, output: Callable[[], str]) -> Viewer:
+        """Wait for a URL in a command's output, and use the last one."""
+        deadline_s = time.monotonic() + DEADLINE_S
+        while not (found := _URL.findall(output())):
+            assert time.monotonic() < deadline_s, f"no dashboard URL in:\n{output()}"
+            time.sleep(0.02)
+        return cls(*found[-1])
+
+    def send(
+        self, path: str, headers: Mapping[str, str] | None = None, body: Any = None
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        """GET, or POST if there is a `body`. `headers` add to the page's, or replace them."""
+        own = {"Authorization": f"Bearer {self.token}", "Content-Type": "application/json"}
+        with contextlib.closing(http.client.HTTPConnection(self.address, timeout=DEADLINE_S)) as connection:
+            method, data = ("GET", None) if body is None else ("POST", json.dumps(body))
+            connection.request(method, path, data, {**own, **(headers or {})})
+            response = connection.getresponse()
+            return response, response.read()
+
+    def act(self, name: str, write_token: str, **body: Any) -> tuple[int, str]:
+        """Request a migration, drain or undrain, and return the HTTP status and any error."""
+        response, data = self.send(f"/api/{name}", {"X-Keepstep-Write-Token": write_token}, body)
+        return response.status, json.loads(data).get("error", "")
+
+    def until(self, name: str, condition: Callable[[Any], object] = bool) -> Any:
+        """Poll a document until it is available and meets the condition, and return it."""
+        deadline_s = time.monotonic() + DEADLINE_S
+        while True:
+            response, data = self.send(f"/api/{name}")
+            assert response.status in (200, 503) and b"unexpected data" not in data, data
+            if response.status == 200 and condition(document := json.loads(data)):
+                return document
+            assert time.monotonic() < deadline_s, f"waited for {name}: {data[:4000]!r}"
+            time.sleep(0.1)
+
+    def is_listening(self) -> bool:
+        try:
+            self.send("/")
+        except ConnectionError:
+            return False
+        return True
