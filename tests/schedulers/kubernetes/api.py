@@ -70,6 +70,7 @@ class Api:
         with self._client.stream("GET", path_of(resource), params=query, timeout=None) as response:
             response.raise_for_status()
             for event in map(json.loads, response.iter_lines()):
+                assert event["type"] != "ERROR", event
                 yield event["type"], event["object"]
         raise RuntimeError(f"the API server closed the watch of {resource}")
 

@@ -13,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -24,6 +25,7 @@ from tests.schedulers.kubernetes.control_plane import PROGRAMS
 from tests.schedulers.kubernetes.runner.image import CHECKOUT, Image
 from tests.schedulers.kubernetes.runner.nodes import ERRORS
 from tests.schedulers.kubernetes.runner.pods import folder_of
+from tests.support.namespaces import enter_network
 from tests.support.needs import skip_or_fail
 
 T = TypeVar("T")
@@ -160,6 +162,14 @@ class Cluster:
         done = self.run("kubectl", *arguments, **options)
         assert done.returncode == 0, done.stderr
         return done.stdout
+
+    def inside(self, function: Callable[[], T]) -> T:
+        """Call a function in a thread that can reach the pods' addresses."""
+        with (
+            open(f"/proc/{self._process.pid}/ns/net") as network,
+            ThreadPoolExecutor(1, initializer=enter_network, initargs=(network.fileno(),)) as thread,
+        ):
+            return thread.submit(function).result()
 
     # ---- objects ----
 

@@ -52,6 +52,8 @@ class ControlPlane:
         self._start(
             "kube-apiserver",
             "--etcd-servers=http://127.0.0.1:2379",
+            "--watch-cache=false",  # the cache needs progress notifications, which etcd 3.4.16 lacks
+            "--feature-gates=WatchList=false",
             "--cert-dir=certs",
             f"--bind-address={GATEWAY}",
             f"--advertise-address={GATEWAY}",

@@ -1,7 +1,8 @@
 """Run one container: `python container.py CONFIG`. Uses only the standard library, to start quickly.
 
 The command becomes PID 1 of new PID, mount, UTS and IPC namespaces, in the pod's network namespace. This process
-passes SIGTERM on, turns SIGUSR1 into SIGKILL, and exits with the container's exit code.
+passes SIGTERM on, turns SIGUSR1 into SIGKILL, and exits with the container's exit code. With
+`shareProcessNamespace`, PID 1 instead plays the pause container, which reaps orphans.
 """
 
 from __future__ import annotations
@@ -58,12 +59,26 @@ def enter_root(config: dict[str, Any]) -> None:
     os.chdir(config["workdir"])
 
 
+def supervise(pid: int) -> int:
+    """Pass signals on to a child, reap all children, and return that child's exit code."""
+    while True:
+        received = signal.sigwait(SIGNALS)
+        if received != signal.SIGCHLD:
+            os.kill(pid, signal.SIGTERM if received == signal.SIGTERM else signal.SIGKILL)
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            if ended[0] == pid:
+                code = os.waitstatus_to_exitcode(ended[1])
+                return code if code >= 0 else 128 - code
+
+
 def execute(config: dict[str, Any]) -> NoReturn:
     try:
         os.setsid()
         call("unshare", NEW_MOUNTS | NEW_UTS | NEW_IPC)
         socket.sethostname(config["hostname"])
         enter_root(config)
+        if config["pause"] and (pid := os.fork()):
+            os._exit(supervise(pid))
         os.setgroups(config["groups"])
         os.setgid(config["gid"])
         os.setuid(config["uid"])
@@ -88,13 +103,7 @@ def main(path: str) -> int:
     call("unshare", NEW_PIDS)
     if (pid := os.fork()) == 0:
         execute(config)
-    while True:
-        received = signal.sigwait(SIGNALS)
-        if received != signal.SIGCHLD:
-            os.kill(pid, signal.SIGTERM if received == signal.SIGTERM else signal.SIGKILL)
-        elif (ended := os.waitpid(pid, os.WNOHANG))[0]:
-            code = os.waitstatus_to_exitcode(ended[1])
-            return code if code >= 0 else 128 - code
+    return supervise(pid)
 
 
 if __name__ == "__main__":

@@ -146,6 +146,7 @@ class Container:
             "workdir": spec.get("workingDir", image.workdir),
             "hostname": sandbox.hostname,
             "network": str(sandbox.network.path),
+            "pause": sandbox.pod["spec"].get("shareProcessNamespace", False),
             "root": str(root),
             "read_only": security.get("readOnlyRootFilesystem", False),
             "mounts": {target: (source, True) for target, source in files.items()} | volumes,
