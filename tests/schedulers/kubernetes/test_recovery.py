@@ -1,0 +1,108 @@
+"""Submitted jobs survive what a cluster does to their pods, and end bit-identical to a baseline run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.core.state.nodes import Link
+from tests.integration.jobs import Job, reference
+from tests.schedulers.kubernetes.cluster import Cluster
+from tests.schedulers.kubernetes.pods import pod_of, wait_for_phase
+from tests.schedulers.kubernetes.training import (
+    ARGUMENTS,
+    RANKS,
+    TEST_TIMEOUT_S,
+    rank_nodes,
+    spare_nodes,
+    submitted,
+)
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(TEST_TIMEOUT_S)]
+
+
+@pytest.fixture
+def baseline(cluster: Cluster, prefork: None, session_dir: Path) -> Job:
+    """Return the baseline run. It depends on `cluster` so that a skipped test does not run it."""
+    return reference(session_dir, ARGUMENTS, RANKS)
+
+
+def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Cluster, baseline: Job) -> None:
+    cluster.add_nodes(3)
+    with submitted(cluster, "--spare-nodes", "1") as job:
+        status = job.wait_for_training(spares=1)
+        (lost, kept), [spare] = rank_nodes(status), spare_nodes(status)
+        old_pod = job.pod_on(lost)
+
+        job.destroy(old_pod)
+
+        status = job.wait_for_training(spares=1, avoiding=lost)
+        assert (rank_nodes(status), spare_nodes(status)) == ([spare, kept], [lost])
+        assert job.pod_on(lost)["status"]["podIP"] != old_pod["status"]["podIP"]
+
+        controller_node = job.pods("controller")[0]["spec"]["nodeName"]
+        drained = spare if spare != controller_node else kept
+        cluster.kubectl("drain", drained)
+
+        assert lost in rank_nodes(job.wait_for_training(spares=0, avoiding=drained))
+        failure, migration = job.assert_finishes_like(baseline)
+    assert failure["resolution"] == "rebuilt"
+    assert (migration["cause"], migration["resolution"]) == ("migration", "moved")
+    assert migration["steps_recomputed"] == 0
+
+
+def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, baseline: Job) -> None:
+    cluster.add_nodes(4)
+    with submitted(cluster, "--spare-nodes", "1") as job:
+        faulty = rank_nodes(job.wait_for_training(spares=1))[0]
+
+        job.post("/api/signals", node=faulty, source="kernel", kind="xid", severity="critical", code=79, slot=0)
+
+        before = job.wait_for_training(spares=1, avoiding=faulty)  # the new spare is on the fourth node
+        assert faulty not in spare_nodes(before)
+        [old_controller] = job.pods("controller")
+
+        job.destroy(old_controller)
+        job.destroy(job.pod_on(faulty))  # its replacement fits only on the same node
+
+        after = job.wait_for_training(spares=1)
+        assert job.pods("controller")[0]["status"]["podIP"] != old_controller["status"]["podIP"]
+        assert rank_nodes(after) == rank_nodes(before)
+        job.wait_for(
+            lambda status: any(node["node"] == faulty and node["state"] == Link.CONNECTED for node in status["nodes"]),
+            "the new pod on the quarantined node",
+        )
+
+        victim = rank_nodes(after)[1]
+        job.destroy(job.pod_on(victim))
+
+        status = job.wait_for_training(spares=0, avoiding=victim)
+        # The job now lacks a spare, and the quarantined node has the only free slot.
+        newest = max(worker["worker"] for worker in before["workers"])
+        assert faulty not in [worker["node"] for worker in status["workers"] if worker["worker"] > newest]
+        incidents = job.assert_finishes_like(baseline)
+    assert [incident["resolution"] for incident in incidents] == ["rebuilt", "rebuilt"]
+
+
+def test_rank_without_a_spare_resumes_in_place_of_a_low_priority_pod(cluster: Cluster, baseline: Job) -> None:
+    cluster.add_nodes(3, cpus=8)
+    cluster.create("priorityclasses", {"metadata": {"name": cluster.namespace}, "value": 1000})
+    with submitted(cluster, "--spare-nodes", "0", "--cpu", "4", "--priority-class", cluster.namespace) as job:
+        nodes = rank_nodes(job.wait_for_training(spares=0))
+        backfill = pod_of("backfill", "sh", "-c", "trap 'exit 0' TERM; sleep 1000 & wait")
+        backfill["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "5"}}
+        cluster.create("pods", backfill)
+        borrowed = wait_for_phase(cluster, "backfill", "Running")["spec"]["nodeName"]
+        assert borrowed not in nodes
+
+        cluster.kubectl("cordon", nodes[1])  # the machine is gone
+        job.destroy(job.pod_on(nodes[1]))
+
+        assert rank_nodes(job.wait_for_training(spares=0, avoiding=nodes[1])) == [nodes[0], borrowed]
+        assert not cluster.list("pods", "app=backfill")
+        cluster.wait_for(
+            lambda: any(event["reason"] == "Preempted" for event in cluster.list("events")), "the preemption"
+        )
+        [incident] = job.assert_finishes_like(baseline)
+    assert incident["resolution"] == "rebuilt"
