@@ -59,6 +59,7 @@ nav:
       - guides/verification.md
       - guides/spares.md
       - guides/inspection.md
+      - guides/dashboard.md
       - guides/migration.md
       - guides/health-policy.md
       - guides/network.md

@@ -61,7 +61,7 @@ def test_dashboard_follows_a_job_through_a_migration_a_kill_and_a_restart(
 
         def migrated(state: dict[str, Any]) -> bool:
             permit(tmp_path, state["status"]["step"] + 1)  # a migration needs a few steps
-            return (state["status"]["incident"] or {}).get("resolution") == "moved"
+            return (state["status"]["incident"] or {}).get("state") == "closed"
 
         viewer.until("state", migrated)
         (moved,) = viewer.until("incidents")["incidents"]
