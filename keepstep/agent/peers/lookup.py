@@ -67,7 +67,7 @@ class StateLookup:
 
     async def _replay_log(self, fetch: Fetch) -> Fetched:
         whole = fetch.lineage == WHOLE
-        data = self._replay_logs.get(fetch.rank, whole=whole)
+        data = self._replay_logs.claim(fetch.rank, whole=whole)
         if data is None:
             async for _, answer in self._ask_all(self._peer_request(fetch), lambda: False):
                 if answer is not None and answer.data is not None:

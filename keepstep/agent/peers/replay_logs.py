@@ -67,15 +67,22 @@ class ReplayLogs:
         self.keep(rank, data, whole=whole)
 
     def take(self, backup: PeerReplayLog) -> None:
-        """Store a backup sent by another agent."""
+        """Store a backup sent by another agent. It replaces any log from before the last full restart."""
         old = self._logs.get(backup.rank)
-        if old is not None and (
-            old.fresh_since > backup.fresh_since or (old.own and (old.whole or not backup.whole))
-        ):
+        if old is not None and old.fresh_since > backup.fresh_since:
+            return
+        own = old is not None and old.own and old.fresh_since == backup.fresh_since
+        if old is not None and own and (old.whole or not backup.whole):
             return
         if old is not None or len(self._logs) < MAX_LOGS:
-            own = old is not None and old.own
             self._put(backup.rank, _StoredLog(backup.data, backup.fresh_since, own=own, whole=backup.whole))
+
+    def claim(self, rank: int, *, whole: bool) -> bytes | None:
+        """Like `get`, for a local worker. A log that was only a backup is from now on backed up itself."""
+        data = self.get(rank, whole=whole)
+        if data is not None:
+            self.adopt(rank, data, whole=self._logs[rank].whole)
+        return data
 
     def get(self, rank: int, *, whole: bool = False) -> bytes | None:
         """Return a rank's log since the last full restart. With `whole`, it must include the first steps."""

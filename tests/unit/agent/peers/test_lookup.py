@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.agent.peers import lookup
 from keepstep.wire.backup_frames import pack_record
-from keepstep.wire.messages import NEWEST
+from keepstep.wire.messages import NEWEST, PeerReplayLog
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 
 
@@ -126,5 +126,17 @@ def test_replay_log_reaches_the_second_backup_node_while_the_first_is_silent(
                 async with asyncio.timeout(30):
                     while nodes["c"].peers.replay_logs.get(0) != data:
                         await asyncio.sleep(0.01)
+
+    run(tmp_path, scenario)
+
+
+def test_backup_node_that_takes_over_a_rank_backs_up_its_replay_log(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes["b"].peers.replay_logs.take(PeerReplayLog(rank=0, fresh_since=0, data=b"log", whole=True))
+        nodes.announce(1, 2, 1, lost="a", keepers={"b": "c", "c": "b"})
+        assert (await nodes["b"].fetch(2, "journal", 0)).data == b"log"
+        async with asyncio.timeout(30):
+            while nodes["c"].peers.replay_logs.get(0, whole=True) != b"log":
+                await asyncio.sleep(0.01)
 
     run(tmp_path, scenario)
