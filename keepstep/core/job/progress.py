@@ -137,7 +137,8 @@ def resumed(state: JobState, generation: int, steps: Mapping[int, int], now_s: f
     if not members:
         return
     for number in members:
-        state.members.workers[number].step = steps[number]
+        worker = state.members.workers[number]
+        worker.step = max(worker.step, steps[number])  # an agent resends the report whenever it reconnects
     if state.incident is not None:
         places = state.member_ranks
         state.incident.record_resumed({number: places[number] for number in members}, now_s)

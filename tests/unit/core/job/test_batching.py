@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.core.events import NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
+from keepstep.core.events import NodeProgressed, NodeRecoveryPlanned, NodeResumed, RecoveryPlanned, Resumed
 from keepstep.core.job.batching import as_batch, batch_key, merge_events
 from keepstep.core.state.membership import Membership, WorkerStage
 from keepstep.core.types import Lineage, Vote
@@ -101,3 +101,11 @@ def test_slot_is_free_only_after_its_worker_has_exited() -> None:
     assert members.free_slots() == []
     first.stage = WorkerStage.EXITED
     assert members.free_slots() == [("a", 0)] and members.of_node("a") == []
+
+
+def test_resent_resume_report_does_not_lower_a_ranks_step() -> None:
+    job = training()
+    worker, number = job.generation.ranks[0], job.generation.number
+    job.send(NodeProgressed(node="here", generation=number, published=60, steps={worker: 60}))
+    job.send(NodeResumed(node="here", generation=number, steps={worker: 6}))
+    assert job.machine.snapshot()["ranks"][0]["step"] == 60
