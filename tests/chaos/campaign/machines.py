@@ -52,6 +52,7 @@ class Site:
         )
         self.live: dict[str, Node] = {}
         self._copies: list[dict] = []
+        self._stopped: list[psutil.Process] = []
         for number in range(plan.ranks + SPARES):
             self._add_node(spare=number >= plan.ranks)
 
@@ -84,6 +85,15 @@ class Site:
             for _ in range(self._plan.ranks + SPARES - len(self.live)):
                 self._add_node(spare=True)
 
+    def continue_last_copies(self) -> None:
+        """Continue the stopped workers for which the controller asks it, because they hold the only copy."""
+        consoles = (
+            self._folder / "controller/controller.console.txt",
+            self.controller_dir().path / "console.txt",
+        )
+        text = "".join(path.read_text(errors="replace") for path in consoles if path.exists())
+        _resume([worker for worker in self._stopped if f"kill -CONT {worker.pid} " in text])
+
     def _add_node(self, *, spare: bool) -> None:
         name = f"n{len(self.job.nodes)}"
         address, prefix = self._net.add(name), self._net.inside(name)
@@ -114,6 +124,8 @@ class Site:
                     return None
                 with contextlib.suppress(psutil.NoSuchProcess):
                     worker.send_signal(signal.SIGKILL if fault.kind == "kill worker" else signal.SIGSTOP)
+                if fault.kind == "stop worker":
+                    self._stopped.append(worker)
                 return None, None
             case "restart agent" | "lose mirror":
                 if node.agent.exit_code is not None:
@@ -127,8 +139,9 @@ class Site:
                 self._power_off(node)
                 return None, None
             case "freeze node":
+                frozen = node.processes()  # a controller among them may outlive the agent
                 node.stop()
-                return None, node.resume
+                return None, lambda: _resume([*frozen, *node.processes()])
             case "partition node":
                 self._net.cut(name)
                 return None, lambda: self._net.heal(name)
@@ -188,6 +201,12 @@ def _disk(place: Path) -> Iterator[Path]:
     finally:
         if copy.exists():
             copy.replace(place)
+
+
+def _resume(processes: list[psutil.Process]) -> None:
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.resume()
 
 
 def _fill(disk: Path) -> Repair:

@@ -114,6 +114,7 @@ class Campaign:
         def reached() -> bool:
             if min(self._steps()) >= target:
                 return True
+            self._site.continue_last_copies()
             if (status := self._status()) and status["waiting_for"]:
                 self._site.replace_lost_nodes()
             return False
