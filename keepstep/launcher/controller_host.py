@@ -9,11 +9,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.agent.control.failover import read_controller_move
+from keepstep.agent.control.failover import read_controller_move, read_followers
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.process import Process
+from keepstep.client.discovery import find_successor
 from keepstep.config.addresses import Endpoint, parse_join
 from keepstep.config.auth import Credentials
+from keepstep.core.failover.messages import ControllerMoved
 from keepstep.exit_codes import EXIT_INTERNAL
 from keepstep.ledger.rundir import RunDirectory, write_private
 
@@ -24,7 +26,19 @@ ATTEMPTS = 5
 
 def moved_to(run_dir: Path | None) -> Endpoint | None:
     """Return the controller's new endpoint, if an earlier agent in this run directory saw a failover."""
-    moved = None if run_dir is None else read_controller_move(run_dir)
+    return _endpoint_of(None if run_dir is None else read_controller_move(run_dir))
+
+
+async def ask_followers(run_dir: Path | None, trust: Credentials) -> Endpoint | None:
+    """Return the controller's endpoint after a failover that happened while this node had no agent.
+
+    The new controller announces itself at the previous agent's port, so a restarted agent has to ask.
+    """
+    job, peers = ("", []) if run_dir is None else read_followers(run_dir)
+    return _endpoint_of(await find_successor(peers, job, 0, trust))
+
+
+def _endpoint_of(moved: ControllerMoved | None) -> Endpoint | None:
     return None if moved is None else replace(parse_join(moved.url)[0], named=False)
 
 

@@ -24,7 +24,7 @@ from keepstep.core.replicas.formatting import counted
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal
-from keepstep.launcher.controller_host import ControllerHost, moved_to
+from keepstep.launcher.controller_host import ControllerHost, ask_followers, moved_to
 from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.prober import build_prober
 from keepstep.ledger.rundir import DEFAULT_PARENT
@@ -148,6 +148,7 @@ class _Node:
                 await asyncio.to_thread(check_agent_reachable, info, self._endpoint)
                 return info
             except NotReachable as error:
+                moved = await ask_followers(self._node.run_dir, trust) or moved
                 if moved is not None:
                     self._endpoint = moved if self._endpoint == first else first
                 now_s = time.monotonic()

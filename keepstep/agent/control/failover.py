@@ -282,6 +282,15 @@ def read_controller_move(run_dir: Path) -> ControllerMoved | None:
     return found if isinstance(found, ControllerMoved) else None
 
 
+def read_followers(run_dir: Path) -> tuple[str, list[str]]:
+    """Return the job and the followers' addresses, as saved by an earlier follower in this run directory."""
+    for path in sorted(run_dir.glob(f"deputy-*/{STATE}")):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+            about = json.loads(path.read_text())["about"]
+            return str(about["kit"]["spec"]["job"]), [str(peer) for peer in about["addresses"].values()]
+    return "", []
+
+
 def _replace(path: Path, text: str) -> None:
     temporary = path.with_name(f".{path.name}.new")
     temporary.write_text(text)

@@ -11,6 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from keepstep.agent.control.failover import read_followers
 from keepstep.client.step_reports import compare
 from keepstep.dashboard.documents import Documents
 from keepstep.ledger.rundir import RunDirectory
@@ -190,3 +191,26 @@ def test_job_survives_two_consecutive_failovers(references: Path, tmp_path: Path
         compared = compare(baseline.reports, job.reports())
         assert compared.identical, f"{compared.difference}\n{logs}"
         assert_nothing_lost(third, logs)
+
+
+def test_agent_that_was_down_during_a_failover_finds_the_new_controller(tmp_path: Path) -> None:
+    layout = {"ranks_per_node": 1, "spare_nodes": 2, "spares": 0}
+    with cluster(tmp_path, DDP, **layout, permitted=6, options=FAST_FAILOVER) as job:
+        absent = next(node for node in job.nodes.values() if node.spare)
+        job.wait_until(
+            lambda: (
+                all(len(read_followers(node.run_dir)[1]) == 4 for node in job.nodes.values())
+                and re.search(r"fails, (\S+, ){2}\S+ or \S+ will take over", job.controller.output)
+            ),
+            60,
+            "four followers",
+        )
+        job.signal_controller(signal.SIGKILL)
+        absent.kill()
+        absent.agent.process.wait()
+        job.wait_until(lambda: controller_dir(tmp_path), 60, "another controller")
+        absent.start()
+        job.wait_until(lambda: absent.agent.output.count("joined job") == 2, 60, "the agent to rejoin")
+        permit(tmp_path, 1000)
+        job.wait_until(lambda: all(n.agent.exit_code is not None for n in job.nodes.values()), 90, "the end")
+        assert absent.agent.exit_code == 0, job.last_output()
