@@ -27,7 +27,7 @@ def archive_previous_run(run_dir: RunDirectory, options: RunOptions) -> str | No
             target = _unused(f"{run_dir.path}.")
             run_dir.path.rename(target)
             return f"the previous run with this --rdzv-id was moved to {target}"
-        return f"the previous run's logs were moved to {_move_own_files(run_dir.path, options)}"
+        return f"the previous run's logs were moved to {move_run_files(run_dir.path, options)}"
     except OSError as error:
         raise UsageError(f"cannot move the previous run out of {run_dir.path}: {error.strerror}") from None
 
@@ -48,10 +48,9 @@ def _is_over(run_dir: RunDirectory, options: RunOptions) -> bool:
     return True
 
 
-def _move_own_files(folder: Path, options: RunOptions) -> Path:
+def move_run_files(folder: Path, options: RunOptions) -> Path:
     """Move only Keepstep's files, because the checkpoints and the script's output may be in the same directory."""
-    assert options.checkpoints is not None
-    checkpoints = Path(options.checkpoints.directory).resolve()
+    checkpoints = (folder if options.checkpoints is None else Path(options.checkpoints.directory)).resolve()
     target = _unused(f"{folder}/previous-")
     target.mkdir()
     for pattern in _RUN_FILES:

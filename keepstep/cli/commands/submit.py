@@ -6,6 +6,7 @@ import typer
 
 from keepstep.cli.submit.kubernetes import kubernetes
 from keepstep.cli.submit.options import COMMAND
+from keepstep.cli.submit.slurm import slurm
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 
@@ -18,4 +19,5 @@ def _submit() -> None:
     """
 
 
+app.command(**COMMAND)(slurm)
 app.command(**COMMAND)(kubernetes)

@@ -1,0 +1,116 @@
+"""Decide when a job asks its scheduler for another node, and when it gives one back.
+
+The job aims for as many usable slots as it started with. Lost and drained nodes and quarantined slots do not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+SETTLE_S = 3.0  # an agent that is restarted on its node needs no replacement
+JOIN_TIMEOUT_S = 300.0
+FIRST_RETRY_S, MAX_RETRY_S = 30.0, 600.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Member:
+    """A node that has joined the job at some time.
+
+    Attributes:
+        usable_slots: The slots that are neither quarantined nor on a drained node.
+    """
+
+    usable_slots: int
+    lost: bool = False
+    has_ranks: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeRequest:
+    """A request for one node that the scheduler has queued or granted.
+
+    Attributes:
+        node: The name under which the granted node joins; "" while the request is queued.
+    """
+
+    id: str
+    node: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RequestNode:
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReleaseNode:
+    id: str
+    reason: str
+
+
+class Replenisher:
+    """Compares the job's nodes with its original allocation.
+
+    Args:
+        allocated: The names under which the allocation's nodes join, spare nodes included.
+        slots: The slots of each node.
+    """
+
+    def __init__(self, allocated: Sequence[str], slots: int, now_s: float) -> None:
+        self._allocated, self._slots = tuple(allocated), slots
+        self._expected_s = dict.fromkeys(allocated, now_s)  # since when each node should be joining
+        self._short_since_s: float | None = None
+        self._retry_s = 0.0
+        self._delay_s = FIRST_RETRY_S
+
+    def step(
+        self, members: Mapping[str, Member], requests: Sequence[NodeRequest], now_s: float
+    ) -> list[RequestNode | ReleaseNode]:
+        """Return what to do, given the job's nodes and its open requests, oldest first."""
+        actions: list[RequestNode | ReleaseNode] = []
+        kept = []
+        for request in requests:
+            if reason := self._why_useless(request, members, now_s):
+                actions.append(ReleaseNode(id=request.id, reason=reason))
+            else:
+                kept.append(request)
+        joining = sum(self._is_joining(name, members, now_s) for name in self._allocated)
+        joining += sum(request.node not in members for request in kept)
+        usable = sum(member.usable_slots for member in members.values() if not member.lost)
+        missing = (len(self._allocated) - joining) * self._slots - usable
+        if missing > 0:
+            return actions + self._request(missing, len(kept), now_s)
+        self._short_since_s = None
+        if not joining:
+            self._retry_s, self._delay_s = 0.0, FIRST_RETRY_S
+        for request in sorted(reversed(kept), key=lambda one: bool(one.node)):  # queued and newest first
+            member = members.get(request.node, Member(usable_slots=self._slots))
+            if not member.has_ranks and missing + member.usable_slots <= 0:
+                missing += member.usable_slots
+                actions.append(ReleaseNode(id=request.id, reason="the job has enough nodes again"))
+        return actions
+
+    def _is_joining(self, name: str, members: Mapping[str, Member], now_s: float) -> bool:
+        return name not in members and now_s - self._expected_s.setdefault(name, now_s) < JOIN_TIMEOUT_S
+
+    def _why_useless(self, request: NodeRequest, members: Mapping[str, Member], now_s: float) -> str:
+        if not request.node or self._is_joining(request.node, members, now_s):
+            return ""
+        member = members.get(request.node)
+        if member is None:
+            return f"{request.node} did not join within {JOIN_TIMEOUT_S:g} s"
+        if member.lost:
+            return f"{request.node} is lost"
+        return "" if member.usable_slots or member.has_ranks else f"{request.node} is drained or quarantined"
+
+    def _request(self, missing: int, open_requests: int, now_s: float) -> list[RequestNode]:
+        if self._short_since_s is None:
+            self._short_since_s = now_s
+        if now_s < max(self._short_since_s + SETTLE_S, self._retry_s):
+            return []
+        # A fault that affects every new node must neither flood the queue nor take over the cluster.
+        count = min(-(-missing // self._slots), len(self._allocated) - open_requests)
+        self._retry_s, self._delay_s = now_s + self._delay_s, min(2 * self._delay_s, MAX_RETRY_S)
+        wanted = len(self._allocated) * self._slots
+        return [RequestNode(reason=f"{missing} of the job's {wanted} slots cannot be used")] * count

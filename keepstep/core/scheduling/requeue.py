@@ -1,0 +1,37 @@
+"""Decide whether a job that has ended without finishing goes back into its scheduler's queue."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from keepstep.exit_codes import EXIT_TEMPFAIL
+
+MAX_REQUEUES_WITHOUT_PROGRESS = 2
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobEnd:
+    """The ledger's `end` entry."""
+
+    exit_code: int
+    by: str = ""
+
+
+def reason_to_requeue(end: JobEnd | None, stopped_for: str = "") -> str:
+    """Return why another allocation may finish the job, or "" if it would not.
+
+    Args:
+        end: None if the controller was lost before it recorded one.
+        stopped_for: What made the scheduler's side stop the job, such as the time limit; "" if nothing did.
+    """
+    if end is None:
+        return "the controller is lost"
+    if end.by == "stop":
+        return stopped_for
+    return "it ran out of nodes" if end.exit_code == EXIT_TEMPFAIL and not end.by else ""
+
+
+def is_stalled(earlier_steps: Sequence[int], step: int) -> bool:
+    """Return whether to stop requeuing, given the newest checkpoint's step at each earlier requeue and now."""
+    return sum(earlier >= step for earlier in (0, *earlier_steps)) > MAX_REQUEUES_WITHOUT_PROGRESS

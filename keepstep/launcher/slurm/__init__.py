@@ -1,0 +1,1 @@
+"""Runs a job of `keepstep submit slurm` inside its allocation."""

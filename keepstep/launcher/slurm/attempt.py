@@ -1,0 +1,101 @@
+"""One run of a Slurm job, from its start or a requeue to its end, as its nodes share it through files."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from keepstep.errors import UsageError
+from keepstep.ledger.rundir import RunDirectory, write_private
+
+FOLDER = "slurm"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """What a node needs to join the job and, if the batch host is lost, to requeue it.
+
+    Attributes:
+        job: The Slurm job id.
+        restarts: How often the job was requeued before this attempt.
+        nodes: The allocation. The first `training_nodes` run ranks.
+        checkpoint_dir: "" if the job saves no checkpoints.
+        failover_s: The time within which a lost controller is replaced; 0 if it is not.
+        save_s: The time limit of a save and the stop that follows it.
+    """
+
+    job: str
+    restarts: int
+    run_dir: str
+    nodes: list[str]
+    training_nodes: int
+    requeue: bool
+    checkpoint_dir: str
+    failover_s: float
+    save_s: float
+    agent_flags: list[str]
+    labels: dict[str, str]
+
+    @property
+    def run(self) -> RunDirectory:
+        return RunDirectory(Path(self.run_dir))
+
+    @property
+    def folder(self) -> Path:
+        return self.run.path / FOLDER
+
+    @property
+    def file(self) -> Path:
+        return self._file("json")
+
+    @property
+    def token_file(self) -> Path:
+        return self._file("token")
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the batch script has seen the job end, so that the nodes have nothing left to do."""
+        return self._file("ended").exists()
+
+    @property
+    def follows_another(self) -> bool:
+        """Whether the run directory holds an earlier attempt of the same job."""
+        return any(self.folder.glob(f"{self.job}.*.json"))
+
+    def save(self, token: str) -> None:
+        """Write the attempt and its token for the nodes, and delete the tokens of earlier ones. Raises OSError."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        for stale in self.folder.glob(f"{self.job}.*.token"):
+            stale.unlink(missing_ok=True)
+        write_private(self.token_file, token)
+        write_private(self.file, json.dumps(asdict(self), indent=2) + "\n")
+
+    def mark_over(self) -> None:
+        with contextlib.suppress(OSError):  # Slurm stops the nodes anyway
+            self.token_file.unlink(missing_ok=True)
+            self._file("ended").touch()
+
+    def record_requeue(self, step: int) -> None:
+        """Record the newest checkpoint's step. Raises OSError."""
+        self._file(f"requeued-{step}").touch()
+
+    def earlier_requeues(self) -> list[int]:
+        """Return the steps that earlier attempts recorded."""
+        parts = (path.name.split(".") for path in self.folder.glob(f"{self.job}.*.requeued-*"))
+        steps = {restarts: kind.removeprefix("requeued-") for _, restarts, kind, *_ in parts}
+        return [int(step) for at, step in steps.items() if at != str(self.restarts) and step.isdecimal()]
+
+    def _file(self, kind: str) -> Path:
+        return self.folder / f"{self.job}.{self.restarts}.{kind}"
+
+
+def load_attempt(file: Path) -> Attempt:
+    """Read what `Attempt.save` wrote. Raises UsageError."""
+    try:
+        return Attempt(**json.loads(file.read_text()))
+    except (OSError, ValueError, TypeError) as error:
+        raise UsageError(
+            f"cannot read {file} ({getattr(error, 'strerror', error)}): all nodes must share the run directory"
+        ) from None

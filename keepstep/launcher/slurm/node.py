@@ -1,0 +1,137 @@
+"""The task that Slurm runs on each node: `python -m keepstep.launcher.slurm.node ATTEMPT_FILE`.
+
+It runs the node's agent, and requeues the job if the batch host is lost, which Slurm does not do for a job that
+survives node failures. For that it outlives the agent, until the batch script has seen the job end.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+from keepstep.core.state.nodes import NODE_RANK_LABEL
+from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_USAGE
+from keepstep.launcher.console import Terminal
+from keepstep.launcher.slurm.attempt import Attempt, load_attempt
+from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
+from keepstep.launcher.slurm.requeue import LogLine, request_stop, requeue
+from keepstep.platforms.api import SchedulerError
+from keepstep.platforms.slurm import jobs
+
+COMMAND = (sys.executable, "-m", "keepstep.launcher.slurm.node")
+QUERY_INTERVAL_S = 5.0  # for the whole allocation, whose nodes take turns
+REPLACEMENT_QUERY_INTERVAL_S = 30.0
+_MAX_NAME = 64
+
+
+def agent_name(node: str, replacement_job: str = "") -> str:
+    """Return the name under which a Slurm node joins. A node that comes back as a replacement gets a new one."""
+    suffix = f"-job{replacement_job}" if replacement_job else ""
+    return node[len(suffix) - _MAX_NAME :] + suffix
+
+
+class _Task:
+    def __init__(self, attempt: Attempt, signals: Signals, log_line: LogLine) -> None:
+        self._attempt, self._signals, self._log_line = attempt, signals, log_line
+        node, own_job = os.environ["SLURMD_NODENAME"], os.environ["SLURM_JOB_ID"]
+        self._index = attempt.nodes.index(node) if own_job == attempt.job else None
+        self._name = agent_name(node, own_job if self._index is None else "")
+
+    def run(self) -> int:
+        attempt, index = self._attempt, self._index
+        if index is None and (attempt.is_over or self._is_obsolete(self._query())):
+            self._log_line(f"Slurm job {attempt.job} no longer needs this node", "info")
+            return 0
+        interval_s = REPLACEMENT_QUERY_INTERVAL_S if index is None else QUERY_INTERVAL_S * len(attempt.nodes)
+        query_s = time.monotonic() + (interval_s if index is None else QUERY_INTERVAL_S * (index + 1))
+        agent = Daemon(self._agent_arguments())
+        while not self._signals.terminated:
+            if agent.exit_code == EXIT_USAGE:
+                return EXIT_USAGE
+            if agent.exit_code is not None and attempt.is_over:
+                return 0
+            if agent.can_restart:
+                self._log_line(f"the agent on {self._name} crashed: restarting it", "warning")
+                agent.restart()
+            if time.monotonic() >= query_s:
+                query_s += interval_s
+                record = self._query()
+                if record and record.restarts == attempt.restarts and record.has_lost_batch_host:
+                    self._save(agent)
+                    self._requeue(record)
+                    return self._stop(agent)
+                if index is None and self._is_obsolete(record):
+                    return self._stop(agent)
+            time.sleep(POLL_S)
+        if not attempt.is_over and (record := self._query()) and record.script_killed:
+            self._requeue(record)
+        return self._stop(agent)
+
+    def _agent_arguments(self) -> list[str]:
+        attempt, index = self._attempt, self._index
+        address = attempt.run.address(dead=True)  # after a failover, the agent finds the new one beside it
+        if address is None:
+            raise UsageError(f"{attempt.run_dir} has no running controller")
+        labels = {**({} if index is None else {NODE_RANK_LABEL: str(index)}), **attempt.labels}
+        return [
+            *("agent", *attempt.agent_flags, f"--join={address.url}", f"--node={self._name}"),
+            *(f"--token-file={attempt.token_file}", f"--log-dir={attempt.run_dir}"),
+            "--labels=" + ",".join(f"{key}={value}" for key, value in labels.items()),
+            *(["--spare-node"] if index is None or index >= attempt.training_nodes else []),
+        ]
+
+    def _query(self) -> jobs.JobRecord | None:
+        try:
+            return jobs.describe(self._attempt.job)
+        except SchedulerError:
+            return None  # training does not depend on slurmctld
+
+    def _is_obsolete(self, record: jobs.JobRecord | None) -> bool:
+        if record is None:
+            return False
+        # The ranks of a job that is being cancelled may still be saving.
+        return record.restarts != self._attempt.restarts or not (record.is_active or record.state == "COMPLETING")
+
+    def _save(self, agent: Daemon) -> None:
+        """Have the controller that replaces the batch host's save a checkpoint and stop the job."""
+        until_s, accepted = time.monotonic() + self._attempt.failover_s, False
+        while agent.exit_code is None and not self._signals.terminated and time.monotonic() < until_s:
+            if not accepted and (accepted := request_stop(self._attempt)):
+                until_s = time.monotonic() + self._attempt.save_s
+            time.sleep(POLL_S if accepted else 1.0)
+
+    def _requeue(self, record: jobs.JobRecord) -> None:
+        reason = f"the batch host {record.batch_host} is lost"
+        if not requeue(self._attempt, reason, self._log_line):
+            try:
+                jobs.cancel(self._attempt.job)  # it would hold its nodes until the time limit
+            except SchedulerError as error:
+                self._log_line(str(error), "error")
+
+    def _stop(self, agent: Daemon) -> int:
+        # After a signal from Slurm, a second one would make the agent kill ranks that are saving.
+        if not self._signals.terminated and self._index is None:
+            agent.process.terminate()
+        with contextlib.suppress(subprocess.TimeoutExpired):  # Slurm kills what this task leaves behind
+            agent.process.wait(self._attempt.save_s)
+        return 0
+
+
+def main(file: Path) -> int:
+    signals, terminal = Signals(), Terminal()
+    try:
+        return _Task(load_attempt(file), signals, terminal.log_line).run()
+    except UsageError as error:
+        terminal.log_line(str(error), "error")
+        return EXIT_USAGE
+    finally:
+        terminal.close()
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(Path(sys.argv[1])))

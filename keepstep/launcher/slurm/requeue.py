@@ -1,0 +1,73 @@
+"""Stop a Slurm job with a checkpoint, and put it back into the queue."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.client.job import request
+from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
+from keepstep.errors import KeepstepError
+from keepstep.launcher.slurm.attempt import Attempt
+from keepstep.ledger.checkpoints import list_checkpoints
+from keepstep.platforms.api import SchedulerError
+from keepstep.platforms.slurm import jobs
+
+TIMEOUT_S = 300.0  # outlasts a restart or failover of slurmctld
+RETRY_S = 5.0
+
+LogLine = Callable[[str, str], None]
+
+
+def request_stop(attempt: Attempt) -> bool:
+    """Ask the controller to save and stop, and return whether it agreed.
+
+    Unlike a second signal, a second request does not skip the save.
+    """
+    try:
+        request(attempt.run.latest(), "/api/stop", {})
+    except (KeepstepError, OSError):
+        return False
+    return True
+
+
+def requeue(attempt: Attempt, reason: str, log_line: LogLine) -> bool:
+    """Requeue the job unless that is futile, and return whether this attempt is being replaced or ended."""
+    subject, step = f"Slurm job {attempt.job}", _newest_step(attempt)
+    if not attempt.requeue:
+        log_line(f"{reason}; {subject} is not requeued, because --no-requeue is set", "error")
+        return False
+    if is_stalled(attempt.earlier_requeues(), step):
+        count = MAX_REQUEUES_WITHOUT_PROGRESS + 1
+        log_line(f"{reason}; {subject} is not requeued: {count} runs in a row saved no new checkpoint", "error")
+        return False
+    with contextlib.suppress(OSError):  # a full disk must not keep the job out of the queue
+        attempt.record_requeue(step)
+    until_s = time.monotonic() + TIMEOUT_S
+    while True:
+        try:
+            # scontrol would also revive a job that was cancelled, or interrupt the next attempt.
+            record = jobs.describe(attempt.job)
+            if record and record.restarts == attempt.restarts and (record.is_active or record.script_killed):
+                log_line(f"{reason}: requeuing {subject}, which resumes at step {step}", "warning")
+                jobs.requeue(attempt.job)
+        except SchedulerError as error:
+            if "pending execution" in error.stderr:  # another node was faster
+                return True
+            transient = error.timed_out or "contact" in error.stderr or "timed out" in error.stderr
+            if not transient or time.monotonic() >= until_s:
+                log_line(f"cannot requeue {subject}: {error}", "error")
+                return False
+            time.sleep(RETRY_S)
+        else:
+            return True
+
+
+def _newest_step(attempt: Attempt) -> int:
+    try:
+        entries = list_checkpoints(Path(attempt.checkpoint_dir)) if attempt.checkpoint_dir else []
+    except OSError:
+        return 0
+    return next((entry.step for entry in entries if not entry.problem), 0)

@@ -1,0 +1,247 @@
+"""The process that the batch script runs: it starts the controller and the nodes, and decides how the job ends.
+
+The outcome comes from the ledger, because srun's exit code reflects every node that failed on the way.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from keepstep.client.job import get_json
+from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
+from keepstep.config.options import RunOptions, format_host, resolve_run_options
+from keepstep.config.settings import resolve
+from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
+from keepstep.core.state.nodes import Link
+from keepstep.errors import KeepstepError, UsageError
+from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
+from keepstep.launcher.archive import move_run_files
+from keepstep.launcher.console import Terminal
+from keepstep.launcher.slurm import node
+from keepstep.launcher.slurm.attempt import Attempt
+from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
+from keepstep.launcher.slurm.replacements import Replacements
+from keepstep.launcher.slurm.requeue import LogLine, request_stop, requeue
+from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
+from keepstep.ledger.store import Ledger, LedgerReader
+from keepstep.platforms.api import SchedulerError, Submission
+from keepstep.platforms.slurm import jobs
+from keepstep.platforms.slurm.allocation import node_address, node_names
+from keepstep.platforms.slurm.batch_script import BatchOptions
+
+STATUS_INTERVAL_S = 2.0
+ELECTION_S = 45.0  # added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start
+STOP_MARGIN_S = 60.0
+NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
+
+
+def given_settings(submission: Submission) -> dict[str, str]:
+    """Return the flags for `keepstep run` as `keepstep.config.settings.resolve` takes them."""
+    return {flag.name.replace("-", "_"): "yes" if flag.value is None else flag.value for flag in submission.flags}
+
+
+def settings_of(submission: Submission) -> dict[str, Any]:
+    """Return the job's settings, from its flags, the environment and the settings file."""
+    return resolve(given_settings(submission), os.environ, Path.cwd(), submission.value_of("config"))
+
+
+def run_directory(submission: Submission, job: str) -> Path:
+    """Return the run directory of a Slurm job, which all its attempts share."""
+    chosen: Path | None = settings_of(submission)["log_dir"]
+    return (chosen or DEFAULT_PARENT / f"{submission.name}-{job}").absolute()
+
+
+def supervise(submission: Submission, batch: BatchOptions) -> int:
+    """Run one attempt of the job, and return the batch script's exit code. Raises UsageError."""
+    if not all(f"SLURM{name}" in os.environ for name in ("_JOB_ID", "_JOB_NODELIST", "D_NODENAME")):
+        raise UsageError("this command is part of a batch script: submit the script with sbatch")
+    signals, terminal = Signals(), Terminal()
+    try:
+        return _Supervisor(submission, batch, signals, terminal.log_line).run()
+    finally:
+        terminal.close()
+
+
+class _Supervisor:
+    def __init__(self, submission: Submission, batch: BatchOptions, signals: Signals, log_line: LogLine) -> None:
+        self._submission, self._signals, self._log_line = submission, signals, log_line
+        job, settings = os.environ["SLURM_JOB_ID"], settings_of(submission)
+        run_dir = run_directory(submission, job)
+        given = given_settings(submission)
+        if batch.requeue and settings["checkpoint_dir"] is None and settings["mode"] != "observe":
+            given["checkpoint_dir"] = str(run_dir / f"checkpoints-{job}")
+        self._options = options = _resolve(submission, given)
+        nodes, slots = node_names(os.environ["SLURM_JOB_NODELIST"]), settings["slots"] or options.ranks_per_node
+        can_fail_over = options.takeover_s > 0 and len(nodes) > 2
+        self._attempt = Attempt(
+            job=job,
+            restarts=int(os.environ.get("SLURM_RESTART_COUNT", "0")),
+            run_dir=str(run_dir),
+            nodes=nodes,
+            training_nodes=submission.nodes,
+            requeue=batch.requeue,
+            checkpoint_dir="" if options.checkpoints is None else options.checkpoints.directory,
+            failover_s=options.takeover_s + ELECTION_S if can_fail_over else 0.0,
+            save_s=settings["checkpoint_timeout"] + options.stop_grace_s + STOP_MARGIN_S,
+            agent_flags=[*submission.flags_for("agent"), f"--slots={slots}"],
+            labels=dict(settings["labels"]),
+        )
+        self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
+        self._stopped_for = ""  # a reason to requeue
+        self._failure = 0  # the exit code of an srun that started no node
+
+    def run(self) -> int:
+        attempt = self._attempt
+        if attempt.restarts:
+            self._replacements.cancel()
+        if attempt.follows_another and _job_end(attempt.run) == JobEnd(exit_code=0):
+            self._log_line("the job had finished before it was requeued", "info")
+            return 0
+        self._prepare()
+        controller, srun = Daemon(self._controller_arguments()), None
+        try:
+            while attempt.run.address(dead=True) is None:
+                if (code := controller.exit_code) is not None:
+                    return code or EXIT_FAILED  # it has printed the reason
+                time.sleep(POLL_S)
+            srun = self._start_nodes()
+            end = self._watch(controller, srun)
+        finally:
+            attempt.mark_over()
+            self._replacements.cancel()
+            if srun is not None:
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    srun.wait(NODES_EXIT_S)
+        return self._conclude(end)
+
+    def _prepare(self) -> None:
+        """Give this attempt its own ledger and token, so that a node left over from another one cannot join."""
+        attempt = self._attempt
+        try:
+            if attempt.run.ledger.exists():
+                if not attempt.follows_another:
+                    Ledger(attempt.run.latest().ledger).close()  # raises if another job is using it
+                moved = move_run_files(attempt.run.path, self._options)
+                self._log_line(f"the previous run's logs were moved to {moved}", "info")
+            attempt.run.withdraw_address()
+            attempt.save(self._options.trust.token or new_token())
+        except OSError as error:
+            raise UsageError(f"cannot write the run directory {attempt.run_dir}: {error.strerror}") from None
+        for name in (TOKEN_VARIABLE, FILE_VARIABLE):
+            os.environ.pop(name, None)
+
+    def _controller_arguments(self) -> list[str]:
+        attempt, submission = self._attempt, self._submission
+        host = format_host(node_address(os.environ["SLURMD_NODENAME"]))
+        return [
+            *("controller", *submission.flags_for("controller"), f"--job={submission.name}", f"--bind={host}:0"),
+            *(f"--log-dir={attempt.run_dir}", f"--token-file={attempt.token_file}"),
+            *([f"--checkpoint-dir={attempt.checkpoint_dir}"] if attempt.checkpoint_dir else []),
+            *("--", submission.script, *submission.args),
+        ]
+
+    def _start_nodes(self) -> subprocess.Popen[bytes]:
+        count, cpus = len(self._attempt.nodes), os.environ.get("SLURM_CPUS_PER_TASK")
+        command = [
+            *("srun", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--export=ALL", "--cpu-bind=none"),
+            *(f"--nodes={count}", f"--ntasks={count}", *([f"--cpus-per-task={cpus}"] if cpus else [])),
+            *(*node.COMMAND, str(self._attempt.file)),
+        ]
+        try:
+            return subprocess.Popen(command, stdin=subprocess.DEVNULL)
+        except OSError as error:
+            raise SchedulerError(f"cannot run srun: {error.strerror}") from None
+
+    def _watch(self, controller: Daemon, srun: subprocess.Popen[bytes]) -> JobEnd | None:
+        """Wait for the job's end. Return None if it has lost its controller for good."""
+        attempt, status_s, alive_s, stopping = self._attempt, 0.0, time.monotonic(), False
+        while True:
+            now_s, replaced = time.monotonic(), attempt.run.latest().path != attempt.run.path
+            if controller.exit_code is None and not replaced:
+                alive_s = now_s
+            elif (end := _job_end(attempt.run)) is not None:
+                return end
+            elif controller.can_restart and not (replaced or self._signals.terminated):
+                self._log_line("the controller crashed: restarting it", "warning")
+                controller.restart()
+            elif now_s - alive_s > attempt.failover_s + STATUS_INTERVAL_S:
+                return None
+            if now_s >= status_s:
+                status_s = now_s + STATUS_INTERVAL_S
+                if (status := self._status()) is not None:
+                    alive_s = time.monotonic()
+                    if self._should_stop(status, srun):
+                        if not stopping:
+                            self._replacements.cancel(only_waiting=True)
+                        stopping = request_stop(attempt) or stopping
+                    elif self._options.mode == "run" and status["exit_code"] is None:
+                        self._replacements.update(status)
+            time.sleep(STATUS_INTERVAL_S if replaced else POLL_S)
+
+    def _status(self) -> dict[str, Any] | None:
+        """Return the status from the current controller, which is on another node after a failover."""
+        with contextlib.suppress(KeepstepError, OSError):
+            if (address := self._attempt.run.latest().address()) is not None:
+                return dict(get_json(address, "/api/status"))
+        return None
+
+    def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
+        if self._signals.terminated or self._stopped_for or self._failure:
+            return True
+        if srun.poll() is not None and all(one["state"] == Link.LOST for one in status["nodes"]):
+            self._log_line(f"no node is running: srun exited with code {srun.returncode}", "error")
+            self._failure = max(srun.returncode, EXIT_FAILED)
+            return True
+        # A job that cannot save uses its remaining time, in which it may still finish.
+        if signal.SIGUSR1 in self._signals.received and (saves := status["checkpoints"]):
+            if not saves["obstacle"]:
+                self._stopped_for = "the time limit is near"
+                self._log_line(f"{self._stopped_for}: stopping the job", "warning")
+            return not saves["obstacle"]
+        return False
+
+    def _conclude(self, end: JobEnd | None) -> int:
+        code = EXIT_TEMPFAIL if end is None else end.exit_code
+        if not code or self._signals.terminated:
+            return code
+        if self._failure:
+            return self._failure
+        reason = reason_to_requeue(end, self._stopped_for or self._preemption())
+        if reason:
+            requeue(self._attempt, reason, self._log_line)
+        return code
+
+    def _preemption(self) -> str:
+        """During a preemption's grace time, Slurm signals the nodes but not the batch script."""
+        with contextlib.suppress(SchedulerError):
+            if (record := jobs.describe(self._attempt.job)) and record.preempted:
+                return "the job was preempted"
+        return ""
+
+
+def _resolve(submission: Submission, given: Mapping[str, str]) -> RunOptions:
+    return resolve_run_options(
+        given,
+        script=submission.script,
+        args=submission.args,
+        launch="script",
+        both=False,
+        environ=dict(os.environ),
+        directory=Path.cwd(),
+        controller_only=True,
+    )
+
+
+def _job_end(run: RunDirectory) -> JobEnd | None:
+    with contextlib.suppress(KeepstepError, OSError), LedgerReader(run.latest().ledger) as ledger:
+        for entry in ledger.entries():
+            if entry.kind == "end":
+                return JobEnd(exit_code=entry.value()["exit_code"], by=entry.value()["by"])
+    return None

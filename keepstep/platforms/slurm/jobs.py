@@ -1,0 +1,124 @@
+"""Submit, inspect, requeue and cancel Slurm jobs. Every function raises SchedulerError if Slurm does not comply."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from keepstep.inputs.messages import quoted
+from keepstep.platforms.api import SchedulerError, call_scheduler
+from keepstep.platforms.slurm.allocation import node_names
+
+QUERY_TIMEOUT_S = 15.0
+# A user's default filters would hide jobs, and an allocation's variables would constrain a job submitted from it.
+_FOREIGN = ("SQUEUE_", "SCANCEL_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
+_NEEDED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
+_RECORD = "State:|,Reason:|,RestartCnt:|,BatchHost:|,NodeList:|,exit_code:|,PreemptTime:"
+_SIGKILL_STATUS = ("9", "0:9")  # squeue prints a wait status, or CODE:SIGNAL in later releases
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobRecord:
+    """What Slurm knows about a job.
+
+    Attributes:
+        restarts: How often it was requeued.
+        nodes: The allocation without its failed nodes. Once the job ends, those that are still cleaning up.
+        script_killed: Whether it ends because its batch script got SIGKILL, and not because it was cancelled.
+    """
+
+    state: str
+    restarts: int
+    batch_host: str
+    nodes: tuple[str, ...]
+    script_killed: bool
+    preempted: bool
+
+    @property
+    def is_active(self) -> bool:
+        return self.state in ("RUNNING", "SUSPENDED", "STOPPED", "RESIZING", "CONFIGURING", "SIGNALING")
+
+    @property
+    def has_lost_batch_host(self) -> bool:
+        """With --no-kill, Slurm does not requeue such a job. It runs on without its script, or fails."""
+        if self.state == "RUNNING":
+            return self.batch_host not in self.nodes
+        return self.state in ("COMPLETING", "FAILED") and self.script_killed
+
+
+def submit(script: str, options: Sequence[str]) -> str:
+    """Submit a batch script and return the job id. Unlike #SBATCH lines, `options` override SBATCH_ variables."""
+    try:
+        answer = _call("sbatch", "--parsable", *options, stdin=script)
+    except SchedulerError as error:
+        if error.timed_out or "timed out" in error.stderr:
+            raise SchedulerError(f"{error}. The job may have been queued: see squeue --me") from None
+        raise
+    if (found := re.search(r"^([0-9]+)(;\S+)?$", answer, re.MULTILINE)) is None:
+        raise SchedulerError(f"sbatch printed {quoted(answer)} instead of a job id: see squeue --me")
+    return found[1]
+
+
+def check_schedulable(script: str, options: Sequence[str]) -> None:
+    """Check that the job can ever start. By default, sbatch queues one that exceeds its partition's limits."""
+    _call("sbatch", "--test-only", *options, stdin=script)
+
+
+def describe(job: str) -> JobRecord | None:
+    """Return the job's record, or None if Slurm no longer has one."""
+    try:
+        line = _squeue("--jobs", job, "--states", "all", "--Format", _RECORD)
+    except SchedulerError as error:
+        if "Invalid job id" in error.stderr:
+            return None
+        raise
+    if not line:
+        return None
+    fields = [field.strip() for field in line.split("|")]
+    if len(fields) != 7 or not fields[2].isdecimal():
+        raise SchedulerError(f"squeue printed {quoted(line)} instead of a job's record")
+    state, reason, restarts, batch_host, nodes, status, preempt_time = fields
+    return JobRecord(
+        state=state,
+        restarts=int(restarts),
+        batch_host=batch_host,
+        nodes=tuple(node_names(nodes)) if nodes else (),
+        script_killed=status in _SIGKILL_STATUS and reason.startswith(("JobLaunchFailure", "RaisedSignal")),
+        preempted=preempt_time[:1].isdecimal(),
+    )
+
+
+def named(name: str) -> dict[str, str]:
+    """Return this user's unfinished jobs with this name, oldest first: the node of each id, or "" if it waits."""
+    lines = _squeue("--user", str(os.getuid()), "--name", name, "--sort", "i", "--format", "%i|%T|%N")
+    rows = (line.split("|") for line in lines.splitlines() if line.count("|") == 2)
+    return {job: node if state != "CONFIGURING" else "" for job, state, node in rows if state != "COMPLETING"}
+
+
+def requeue(job: str) -> None:
+    _call("scontrol", "requeue", job)
+
+
+def cancel(job: str) -> None:
+    _call("scancel", "--quiet", job)
+
+
+def cancel_named(name: str, *, only_waiting: bool = False) -> None:
+    """Cancel this user's jobs with this name."""
+    state = ("--state", "PENDING") if only_waiting else ()
+    _call("scancel", "--quiet", "--user", str(os.getuid()), "--name", name, *state)
+
+
+def _squeue(*arguments: str) -> str:
+    return _call("squeue", "--all", "--noheader", *arguments)
+
+
+def _call(*command: str, stdin: str = "") -> str:
+    environ = {
+        name: value for name, value in os.environ.items() if name in _NEEDED or not name.startswith(_FOREIGN)
+    }
+    if command[0] == "sbatch":  # a site's submission filter can be slow
+        return call_scheduler(command, stdin=stdin, environ=environ)
+    return call_scheduler(command, environ=environ, timeout_s=QUERY_TIMEOUT_S)

@@ -1,0 +1,1 @@
+"""Tests of `keepstep submit slurm` on a real Slurm cluster."""

@@ -1,0 +1,203 @@
+"""Submit a job as a user would, watch it, and break its nodes.
+
+Its processes are not preforked, because Slurm must find them among its own descendants.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+import psutil
+
+from keepstep.client.job import get_json
+from keepstep.client.step_reports import Reports, compare, merge, read_reports
+from keepstep.errors import KeepstepError
+from keepstep.ledger.rundir import RunDirectory
+from keepstep.ledger.store import LedgerReader
+from tests.integration.jobs import DDP, SCRIPT, Job
+from tests.integration.nodes import permit
+from tests.integration.slurm import Slurm
+
+T = TypeVar("T")
+WAIT_S = 240.0
+ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
+
+
+def submit(lab: Slurm, folder: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run `keepstep submit slurm` in `folder`."""
+    folder.mkdir(exist_ok=True)
+    return subprocess.run(
+        [sys.executable, "-m", "keepstep", "submit", "slurm", *words],
+        cwd=folder,
+        env={**lab.environment, "OMP_NUM_THREADS": "1", "KEEPSTEP_FINGERPRINT": "1", **variables},
+        capture_output=True,
+        text=True,
+        timeout=WAIT_S,
+        check=False,
+    )
+
+
+class Submitted:
+    """A job named "demo" that was submitted from `folder`."""
+
+    def __init__(self, lab: Slurm, folder: Path, job: str) -> None:
+        self.lab, self.folder, self.id = lab, folder, job
+        self.run = RunDirectory(folder / "keepstep-runs" / f"demo-{job}")
+        self._permitted = 0
+
+    @classmethod
+    def start(cls, lab: Slurm, folder: Path, *words: str, **variables: str) -> Submitted:
+        done = submit(lab, folder, "--name", "demo", *words, **variables)
+        found = re.match(r"Submitted batch job (\d+)\n", done.stdout)
+        assert found and not done.returncode, done.stdout + done.stderr
+        return cls(lab, folder, found[1])
+
+    @classmethod
+    def training(cls, lab: Slurm, folder: Path, *options: str) -> Submitted:
+        """Submit the DDP script, which runs only the steps that `train` permits."""
+        folder.mkdir()
+        permit(folder, 0)
+        return cls.start(lab, folder, *options, str(SCRIPT), *DDP, "--permit", str(folder / "permit"))
+
+    def field(self, name: str) -> str:
+        found = re.search(rf"\b{name}=(\S*)", self.lab.run("scontrol", "--oneliner", "show", "job", self.id))
+        assert found, name
+        return found[1]
+
+    def output(self) -> str:
+        files = [*self.folder.glob("slurm-*.out"), *self.run.path.glob("slurm/*.out")]
+        return "\n".join(path.read_text(errors="replace") for path in files)
+
+    def status(self) -> dict[str, Any]:
+        """Return the live status, or {} if no controller answers."""
+        with contextlib.suppress(KeepstepError):
+            if address := self.run.latest().address():
+                return dict(get_json(address, "/api/status"))
+        return {}
+
+    def node_of(self, rank: int) -> str:
+        return next((one["node"] for one in self.status().get("nodes", ()) if rank in one["ranks"]), "")
+
+    def replacements(self) -> dict[str, str]:
+        """Return the node of each unfinished replacement job; "" while it is queued."""
+        listed = self.lab.run("squeue", "-h", "--name", f"keepstep-spare-{self.id}", "--format", "%i|%N")
+        return dict(line.split("|") for line in listed.splitlines())
+
+    def wait_for(self, condition: Callable[[], T], what: str, *, may_end: bool = False) -> T:
+        until_s = time.monotonic() + WAIT_S
+        while True:
+            ended = not may_end and self.field("JobState") in ENDED
+            if result := condition():
+                return result
+            assert not ended and time.monotonic() < until_s, (
+                f"waited for {what}\n{self.lab.run('squeue', '--states', 'all')}\n{self.output()}"
+            )
+            time.sleep(0.25)
+
+    def wait_for_end(self) -> str:
+        """Return the final state, once the job has no replacement jobs either."""
+        self.wait_for(lambda: self.field("JobState") in ENDED, "the job's end")
+        self.wait_for(lambda: not self.replacements(), "the replacement jobs to end", may_end=True)
+        return self.field("JobState")
+
+    def wait_for_spare(self, node: str) -> None:
+        def is_ready() -> bool:
+            workers = self.status().get("workers", ())
+            return any(one["node"] == node and one["state"] in ("warm", "hot") for one in workers)
+
+        self.wait_for(is_ready, f"a spare on {node}")
+
+    def train(self, steps: int) -> None:
+        """Permit this many more steps, and wait for them."""
+        self._permitted += steps
+        permit(self.folder, self._permitted)
+        self.wait_for(self._has_caught_up, f"step {self._permitted}")
+
+    def wait_for_requeue(self, restarts: int, *, saves: bool) -> None:
+        """Wait for the next attempt. A save needs a step to end, so steps are permitted once it is requested."""
+        earlier = self._saves_requested
+        until_s = time.monotonic()
+
+        def is_requeued() -> bool:
+            nonlocal until_s
+            saving = saves and self.output().count("saving a checkpoint first") + self._failover_saves() > earlier
+            if saving and self._has_caught_up() and time.monotonic() > until_s:
+                self._permitted, until_s = self._permitted + 1, time.monotonic() + 1.0
+                permit(self.folder, self._permitted)
+            return self.field("Restarts") == str(restarts) and self.field("JobState") == "PENDING"
+
+        self.wait_for(is_requeued, f"requeue {restarts}", may_end=True)
+        self._saves_requested = self.output().count("saving a checkpoint first")
+
+        def has_started() -> bool:
+            # Slurm holds a requeued job for two minutes, until its old credentials have expired.
+            with contextlib.suppress(AssertionError):  # it has just started
+                self.lab.run("scontrol", "update", f"JobId={self.id}", "StartTime=now")
+            return (self.run.path / "slurm" / f"{self.id}.{restarts}.json").exists()
+
+        self.wait_for(has_started, "the next attempt")
+
+    _saves_requested = 0
+
+    def _failover_saves(self) -> int:
+        consoles = self.run.path.glob("controller-*/console.txt")
+        return sum("saving a checkpoint first" in path.read_text() for path in consoles)
+
+    def finish(self, baseline: Job) -> None:
+        """Run the remaining steps, and assert that the job completes with the baseline's results."""
+        permit(self.folder, 1_000_000)
+        assert self.wait_for_end() == "COMPLETED", self.output()
+        comparison = compare(baseline.reports, self.reports())
+        assert comparison.identical, f"{comparison.difference}\n{self.output()}"
+
+    def reports(self) -> Reports:
+        return merge(read_reports(path) for path in (*self.run.path.glob("previous-*"), self.run.path))
+
+    def notes(self, about: str) -> list[dict[str, Any]]:
+        with LedgerReader(self.run.latest().ledger) as ledger:
+            notes = [entry.value() for entry in ledger.entries() if entry.kind == "note"]
+        return [note for note in notes if note.get("about") == about]
+
+    def _has_caught_up(self) -> bool:
+        reports = read_reports(self.run.path)
+        return all(self._permitted - 1 in reports.counted(rank) for rank in (0, 1))
+
+
+def processes_on(lab: Slurm, node: str) -> list[psutil.Process]:
+    """Return the processes of all jobs on one node of this cluster."""
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            environ = process.environ()
+            if (environ.get("SLURM_CONF"), environ.get("SLURMD_NODENAME")) == (lab.environment["SLURM_CONF"], node):
+                found.append(process)
+    return found
+
+
+def kill_command(lab: Slurm, node: str, command: str) -> None:
+    """Kill the process on a node that runs `keepstep COMMAND`."""
+    [process] = [one for one in processes_on(lab, node) if one.cmdline()[2:4] == ["keepstep", command]]
+    process.kill()
+
+
+def power_off(lab: Slurm, node: str) -> None:
+    """Kill everything on a node at once, so that nothing reports to slurmctld."""
+    processes = processes_on(lab, node)
+    parents = {parent for one in processes if (parent := one.parent()) and parent.name() == "slurmstepd"}
+    lab.daemons[node].kill()
+    for action in (psutil.Process.suspend, psutil.Process.kill):
+        for process in (*parents, *processes):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                action(process)
+
+
+def mark_down(lab: Slurm, node: str) -> None:
+    """Do what slurmctld does after SlurmdTimeout."""
+    lab.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=not responding")

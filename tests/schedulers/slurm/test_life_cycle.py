@@ -1,0 +1,63 @@
+"""A submitted job ends COMPLETED and bit-identical after losing nodes, its batch host, or its time."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integration.jobs import Job
+from tests.integration.slurm import Slurm
+from tests.schedulers.slurm.submitted import Submitted, kill_command, mark_down, power_off
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+
+def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: Job, tmp_path: Path) -> None:
+    job = Submitted.training(lab, tmp_path / "job", "--nodes", "2", "--spare-nodes", "1")
+    job.train(5)
+    job.wait_for_spare("n3")
+    assert not job.replacements()
+
+    power_off(lab, "n2")
+    mark_down(lab, "n2")
+    job.train(5)
+    assert job.node_of(1) == "n3"
+    [(spare_job, node)] = job.wait_for(lambda: [one for one in job.replacements().items() if one[1]], "a new node")
+    job.wait_for_spare(f"{node}-job{spare_job}")
+
+    power_off(lab, "n3")
+    mark_down(lab, "n3")
+    job.train(5)
+    assert job.node_of(1) == f"{node}-job{spare_job}"
+    job.wait_for(lambda: len(job.replacements()) == 2, "a second replacement")
+
+    job.finish(baseline)
+    assert job.field("Restarts") == "0"
+    assert not list(job.run.path.rglob("*token*"))
+
+
+def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
+    lab: Slurm, baseline: Job, tmp_path: Path
+) -> None:
+    options = ("--nodes", "2", "--spare-nodes", "1", "--time", "10h", "--save-before", "1h")
+    job = Submitted.training(lab, tmp_path / "job", *options, "--takeover-timeout", "3")
+    job.train(5)
+    lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=50")  # Slurm now sends its signal
+    job.wait_for_requeue(1, saves=True)
+    assert "the time limit is near: requeuing" in job.output()
+    lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=600")
+    job.train(5)
+    resumed = job.status()["checkpoints"]
+    assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)
+
+    job.wait_for(lambda: len(job.status()["deputies"]) == 2, "the controller's followers")
+    host = job.field("BatchHost")
+    power_off(lab, host)
+    mark_down(lab, host)
+    job.wait_for_requeue(2, saves=True)
+    assert job.field("BatchHost") != host
+    job.train(5)
+    resumed = job.status()["checkpoints"]
+    assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)
+    job.finish(baseline)
