@@ -26,7 +26,7 @@ from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm
 
 T = TypeVar("T")
-WAIT_S = 240.0
+WAIT_S = 120.0
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 
 
