@@ -1,0 +1,182 @@
+"""`keepstep submit kubernetes` against a real control plane: errors, permissions and the end of a job."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import yaml
+
+from tests.integration.nodes import permit
+from tests.schedulers.kubernetes.api import Object
+from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
+
+KINDS = "jobs,pods,persistentvolumeclaims,secrets,services,serviceaccounts,roles,rolebindings,poddisruptionbudgets"
+MANUAL = Path(__file__).parents[3] / "docs" / "deployment" / "kubernetes.md"
+ACCOUNT = "system:serviceaccount:{}:train"
+
+
+def submit(
+    cluster: Cluster, *arguments: str, user: str | None = None, wait: str = "170s"
+) -> subprocess.CompletedProcess[str]:
+    common = ("submit", "kubernetes", "--name", "train", "--image", IMAGE, "--wait", wait)
+    return cluster.keepstep(*common, *arguments, user=user)
+
+
+def script(cluster: Cluster, text: str) -> str:
+    (cluster.shared / "script.py").write_text(text)
+    return f"{SHARED}/script.py"
+
+
+def objects(cluster: Cluster) -> list[str]:
+    return cluster.kubectl("get", KINDS, "-o", "name", "-l", "app.kubernetes.io/instance=train").split()
+
+
+def error_of(done: subprocess.CompletedProcess[str]) -> str:
+    """Return the only error message of a failed submission."""
+    assert (done.returncode, done.stdout) == (1, ""), done.stdout + done.stderr
+    (line,) = (line for line in done.stderr.splitlines() if "waiting up to" not in line)
+    return line
+
+
+def result(cluster: Cluster, name: str) -> str:
+    def ended() -> str:
+        conditions = cluster.get("jobs", name)["status"].get("conditions", ())
+        kinds = (one["type"] for one in conditions if one["status"] == "True")
+        return next((kind for kind in kinds if kind in ("Complete", "Failed")), "")
+
+    return cluster.wait_for(ended, f"the end of {name}")
+
+
+def pods(cluster: Cluster, component: str) -> list[Object]:
+    return cluster.list("pods", f"app.kubernetes.io/component={component}")
+
+
+def output(cluster: Cluster, component: str) -> str:
+    return "".join(cluster.logs(pod) for pod in pods(cluster, component))
+
+
+def grant(cluster: Cluster, user: str, *, without: tuple[str, str] = ("", "")) -> None:
+    """Give a user the Role from the manual, without one verb on one resource."""
+    block = re.search(r"```yaml\n(.*?)```", MANUAL.read_text(), re.DOTALL)
+    assert block is not None
+    role = yaml.safe_load(block[1])
+    role["metadata"]["name"] = user
+    role["rules"] = [
+        {**rule, "resources": [resource], "verbs": [v for v in rule["verbs"] if (v, resource) != without] or ["list"]}
+        for rule in role["rules"]
+        for resource in rule["resources"]
+    ]
+    cluster.kubectl("create", "-f", "-", stdin=json.dumps(role))
+    cluster.kubectl("create", "rolebinding", user, "--role", user, "--user", user)
+    cluster.wait_for(lambda: not cluster.run("kubectl", "auth", "can-i", "create", "jobs", user=user).returncode, user)
+
+
+@pytest.mark.parametrize(
+    ("without", "message"),
+    [
+        (("create", "poddisruptionbudgets"), 'cannot create resource "poddisruptionbudgets"'),
+        (("delete", "jobs"), "may create Jobs but not delete them"),
+        (("create", "rolebindings"), 'cannot create resource "rolebindings".*; the job was removed'),
+    ],
+)
+def test_denied_request_leaves_nothing(cluster: Cluster, without: tuple[str, str], message: str) -> None:
+    grant(cluster, "alice", without=without)
+    assert re.search(message, error_of(submit(cluster, "train.py", user="alice")))
+    cluster.wait_for(lambda: not objects(cluster), "the objects to be removed")
+
+
+def test_job_that_cannot_start_is_removed(cluster: Cluster) -> None:
+    error = error_of(submit(cluster, "--priority-class", "missing", "train.py"))
+    assert "no PriorityClass with name missing" in error and error.endswith("the job was removed")
+    cluster.wait_for(lambda: not objects(cluster), "the objects to be removed")
+
+    error = error_of(submit(cluster, "train.py", wait="1s"))  # the cluster has no nodes
+    assert "the controller's pod" in error and "--wait 0" in error and error.endswith("the job was removed")
+    cluster.wait_for(lambda: not objects(cluster), "the objects to be removed")
+
+
+def test_job_has_least_privilege_and_one_delete_stops_and_removes_it(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    grant(cluster, "alice")
+    done = submit(cluster, "--spare-nodes", "1", script(cluster, "import signal\nsignal.pause()"), user="alice")
+    assert done.returncode == 0 and "job train has started" in done.stdout, done.stderr
+    assert "a spare node is missing" in done.stderr
+
+    created = objects(cluster)
+    assert "already exists: choose another --name" in error_of(submit(cluster, "train.py"))
+    assert objects(cluster) == created
+
+    def permissions(user: str) -> set[tuple[str, ...]]:
+        listed = cluster.kubectl("auth", "can-i", "--list", "--no-headers", "--as", user)
+        return {tuple(line.split()) for line in listed.splitlines()}
+
+    account = ACCOUNT.format(cluster.namespace)
+    assert permissions(account) - permissions(f"{account}-other") == {
+        ("jobs.batch", "[]", "[train]", "[get]"),
+        ("jobs.batch", "[]", "[train-nodes]", "[get", "patch]"),
+    }
+    for pod in pods(cluster, "node"):
+        assert not any("projected" in volume for volume in pod["spec"]["volumes"])
+
+    (controller,) = pods(cluster, "controller")
+    cluster.wait_for(lambda: "worker 0 started" in output(cluster, "node"), "the worker")
+    cluster.kubectl("delete", "job", "train")
+    cluster.wait_for(lambda: not objects(cluster), "the objects to be removed")
+    assert "the Job train was deleted: stopping" in cluster.logs(controller)
+
+
+def test_printed_objects_run_the_script_with_its_arguments_unchanged(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    arguments = ["$(POD_IP)", "$$", "n", "1e3", "a b\n#: c", "é\x1b", "", "--nodes"]
+    path = script(cluster, "import json, os, sys\nprint(json.dumps([*sys.argv[1:], os.environ['TEXT']]))")
+    printed = submit(cluster, "--dry-run", "--spare-nodes", "1", "--env", "TEXT=$(POD_NODE)", path, *arguments)
+    assert not objects(cluster)
+    add_token = printed.stdout.splitlines()[1].removeprefix("#")
+    assert cluster.run("sh", "-c", add_token).returncode == 0
+    cluster.kubectl("apply", "-f", "-", stdin=printed.stdout)
+    assert result(cluster, "train") == "Complete", cluster.describe()
+    assert json.dumps([*arguments, "$(POD_NODE)"]) in output(cluster, "node")
+    # The spare's pod never found a machine, and must not start later.
+    cluster.wait_for(lambda: len(pods(cluster, "node")) == 1, "the pending pod to be removed")
+
+
+def test_failing_script_fails_both_jobs_without_a_second_attempt(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    done = submit(cluster, script(cluster, "raise SystemExit(75)"), wait="0")
+    assert done.returncode == 0 and "job train was submitted" in done.stdout, done.stderr
+    assert (result(cluster, "train"), result(cluster, "train-nodes")) == ("Failed", "Failed")
+    assert len(pods(cluster, "controller")) == 1
+    assert "ended with exit code 75" in output(cluster, "controller")
+
+
+def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(cluster: Cluster) -> None:
+    cluster.add_nodes(1)
+    claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
+    cluster.create("persistentvolumeclaims", {"metadata": {"name": "saves"}, "spec": claim})
+    steps = 800
+    permit(cluster.shared, 5)
+    done = submit(
+        cluster,
+        *("--volume", "saves:/saves", "--checkpoint-dir", "/saves/train"),
+        *("train.py", "--depth", "1", "--epochs", "99", "--until", str(steps), "--permit", f"{SHARED}/permit"),
+    )
+    assert done.returncode == 0, done.stderr
+    run_dir = cluster.claim_folder("train") / "run"
+
+    def step() -> int:
+        status = cluster.keepstep("status", "--json", "--run", str(run_dir), inside=True)
+        return 0 if status.returncode else json.loads(status.stdout)["step"] or 0
+
+    cluster.wait_for(lambda: step() >= 4, "training")
+    cluster.kubectl("delete", "pod", "--wait=false", "-l", "app.kubernetes.io/component=node")
+    cluster.wait_for(lambda: "saving a checkpoint first" in output(cluster, "controller"), "the last save")
+    permit(cluster.shared, steps)
+    assert result(cluster, "train") == "Complete", cluster.describe()
+    assert len(pods(cluster, "controller")) == 2
+    assert re.search(r"all ranks start at step [1-9]", output(cluster, "controller")), cluster.describe()
