@@ -16,6 +16,7 @@ from keepstep.platforms.kubernetes.options import SHARED_MEMORY, STATE_DIRECTORY
 Manifest = dict[str, Any]
 
 PORT = 29400
+DASHBOARD_PORT = 29401  # on loopback, for kubectl port-forward
 RUN_DIRECTORY = f"{STATE_DIRECTORY}/run"
 INSTANCE_LABEL = "app.kubernetes.io/instance"
 COMPONENT_LABEL = "app.kubernetes.io/component"
@@ -102,6 +103,7 @@ def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
         "--takeover-timeout=0",
         *map(_literal, (*job.flags_for("controller"), "--", job.script, *job.args)),
     ]
+    defaults = {"KEEPSTEP_SPARE_TIMEOUT": PATIENCE, "KEEPSTEP_DASHBOARD": str(DASHBOARD_PORT)}
     pod = _pod(
         job,
         pods,
@@ -109,7 +111,7 @@ def _controller_job(job: Submission, pods: PodOptions) -> Manifest:
         {
             "command": ["keepstep", "controller"],
             "args": arguments,
-            "env": _env(job, pods, ("POD_IP", "status.podIP"), {"KEEPSTEP_SPARE_TIMEOUT": PATIENCE}),
+            "env": _env(job, pods, ("POD_IP", "status.podIP"), defaults),
             "ports": [{"name": CONTROLLER, "containerPort": PORT}],
             "resources": {"requests": {"cpu": "500m", "memory": "512Mi"}},
         },

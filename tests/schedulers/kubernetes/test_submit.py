@@ -68,13 +68,19 @@ def grant(cluster: Cluster, user: str, *, without: tuple[str, str] = ("", "")) -
     role = yaml.safe_load(block[1])
     role["metadata"]["name"] = user
     role["rules"] = [
-        {**rule, "resources": [resource], "verbs": [v for v in rule["verbs"] if (v, resource) != without] or ["list"]}
+        {
+            **rule,
+            "resources": [resource],
+            "verbs": [v for v in rule["verbs"] if (v, resource) != without] or ["list"],
+        }
         for rule in role["rules"]
         for resource in rule["resources"]
     ]
     cluster.kubectl("create", "-f", "-", stdin=json.dumps(role))
     cluster.kubectl("create", "rolebinding", user, "--role", user, "--user", user)
-    cluster.wait_for(lambda: not cluster.run("kubectl", "auth", "can-i", "create", "jobs", user=user).returncode, user)
+    cluster.wait_for(
+        lambda: not cluster.run("kubectl", "auth", "can-i", "create", "jobs", user=user).returncode, user
+    )
 
 
 @pytest.mark.parametrize(
@@ -104,7 +110,9 @@ def test_job_that_cannot_start_is_removed(cluster: Cluster) -> None:
 def test_job_has_least_privilege_and_one_delete_stops_and_removes_it(cluster: Cluster) -> None:
     cluster.add_nodes(1)
     grant(cluster, "alice")
-    done = submit(cluster, "--spare-nodes", "1", script(cluster, "import signal\nsignal.pause()"), user="alice")
+    done = submit(
+        cluster, "--spare-nodes", "1", script(cluster, "import signal\nsignal.pause()"), user="alice"
+    )
     assert done.returncode == 0 and "job train has started" in done.stdout, done.stderr
     assert "a spare node is missing" in done.stderr
 
@@ -135,7 +143,9 @@ def test_printed_objects_run_the_script_with_its_arguments_unchanged(cluster: Cl
     cluster.add_nodes(1)
     arguments = ["$(POD_IP)", "$$", "n", "1e3", "a b\n#: c", "é\x1b", "", "--nodes"]
     path = script(cluster, "import json, os, sys\nprint(json.dumps([*sys.argv[1:], os.environ['TEXT']]))")
-    printed = submit(cluster, "--dry-run", "--spare-nodes", "1", "--env", "TEXT=$(POD_NODE)", path, *arguments)
+    printed = submit(
+        cluster, "--dry-run", "--spare-nodes", "1", "--env", "TEXT=$(POD_NODE)", path, *arguments
+    )
     assert not objects(cluster)
     add_token = printed.stdout.splitlines()[1].removeprefix("#")
     assert cluster.run("sh", "-c", add_token).returncode == 0
@@ -164,7 +174,17 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
     done = submit(
         cluster,
         *("--volume", "saves:/saves", "--checkpoint-dir", "/saves/train"),
-        *("train.py", "--depth", "1", "--epochs", "99", "--until", str(steps), "--permit", f"{SHARED}/permit"),
+        *(
+            "train.py",
+            "--depth",
+            "1",
+            "--epochs",
+            "99",
+            "--until",
+            str(steps),
+            "--permit",
+            f"{SHARED}/permit",
+        ),
     )
     assert done.returncode == 0, done.stderr
     run_dir = cluster.claim_folder("train") / "run"

@@ -332,6 +332,20 @@ def test_quarantined_slot_is_reused_as_a_last_resort() -> None:
     assert not again.policy_quarantined and not again.members.quarantined
 
 
+def test_rank_waits_for_a_new_node_instead_of_a_quarantined_slot_if_nodes_are_replaced() -> None:
+    job = cluster(nodes=2, spares=1, nodes_are_replaced=True)
+    job.send(xid(95))
+    job.send(WorkerExited(worker=0, status=-9))
+    job.advance_time(1)
+    job.resume_all(6)
+    job.send(AgentLost(node="n1", reason="its power is gone"))
+    job.advance_time(5)
+    assert job.machine.state.policy_quarantined == {("n0", 0)}
+    job.send(AgentJoined(node="n2", slots=1, peer="n2:1"))
+    job.advance_time(1)
+    assert of(StartWorker, job.past)[-1].node == "n2"
+
+
 @pytest.mark.parametrize("drained_by", ["policy", "user"])
 def test_drained_node_is_reused_only_if_the_policy_drained_it(drained_by: str) -> None:
     job = cluster(nodes=2, spares=1)

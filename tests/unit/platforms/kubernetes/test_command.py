@@ -1,0 +1,123 @@
+"""`keepstep submit kubernetes` without a cluster: its checks, and the objects that it prints."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from keepstep.cli.main import run
+from keepstep.config.options import resolve_agent_options
+from keepstep.launcher.kubernetes.agent import in_pod
+
+SUBMIT = ("submit", "kubernetes", "--image", "train:1")
+
+
+@pytest.fixture(autouse=True)
+def without_kubectl(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+
+
+def printed(capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
+    """Return the objects of a dry run by kind, and its two Jobs as "controller" and "nodes"."""
+    assert run([*SUBMIT, "--dry-run", *arguments]) == 0
+    controller, *others, nodes = yaml.safe_load_all(capsys.readouterr().out)
+    return {"controller": controller, "nodes": nodes, **{one["kind"]: one for one in others}}
+
+
+def pod(job: dict[str, Any]) -> dict[str, Any]:
+    return job["spec"]["template"]["spec"]
+
+
+def test_options_reach_the_pods_that_need_them(capsys: pytest.CaptureFixture[str]) -> None:
+    found = printed(
+        capsys,
+        *("--nodes", "4", "--spare-nodes", "1", "--gpus-per-node", "8", "--cpu", "90", "--memory", "1.5GiB"),
+        *("--namespace", "ml", "--priority-class", "high", "--node-selector", "example.com/pool=a"),
+        *("--volume", "data:/in", "--volume", "data:/out/", "--env-from-secret", "keys", "--env", "USER=me"),
+        *("--image-pull-secret", "pull", "--service-account", "cloud", "--storage-class", "ssd"),
+        *(
+            "--run-as-user",
+            "7",
+            "--grace-period",
+            "2min",
+            "--hang-timeout",
+            "1h",
+            "--labels",
+            "zone=a",
+            "t.py",
+        ),
+    )
+    assert {one["metadata"]["namespace"] for one in found.values()} == {"ml"}
+    assert found["nodes"]["spec"]["completions"] == 5
+    assert found["PodDisruptionBudget"]["spec"]["minAvailable"] == 4
+    assert found["PersistentVolumeClaim"]["spec"]["storageClassName"] == "ssd"
+    controller, node = pod(found["controller"]), pod(found["nodes"])
+    for one in (controller, node):
+        (container,) = one["containers"]
+        assert (one["priorityClassName"], one["imagePullSecrets"]) == ("high", [{"name": "pull"}])
+        assert (one["securityContext"]["runAsUser"], one["terminationGracePeriodSeconds"]) == (7, 120)
+        assert container["envFrom"] == [{"secretRef": {"name": "keys"}}]
+        assert [mount["mountPath"] for mount in container["volumeMounts"]][-2:] == ["/in", "/out"]
+        assert sum(volume["name"].startswith("volume") for volume in one["volumes"]) == 1
+    assert {"--spares=8", "--hang-timeout=1h"} <= set(controller["containers"][0]["args"])
+    (agent,) = node["containers"]
+    assert {"--slots=8", "--labels=zone=a"} <= set(agent["args"])
+    assert agent["resources"]["limits"] == {"memory": "1536Mi", "nvidia.com/gpu": 8}
+    assert agent["resources"]["requests"]["cpu"] == "90"
+    variables = {variable["name"]: variable.get("value") for variable in agent["env"]}
+    assert (variables["USER"], variables["KEEPSTEP_DRAIN_GRACE"]) == ("me", "80.0s")
+    assert (node["serviceAccountName"], node["nodeSelector"]) == ("cloud", {"example.com/pool": "a"})
+
+
+def test_dry_run_prints_no_token(capsys: pytest.CaptureFixture[str]) -> None:
+    assert set(printed(capsys, "t.py")["Secret"]) == {"apiVersion", "kind", "metadata", "type"}
+
+
+def test_generated_name_fits_a_host_name(capsys: pytest.CaptureFixture[str]) -> None:
+    name = printed(capsys, f"3{'_Long' * 20}.py")["nodes"]["metadata"]["name"]
+    assert len(f"{name}-99999") <= 63
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (("--image", ""), "--image is required"),
+        (("--image", "a b"), "--image must be an image"),
+        (("--name", "My_Job"), "--name must have at most 51 lowercase"),
+        (("--namespace", "a\nb"), "--namespace needs a name"),
+        (("--cpu", "many"), "--cpu must be a number of cores"),
+        (("--memory", "64"), "--memory"),
+        (("--run-as-user", "0"), "--run-as-user"),
+        (("--grace-period", "0"), "--grace-period must be above 0"),
+        (("--volume", "data"), "--volume must be CLAIM:/PATH"),
+        (("--volume", "data:/dev/shm/"), "already in use"),
+        (("--env", "A"), "--env must be KEY=VALUE"),
+        (("--env", "A=1", "--env", "A=2"), "--env sets A twice"),
+        (("--env", "A=\udcff"), "not valid UTF-8"),
+        (("--env", "KEEPSTEP_JOB_TOKEN=x"), "--env cannot set KEEPSTEP_JOB_TOKEN"),
+        (("--log-dir", "/tmp"), "--log-dir cannot be used on Kubernetes"),
+        (("--local-ranks-filter", "0"), "only keepstep run has it"),
+    ],
+)
+def test_bad_option_is_one_error(
+    capsys: pytest.CaptureFixture[str], arguments: tuple[str, ...], message: str
+) -> None:
+    assert run([*SUBMIT, *arguments, "t.py"]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+
+
+def test_missing_kubectl_is_one_error(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run([*SUBMIT, "t.py"]) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "kubectl was not found" in line
+
+
+def test_agents_on_machines_with_long_names_get_distinct_names(tmp_path: Path) -> None:
+    environ = {"KEEPSTEP_JOB_TOKEN": "t" * 32}
+    node, _ = resolve_agent_options({"join": "localhost"}, environ=environ, directory=tmp_path)
+    assert in_pod(node, "gpu-7.internal").name == "gpu-7.internal"
+    assert in_pod(node, "a" * 80 + "1").name != in_pod(node, "a" * 80 + "2").name
