@@ -134,9 +134,9 @@ class PodSupervisor:
     async def _replace_unusable_pods(self, controller: Controller, terminal: Terminal) -> None:
         handled, limit, last_error = 0, node_pods.max_extra_pods(self._pods), ""
         while True:
-            began_s = time.monotonic()
+            began_s = time.thread_time()
             unusable = node_pods.unusable_pods(controller.status(0))
-            pause_s = STATUS_SLEEP_FACTOR * (time.monotonic() - began_s)
+            pause_s = STATUS_SLEEP_FACTOR * (time.thread_time() - began_s)
             if unusable > handled:
                 count = self._pods + min(unusable, limit)
                 try:
