@@ -17,12 +17,13 @@ from keepstep.platforms.slurm.allocation import PORTS, default_port, node_addres
 
 TOKEN = "a-token-of-the-unit-tests-only"
 STEP = {
-    **{"SLURM_JOB_ID": "812", "SLURM_STEP_ID": "0", "SLURM_NODEID": "0", "SLURM_LOCALID": "0"},
-    **{
-        "SLURM_STEP_NODELIST": "127.0.0.[1-3]",
-        "SLURM_STEP_TASKS_PER_NODE": "1(x3)",
-        "SLURM_GPUS_ON_NODE": "4",
-    },
+    "SLURM_JOB_ID": "812",
+    "SLURM_STEP_ID": "0",
+    "SLURM_NODEID": "0",
+    "SLURM_LOCALID": "0",
+    "SLURM_STEP_NODELIST": "127.0.0.[1-3]",
+    "SLURM_STEP_TASKS_PER_NODE": "1(x3)",
+    "SLURM_GPUS_ON_NODE": "4",
 }
 ONE_NODE = {"SLURM_STEP_NODELIST": "127.0.0.1", "SLURM_STEP_TASKS_PER_NODE": "1"}
 SECOND = {"SLURM_NODEID": "1"}
