@@ -69,6 +69,7 @@ nav:
       - deployment/multi-node.md
       - deployment/slurm.md
       - deployment/kubernetes.md
+      - deployment/kubernetes-manifests.md
       - deployment/systemd.md
       - deployment/security.md
       - deployment/monitoring.md
