@@ -60,7 +60,7 @@ def test_dashboard_follows_a_job_through_a_migration_a_kill_and_a_restart(
         assert viewer.act("moves", job.token, rank=1, reason="fan") == (202, "")
 
         def migrated(state: dict[str, Any]) -> bool:
-            permit(tmp_path, state["status"]["step"] + 3)  # the switch takes a few steps
+            permit(tmp_path, max(8, job.step_of(0) + 2))  # one more step, until the switch
             return (state["status"]["incident"] or {}).get("state") == "closed"
 
         viewer.until("state", migrated)
