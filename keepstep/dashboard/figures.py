@@ -21,7 +21,7 @@ def figures(stats: RunStats) -> dict[str, Any]:
     """Return the dashboard's figures, charts and newest incidents as JSON values. Text is not escaped."""
     newest = sorted(stats.incidents, key=lambda incident: -incident["number"])[:MAX_INCIDENTS]
     return {
-        "state": state_of(stats),
+        "size": _size_and_times(stats.status),
         "headline": headline(stats),
         "shares": time_shares(stats),
         "notes": notes(stats),
@@ -33,8 +33,11 @@ def figures(stats: RunStats) -> dict[str, Any]:
 
 def state_of(stats: RunStats) -> str:
     """Describe the job's state, size, start time and duration."""
-    status = stats.status
-    words = [str(status.get("state", ""))]
+    return ", ".join(filter(None, [stats.status.get("state"), _size_and_times(stats.status)]))
+
+
+def _size_and_times(status: Mapping[str, Any]) -> str:
+    words = []
     if status.get("world_size"):
         words.append(counted(status["world_size"], "rank"))
     if mode := status.get("protection_mode"):
@@ -43,7 +46,7 @@ def state_of(stats: RunStats) -> str:
         words.append(f"started {time.strftime('%Y-%m-%d %H:%M', time.localtime(status['started_s']))}")
         if status.get("ended_s"):
             words.append(f"took {seconds(status['ended_s'] - status['started_s'])}")
-    return ", ".join(filter(None, words))
+    return ", ".join(words)
 
 
 def headline(stats: RunStats) -> list[tuple[str, str, str]]:

@@ -22,7 +22,7 @@ export function actionsFor(status, onAccepted) {
     migrate: (worker) => ask({
       verb: "Migrate",
       subject: `rank ${worker.rank}`,
-      text: ["A spare or a new worker takes over this rank. Training pauses briefly for the switch.", worker.text],
+      text: ["A spare or a new worker takes over this rank. Training pauses briefly for the switch.", worker.text()],
       route: "moves",
       body: { rank: worker.rank },
       targets: targets(status),

@@ -69,7 +69,10 @@ function setText(node, text) {
 
 function update(element, description) {
   const before = rendered.get(element) ?? { attributes: {} };
-  for (const name of Object.keys({ ...before.attributes, ...description.attributes })) {
+  for (const name in before.attributes) {
+    if (!(name in description.attributes)) element.removeAttribute(name);
+  }
+  for (const name in description.attributes) {
     const value = description.attributes[name];
     if (value === before.attributes[name]) continue;
     if (value == null || value === false) element.removeAttribute(name);
@@ -77,8 +80,9 @@ function update(element, description) {
   }
   // The content security policy forbids style attributes, but not the style object.
   if (description.style !== before.style) element.style.cssText = description.style ?? "";
-  element.onclick = description.onclick ?? null;
+  if (description.onclick !== before.onclick) element.onclick = description.onclick ?? null;
   rendered.set(element, description);
-  if (!description.content) render(element, description.children);
-  else if (description.content !== before.content) element.replaceChildren(description.content);
+  if (description.content) {
+    if (description.content !== before.content) element.replaceChildren(description.content);
+  } else if (description.children.length > 0 || element.firstChild) render(element, description.children);
 }

@@ -2,10 +2,11 @@
 
 import { h } from "./dom.js";
 
-export const MISSING = "-";
+const MISSING = "-";
+const NUMBERS = new Intl.NumberFormat("en-US");
 
 export function number(value) {
-  return value == null ? MISSING : value.toLocaleString("en-US");
+  return value == null ? MISSING : NUMBERS.format(value);
 }
 
 export function counted(count, noun) {

@@ -10,13 +10,14 @@ export function guarantee(answer, error) {
   const rate = total.rate_of_supported;
   const met = rate >= terms.target;
   const unsupported = total.failures - total.supported_failures;
+  const resolved = `${number(total.resolved_supported)} of ${counted(total.supported_failures, "failure")}`;
   const verdict = `${met ? "meets" : "below"} the ${Number((100 * terms.target).toPrecision(10))}% target`;
   return [
     h("h2", null, "Guarantee ",
       rate != null && [badge(met ? "good" : "bad", verdict), " "],
       report.provisional && h("small", null, "provisional until the job ends")),
     tiles([
-      ["no progress lost", percent(rate), `in ${number(total.resolved_supported)} of ${counted(total.supported_failures, "failure")}`],
+      ["no progress lost", percent(rate), rate == null ? "no failure counted" : `in ${resolved}`],
       ["steps lost", number(report.steps_lost), `${report.at_most ? "at most; " : ""}${number(report.steps_recomputed)} retried`],
       ["GPU time kept", percent(gpu_time.kept), `${gpu_time.at_least ? "at least; " : ""}stalled for ${report.stalled_s.toFixed(1)} s`],
     ]),

@@ -26,7 +26,7 @@ const view = {
   change(changes) {
     Object.assign(view, changes);
     if (byId("filter").value !== view.filter) byId("filter").value = view.filter;
-    draw(drawJob, drawNetwork);
+    draw("measure" in changes ? drawNetwork : drawJob);
   },
 };
 
@@ -40,7 +40,9 @@ const details = {
 let lastEvents = null;
 
 function connection() {
-  return state.error ? "offline" : state.value?.connection;
+  if (!state.error) return state.value?.connection;
+  // The server of `keepstep run` exits with its job.
+  return state.value?.status.exit_code == null ? "offline" : "ended";
 }
 
 function stateDelayMs() {
@@ -101,7 +103,7 @@ function problem(poller) {
 function drawJob() {
   const { status } = state.value;
   const { figures, health } = details;
-  const actions = connection() === "live" ? actionsFor(status, () => state.refresh()) : null;
+  const actions = connection() === "live" && status.exit_code == null ? actionsFor(status, () => state.refresh()) : null;
   const summary = ["offline", "down"].includes(connection()) ? "reconnecting" : status.state;
   document.title = visible(`${status.job}: ${summary} - Keepstep`);
   render(byId("header"), header(status, figures.value, connection()));

@@ -13,10 +13,11 @@ let fabric = { source: null, element: null };
 /** `view` holds the heat map's `measure`, and `change`. */
 export function network(answer, error, view) {
   if (!answer?.enabled) return [h("h2", null, "Network"), h("p.faint", null, answer?.hint), outdated(error)];
-  const { state, state_text, suspects, warnings, heatmap, fabric_svg } = answer;
+  const { state, state_text, verdict, suspects, warnings, heatmap, fabric_svg } = answer;
   return [
     h("h2", null, "Network ", state !== "live" && [badge("warn", state), " "], h("small", null, state_text)),
     outdated(error),
+    suspects.length === 0 && h("p", null, verdict),
     suspects.map(({ headline, details }, index) =>
       h("article.suspect", null,
         h("h3", null, `${index + 1}: ${headline}`),

@@ -66,7 +66,7 @@ function nodeBadges({ state, silent_s, health, drained }, ended) {
     badges.push([SEVERITY_TONES[health.severity], health.severity === "warn" ? "warning" : "critical"]);
   }
   if (drained != null) badges.push(["busy", "drained"]);
-  return badges.length || !state ? badges : [["good", health ? "healthy" : "connected"]];
+  return badges.length || !state ? badges : [["good", health?.readings.length ? "healthy" : "connected"]];
 }
 
 function describeWorker(worker, node, move, placed) {
@@ -79,17 +79,17 @@ function describeWorker(worker, node, move, placed) {
     tone = SEVERITY_TONES[slot?.severity] ?? tone;
     if (worker.state === "dead" || (node.state && node.state !== "connected")) tone = "bad";
   }
-  const state = move ? `migrating (${move.stage})` : running ? "training" : worker.state;
   const name = spare ? (placed ? "spare" : "worker") : `rank ${worker.rank}`;
-  const facts = [
-    `${name}: ${state}`,
+  const label = spare ? `${worker.state} ${name}` : worker.state === "dead" ? `${worker.rank} dead` : worker.rank;
+  // A function, because only the listed workers need it.
+  const text = () => [
+    `${name}: ${move ? `migrating (${move.stage})` : running ? "training" : worker.state}`,
     !spare && worker.step != null && `step ${number(worker.step)}`,
     `worker ${worker.worker} in slot ${worker.slot ?? "?"} of ${node.node}`,
     worker.pid && `PID ${worker.pid}`,
     slot && `health: ${slot.severity}`,
-  ];
-  const label = spare ? `${worker.state} ${name}` : worker.state === "dead" ? `${worker.rank} dead` : worker.rank;
-  return { ...worker, tone, label, text: facts.filter(Boolean).join(", "), movable: running && !move };
+  ].filter(Boolean).join(", ");
+  return { worker: worker.worker, rank: worker.rank, tone, label, text, movable: running && !move };
 }
 
 /** A number finds that rank's node, and other text finds nodes by name. */
@@ -132,7 +132,7 @@ function chip(worker, filter, actions) {
   const props = {
     key: worker.worker,
     class: `${worker.tone} ${isRank(worker, filter) ? "selected" : ""}`,
-    title: worker.text,
+    title: worker.text(),
     "data-rank": worker.rank,
   };
   if (!actions || !worker.movable) return h("span.chip", props, worker.label);

@@ -19,7 +19,7 @@ export function header(status, figures, connection) {
     h("img", { src: "static/icon.svg", alt: "Keepstep", width: 36, height: 36 }),
     h("div", null,
       h("h1", null, status.job || "Keepstep", " ", badge(connection === "offline" ? "" : STATE_TONES[status.state], status.state)),
-      h("p.faint", null, figures ? figures.state.replace(/^\w+(, |$)/, "") : counted(status.world_size, "rank"))),
+      h("p.faint", null, figures?.size ?? "Loading")),
     h("span.link", { class: tone }, text),
   ];
 }
@@ -39,7 +39,11 @@ export function protectionBanner({ protection, status, notices }, connection) {
   const ended = status.exit_code === 0 ? ["good", "✓"] : ["bad", "✕"];
   const [tone, symbol] = PROTECTION[protection.level] ?? ended;
   const lines = new Set([...protection.reasons, ...(connection === "down" ? [] : notices)]);
-  return banner(tone, symbol, protection.headline, [...lines]);
+  const open = connection === "live" && status.incident?.state === "open" && status.incident;
+  return [
+    banner(tone, symbol, protection.headline, [...lines]),
+    open && banner("warn", "!", h("a", { href: `#incident-${open.number}` }, `Incident ${open.number} is open`), [open.reason]),
+  ];
 }
 
 function banner(tone, symbol, title, lines) {
@@ -70,7 +74,7 @@ export function headlineFigures(status, figures, error) {
         shares.map(([kind, name, , time]) => h("li", null, h("span", { class: kind }), `${name} ${time}`))),
     ],
     (figures?.notes ?? []).map((note) => h("p.faint", null, note)),
-    figures?.sampled_ranks && h("p.faint", null, `The charts use the reports of ${counted(figures.sampled_ranks.length, "rank")}.`),
+    figures?.sampled_ranks && figures.charts.length > 0 && h("p.faint", null, `The charts use the reports of ${counted(figures.sampled_ranks.length, "rank")}.`),
     outdated(error),
   ];
 }
