@@ -50,6 +50,14 @@ def session_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
+def references(session_dir: Path) -> Path:
+    """Return the directory of the baseline runs, which all test processes of the session share."""
+    folder = session_dir / "references"
+    folder.mkdir(exist_ok=True)
+    return folder
+
+
+@pytest.fixture(scope="session")
 def prefork(session_dir: Path) -> Iterator[None]:
     """Fork jobs' processes from prefork servers. See tests/prefork."""
     with preforked(session_dir / "prefork"):

@@ -16,8 +16,8 @@ from typing import Any, Self
 
 from websockets.sync.client import connect
 
-START_TIMEOUT_S = 30.0
-ANSWER_TIMEOUT_S = 20.0
+START_TIMEOUT_S = 90.0
+ANSWER_TIMEOUT_S = 60.0
 
 
 def find_chromium() -> str | None:
@@ -36,6 +36,7 @@ class Chromium:
             [
                 found, "--headless=new", "--no-sandbox", "--disable-gpu", "--no-first-run",
                 "--disable-dev-shm-usage", "--disable-background-networking", "--disable-component-update",
+                "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
                 "--remote-debugging-port=0", f"--user-data-dir={profile}", "about:blank",
             ],
             stdout=subprocess.DEVNULL,

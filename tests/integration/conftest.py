@@ -1,4 +1,4 @@
-"""Shared fixtures: the baseline directory, and a launcher that kills its jobs after each test."""
+"""Shared fixtures: prefork servers, and a launcher that kills its jobs after each test."""
 
 from __future__ import annotations
 
@@ -16,14 +16,6 @@ from tests.integration.launched import FakeWorkerJob
 @pytest.fixture(autouse=True, scope="session")
 def _prefork(prefork: None) -> None:
     """Import torch once for all jobs."""
-
-
-@pytest.fixture(scope="session")
-def references(session_dir: Path) -> Path:
-    """Return the directory of the baseline runs, which all test processes of the session share."""
-    folder = session_dir / "references"
-    folder.mkdir(exist_ok=True)
-    return folder
 
 
 @pytest.fixture
