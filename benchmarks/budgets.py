@@ -98,6 +98,8 @@ BUDGETS = (
         Budget(f"{fault}_named", minimum=0.95, of="fabric_trials")
         for fault in ("lossy_link", "congested_link", "bad_switch")
     ),
+    # dashboard.py
+    Budget("incident_shown_max_s", maximum=2.0),
     # peers.py
     Budget("failed_runs", maximum=0.0),
     Budget("finish_ratio_keepstep", maximum=FINISH_RATIO),
@@ -123,6 +125,7 @@ REQUIRED_FIGURES = {
     "scaling": ("simulate_ratio", "report_ratio"),
     "clocks": ("idle_p99_ns", "tcp_p99_ns", "tcp_ntp_p99_ns", "prober_cpu_share", "sim256_p99_ns"),
     "localise": ("precision_100k", "recall_100k", "false_alarm_rate", "solve_1024_s", "fabric_trials"),
+    "dashboard": ("incident_shown_max_s", "timeline_shown_max_s", "dashboard_kills"),
     "peers": tuple(
         key
         for system in ("keepstep", "keepstep_transparent", "torchrun", "torchft", "torchft_shrinking", "nvrx")

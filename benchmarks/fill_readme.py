@@ -148,6 +148,11 @@ TABLES = {
         "CPU time per window: 128 hosts, 1,024 hosts": "{analysis_128_s:.2f} s, {analysis_1024_s:.2f} s",
         "The same for the first window": "{analysis_128_first_s:.2f} s, {analysis_1024_first_s:.2f} s",
     },
+    "dashboard": {
+        "From a kill until the page shows the incident (median, maximum)": "{incident_shown_s:.2f} s, {incident_shown_max_s:.2f} s",
+        "Until it shows the timeline of the finished recovery (median, maximum)": "{timeline_shown_s:.2f} s, {timeline_shown_max_s:.2f} s",
+        "Ranks killed": "{dashboard_kills:.0f}",
+    },
     "cuda_path": {
         **{
             f"{counted} per step; {model}": f"{{{layout}_{name}_per_step:.0f}} ({{{layout}_{name}_max:.0f}})"
