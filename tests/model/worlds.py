@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.core.types import Course, RecoveryPlan, Vote
@@ -11,6 +10,8 @@ from keepstep.core.worker.events import BlockEnded, CollectiveFailed, CopyComple
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.core.worker.recovery_plan import compute_plan, course_towards, newest_lineage
+from tests.model.model import Model
+from tests.model.suite import Mutant, Suite
 from tests.model.world import Rules, World
 
 QUICK = {
@@ -158,15 +159,6 @@ def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
     )
 
 
-@dataclass(frozen=True, kw_only=True)
-class Mutant:
-    """A disabled rule, the smallest world that needs it, and the expected violation."""
-
-    world: World
-    expected: str
-    options: dict[str, Any] = field(default_factory=dict)
-
-
 MUTANTS = {
     "mask": Mutant(
         world=World(shards="aa", spares=2, steps=1, crash=1, fine=True),
@@ -217,6 +209,7 @@ MUTANTS = {
         world=World(shards="aa", spares=3, steps=1, crash=1, zombie=1, controller=1),
         expected="replicas diverged",
         options={"rules": Rules(fence=False), "decide": without_tag},
+        slow=True,
     ),
     "cktag": Mutant(
         world=World(shards="ab", spares=3, steps=2, crash=2, checkpoint=1),
@@ -227,6 +220,7 @@ MUTANTS = {
         world=World(shards="ab", spares=3, steps=2, crash=1, zombie=1, checkpoint=1),
         expected="but holds",
         options={"rules": Rules(cknamed=False)},
+        slow=True,
     ),
     "donor": Mutant(
         world=World(shards="ab", spares=1, steps=2, plan=1),
@@ -242,12 +236,13 @@ MUTANTS = {
         world=World(shards="aa", spares=3, steps=2, crash=2, plan=1),
         expected="silently",
         options={"rules": Rules(announce=False)},
+        slow=True,
     ),
     "fallback": Mutant(
         world=World(shards="abb", spares=2, steps=2, crash=1, plan=1),
         expected="a rollback although every shard had a live copy",
         options={"decide": without_fallback},
+        slow=True,
     ),
 }
-# Searched only with --full. The tests replay their saved counterexamples (tests/model/traces).
-SLOW_MUTANTS = frozenset({"announce", "cknamed", "fallback", "fence and tag"})
+SUITE = Suite(Model, QUICK, FULL, MUTANTS)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 
 from keepstep.core.failover.election import Follower, Quorum, majority
-from tests.model.election.model import Rules, World
+from tests.model.election.model import ElectionModel, Rules, World
+from tests.model.suite import Mutant, Suite
 
 QUICK = {
     "two elections": World(nodes="ab", followers="ab", writes=2, elections=2),
@@ -36,29 +37,25 @@ class NeverWaitsForOneFollower(Quorum):
         self.seats = seats
 
 
-@dataclass(frozen=True)
-class Mutant:
-    world: World
-    rules: Rules
-    expected: str
-
-
 MUTANTS = {
     "the comparison of ledgers in a vote": Mutant(
-        QUICK["two elections"], Rules(follower=VotesForAnyLedger), "lacks committed entries"
+        QUICK["two elections"], "lacks committed entries", {"rules": Rules(follower=VotesForAnyLedger)}
     ),
     "the check that a winner is still a candidate": Mutant(
         World(nodes="ab", followers="ab", writes=0, elections=2),
-        Rules(follower=WinsAfterVotingForAnother),
         "for one term",
+        {"rules": Rules(follower=WinsAfterVotingForAnother)},
     ),
     "persistent votes": Mutant(
-        World(nodes="ab", followers="ab", restarts=1), Rules(persist_votes=False), "committed"
+        World(nodes="ab", followers="ab", restarts=1), "committed", {"rules": Rules(persist_votes=False)}
     ),
     "the last follower's acknowledgement": Mutant(
-        QUICK["election while followers leave"], Rules(quorum=NeverWaitsForOneFollower), "committed"
+        QUICK["election while followers leave"],
+        "committed",
+        {"rules": Rules(quorum=NeverWaitsForOneFollower)},
     ),
     "one membership change at a time": Mutant(
-        QUICK["election while followers leave"], Rules(one_change_at_a_time=False), "committed"
+        QUICK["election while followers leave"], "committed", {"rules": Rules(one_change_at_a_time=False)}
     ),
 }
+SUITE = Suite(ElectionModel, QUICK, FULL, MUTANTS)

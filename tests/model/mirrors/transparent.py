@@ -1,8 +1,8 @@
 """Adds mirrors to the model of transparent mode.
 
 A snapshot precedes its update, so a replacement needs the state before that update and its gradients. Survivors
-of a shard group restart in place, and are rebuilt from their own mirrors. Background sends and lost mirrors are
-left to `tests.model.mirrors.model`. The added invariant: no recovery rolls back or loses a committed step.
+of a shard group restart in place, and are rebuilt from their own mirrors. Background sends are left to `model`,
+and lost mirrors to `parking`. The added invariant: no recovery rolls back or loses a committed step.
 """
 
 from __future__ import annotations
@@ -92,8 +92,9 @@ class TransparentMirrorModel(TransparentModel):
                 store = store.with_bases(store.turn(history), history)
             state.put(rank, store.pruned(history[:-1] if self.mirror_rules.keep_before else history))
 
-    def offers(self, store: Store) -> list[History]:
+    def offers(self, state: MirroredState, rank: int) -> list[History]:
         """Return the commit points that can be restored. The model starts at one that has no update."""
+        store = state.stores[rank]
         found = [one for one in store.gradients if store.reaches(one[:-1])]
         return sorted([*found, ()] if store.reaches(()) else found)
 
@@ -108,7 +109,7 @@ class TransparentMirrorModel(TransparentModel):
         super().vote(state, number, vote)
 
     def look_up(self, state: MirroredState, vote: Vote) -> Vote:
-        offers = self.offers(state.stores[vote.rank]) if vote.mirrored else ()
+        offers = self.offers(state, vote.rank) if vote.mirrored else ()
         stored = {one.lineage for g in state.ledger for one in state.records[g.ranks[vote.rank]]}
         usable = (
             one for one in map(_lineage, offers) if one.digest in stored or not self.mirror_rules.check_record
@@ -118,7 +119,7 @@ class TransparentMirrorModel(TransparentModel):
     def rebuild(self, state: MirroredState, x: int) -> None:
         worker = state.worker(x)
         lineage = self.decide(state.exchanges[number_of(worker)].votes).lineage
-        found = [one for one in self.offers(state.stores[rank_of(worker) or 0]) if _lineage(one) == lineage]
+        found = [one for one in self.offers(state, rank_of(worker) or 0) if _lineage(one) == lineage]
         if found:
             self.restore_with(state, x, tuple(update for _, update in found[0]))
         else:  # a newer generation has advanced the mirror
@@ -126,6 +127,9 @@ class TransparentMirrorModel(TransparentModel):
 
     def check_target(self, state: MirroredState, number: int, target: int | None) -> None:
         super().check_target(state, number, target)
+        self.check_loss(state, number, target)
+
+    def check_loss(self, state: MirroredState, number: int, target: int | None) -> None:
         alive = any(
             w.machine.worker in state.ledger[number].members and len(w.updates) == state.committed
             for _, w in state.live()

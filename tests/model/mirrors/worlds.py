@@ -11,10 +11,11 @@ from keepstep.core.worker.events import UpdateTorn
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.recovery_plan import compute_plan
 from tests.model.mirrors.model import MirrorModel, MirrorRules, MirrorWorld
+from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingWorld
 from tests.model.mirrors.transparent import TransparentMirrorModel, TransparentMirrorRules
+from tests.model.suite import Mutant, Suite
 from tests.model.transparent.world import World as TransparentWorld
 from tests.model.transparent.worlds import UNREPLICATED
-from tests.model.worlds import Mutant
 
 ONE = MirrorWorld(shards="a", spares=1, steps=3, crash=1)
 TWO = MirrorWorld(shards="ab", spares=1, steps=2, crash=1)
@@ -30,6 +31,8 @@ MOVED_ZOMBIE = replace(ZOMBIE, relocate=True)
 SHARD_GROUP = replace(UNREPLICATED, crash=1)
 BOTH = replace(SHARD_GROUP, crash=2)
 ALONE = TransparentWorld(shards="a", segment=(), steps=2, crash=1, flaky=1, fine=True)
+NODE_LOSS = ParkingWorld(shards="ab", segment=UNREPLICATED.segment, steps=2)
+PARKED_CRASH = replace(NODE_LOSS, steps=1, crash=1)
 
 AnyWorld = MirrorWorld | TransparentWorld
 QUICK: dict[str, AnyWorld] = {
@@ -47,8 +50,12 @@ QUICK: dict[str, AnyWorld] = {
     "transparent mirrors: two crashes": BOTH,
     "transparent mirrors: one rank, a retried step, a crash": ALONE,
     "transparent mirrors: one rank, migration, a crash": replace(ALONE, flaky=0, plan=1),
+    "parking: a lost node": NODE_LOSS,
 }
 FULL: dict[str, AnyWorld] = {
+    "parking: a lost node and a crash": PARKED_CRASH,
+    "parking: a lost node and a spurious failure": replace(NODE_LOSS, steps=1, flaky=1, fine=True),
+    "parking: a lost node, migration": replace(NODE_LOSS, steps=1, plan=1),
     "mirrors: a retried step, a missed acknowledgement, a crash": RETRIED,
     "mirrors: a zombie, new mirror nodes": MOVED_ZOMBIE,
     "transparent mirrors: two crashes, two steps": replace(BOTH, steps=2),
@@ -65,12 +72,16 @@ FULL: dict[str, AnyWorld] = {
 }
 
 
+_KINDS = {
+    MirrorWorld: (MirrorModel, MirrorRules),
+    TransparentWorld: (TransparentMirrorModel, TransparentMirrorRules),
+    ParkingWorld: (ParkingModel, ParkingRules),
+}
+
+
 def model_of(world: AnyWorld, **options: Any) -> MirrorModel | TransparentMirrorModel:
-    return (
-        MirrorModel(world, **options)
-        if isinstance(world, MirrorWorld)
-        else TransparentMirrorModel(world, **options)
-    )
+    model, _ = _KINDS[type(world)]
+    return model(world, **options)
 
 
 class WithoutStaleLookup(WorkerMachine):
@@ -101,7 +112,7 @@ def without_mirror_tag(votes: Sequence[Vote]) -> RecoveryPlan:
 
 
 def _without(world: Any, expected: str, **rules: bool) -> Mutant:
-    kind = MirrorRules if isinstance(world, MirrorWorld) else TransparentMirrorRules
+    _, kind = _KINDS[type(world)]
     return Mutant(world=world, expected=expected, options={"mirror_rules": kind(**rules)})
 
 
@@ -116,15 +127,19 @@ MUTANTS = {
     "keep old mirror": _without(RELOCATED, UNREACHABLE, keep_old=False),
     "whole first": _without(THREE_GROUPS, UNREACHABLE, whole_first=False),
     "late lookup": _without(ZOMBIE, UNREACHABLE, late_lookup=False),
-    "fence mirror": _without(MOVED_ZOMBIE, UNREACHABLE, fence=False),
+    "fence mirror": replace(_without(MOVED_ZOMBIE, UNREACHABLE, fence=False), slow=True),
     "live vote": _without(SNAPSHOTS, LOST, live_vote=False),
     "stale lookup": Mutant(world=MIGRATED, expected=LOST, options={"machine": WithoutStaleLookup}),
     "torn update": Mutant(world=SNAPSHOTS, expected="holds only in part", options={"machine": WithoutTear}),
     "mirror steps": Mutant(world=BLACKOUT, expected=LOST, options={"decide": without_mirror_steps}),
-    "mirror tag": Mutant(world=RETRIED, expected="but holds", options={"decide": without_mirror_tag}),
+    "mirror tag": Mutant(
+        world=RETRIED, expected="but holds", options={"decide": without_mirror_tag}, slow=True
+    ),
     "check record": _without(SHARD_GROUP, "finds no snapshot", check_record=False),
     "log again": _without(ALONE, "is lost although", log_again=False),
     "keep before": _without(ALONE, "is lost although", keep_before=False),
+    "park": _without(NODE_LOSS, "is lost although", park=False),
+    "index last": replace(_without(PARKED_CRASH, "incomplete parked tensors", index_last=False), slow=True),
+    "keep parked": replace(_without(PARKED_CRASH, "is lost although", keep_parked=False), slow=True),
 }
-# Searched only with --full. The tests replay their saved counterexamples (tests/model/traces).
-SLOW_MUTANTS = frozenset({"fence mirror", "mirror tag"})
+SUITE = Suite(model_of, QUICK, FULL, MUTANTS)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from typing import Any
 
+from tests.model.suite import Mutant, Suite
+from tests.model.transparent.model import TransparentModel
 from tests.model.transparent.world import ONE_BUCKET, SHARDED, TWO_BUCKETS, Collective, Rules, World
 
 DDP = World(shards="aa", segment=TWO_BUCKETS)
@@ -36,38 +39,32 @@ FULL = {
 }
 
 
-@dataclass(frozen=True)
-class Mutant:
-    """A disabled rule, a small world that needs it, and the expected violation."""
-
-    rules: Rules
-    world: World
-    expected: str
+def _without(world: World, expected: str, **rules: Any) -> Mutant:
+    return Mutant(world, expected, {"rules": Rules(**rules)})
 
 
 STUCK, NO_SNAPSHOT = "training does not resume", "finds no snapshot"
 SCATTER = replace(SMALL, segment=(Collective("replica", equal=False),), crash=1)
 MUTANTS = {
-    "serve": Mutant(Rules(serve=False), replace(SMALL, crash=1), "saw different results"),
-    "repeat": Mutant(Rules(repeat=False), replace(SMALL, crash=1), STUCK),
-    "scratch": Mutant(Rules(scratch=False), SCATTER, "had seen changed"),
-    "keep log": Mutant(Rules(keep_log=False), replace(SMALL, crash=1), STUCK),
-    "roll is empty": Mutant(Rules(roll_is_empty=False), replace(SMALL, steps=2, flaky=1), STUCK),
-    "restart": Mutant(Rules(restart=False), replace(MESH, crash=1), STUCK),
-    "trim late": Mutant(Rules(trim_late=False), replace(UNREPLICATED, flaky=1), "lost no worker"),
-    "in order": Mutant(Rules(in_order=False), replace(UNREPLICATED, flaky=1), "lost no worker"),
-    "store again": Mutant(Rules(store_again=False), replace(SMALL, crash=1, flaky=1), NO_SNAPSHOT),
-    "check lineage": Mutant(
-        Rules(check_lineage=False), replace(SMALL, crash=1, flaky=1, fine=True), NO_SNAPSHOT
-    ),
-    "check phase": Mutant(Rules(check_phase=False), replace(SMALL, crash=1, fine=True), "no transition"),
-    "own record": Mutant(Rules(own_record=False), replace(SMALL, crash=2), NO_SNAPSHOT),
-    "record per step": Mutant(Rules(record_per_step=False), replace(LOCAL, crash=1, flaky=1), NO_SNAPSHOT),
-    "three records": Mutant(Rules(records=2), replace(LOCAL, crash=1), NO_SNAPSHOT),
-    "exit barrier": Mutant(Rules(exit_barrier=False), replace(SMALL, crash=1), STUCK),
-    "release": Mutant(Rules(release=False), replace(SMALL, crash=1), STUCK),
-    "hold source": Mutant(Rules(hold_source=False), replace(SMALL, plan=1), "its target also runs"),
-    "stale donor": Mutant(
-        Rules(stale_donor=False), replace(SMALL, plan=1, timeout=1, crash=1), "saw different results"
+    "serve": _without(replace(SMALL, crash=1), "saw different results", serve=False),
+    "repeat": _without(replace(SMALL, crash=1), STUCK, repeat=False),
+    "scratch": _without(SCATTER, "had seen changed", scratch=False),
+    "keep log": _without(replace(SMALL, crash=1), STUCK, keep_log=False),
+    "roll is empty": _without(replace(SMALL, steps=2, flaky=1), STUCK, roll_is_empty=False),
+    "restart": _without(replace(MESH, crash=1), STUCK, restart=False),
+    "trim late": _without(replace(UNREPLICATED, flaky=1), "lost no worker", trim_late=False),
+    "in order": _without(replace(UNREPLICATED, flaky=1), "lost no worker", in_order=False),
+    "store again": _without(replace(SMALL, crash=1, flaky=1), NO_SNAPSHOT, store_again=False),
+    "check lineage": _without(replace(SMALL, crash=1, flaky=1, fine=True), NO_SNAPSHOT, check_lineage=False),
+    "check phase": _without(replace(SMALL, crash=1, fine=True), "no transition", check_phase=False),
+    "own record": _without(replace(SMALL, crash=2), NO_SNAPSHOT, own_record=False),
+    "record per step": _without(replace(LOCAL, crash=1, flaky=1), NO_SNAPSHOT, record_per_step=False),
+    "three records": _without(replace(LOCAL, crash=1), NO_SNAPSHOT, records=2),
+    "exit barrier": _without(replace(SMALL, crash=1), STUCK, exit_barrier=False),
+    "release": _without(replace(SMALL, crash=1), STUCK, release=False),
+    "hold source": _without(replace(SMALL, plan=1), "its target also runs", hold_source=False),
+    "stale donor": _without(
+        replace(SMALL, plan=1, timeout=1, crash=1), "saw different results", stale_donor=False
     ),
 }
+SUITE = Suite(TransparentModel, QUICK, FULL, MUTANTS)

@@ -1,0 +1,78 @@
+"""The bounds and the state of the model of checkpoint saves."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from keepstep.core.job.machine import JobMachine
+from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
+from tests.model.world import Content, State, World
+
+
+@dataclass(frozen=True, kw_only=True)
+class SaveWorld(World):
+    """A world with `save` periodic saves and `stop` stop signals, which come at any moment.
+
+    The ranks train `fault_steps` steps in every order. They continue up to `steps` only if the job needs that.
+    """
+
+    steps: int = 4
+    fault_steps: int = 1
+    save: int = 0
+    stop: int = 0
+
+
+class Part(NamedTuple):
+    """One rank's part of the checkpoint `name`."""
+
+    name: str
+    rank: int
+    content: Content
+
+
+class Saver(NamedTuple):
+    """A worker's `CheckpointControl`, its background writes, and its messages in flight."""
+
+    control: CheckpointControl
+    writes: tuple[Part, ...] = ()
+    commands: tuple[object, ...] = ()
+    reports: tuple[object, ...] = ()
+
+    def key(self) -> tuple:
+        c = self.control
+        barrier = None if c._barrier is None else c._barrier.number
+        return (
+            *self[1:],
+            c._request,
+            c._serial,
+            c._signaled,
+            barrier,
+            c._due,
+            c._leads,
+            c._holds,
+            c._position,
+        )
+
+
+def copy_of(control: CheckpointControl) -> CheckpointControl:
+    other = copy.copy(control)
+    other._lineages, other._rescues = dict(control._lineages), control._rescues.copy()
+    return other
+
+
+class SaveState(State):
+    job: JobMachine
+    savers: tuple[Saver, ...]
+    allowed_steps: int
+    disk: frozenset[Part] = frozenset()
+    committed = 0  # the step of the newest checkpoint
+
+    def key(self) -> int:
+        savers = zip(self.processes, self.savers, strict=True)
+        own = tuple(saver.key() if process.alive else saver.reports for process, saver in savers)
+        return hash((super().key(), id(self.job), own, self.allowed_steps, self.disk, self.committed))
+
+    def change(self, x: int, **changes: object) -> None:
+        self.savers = (*self.savers[:x], self.savers[x]._replace(**changes), *self.savers[x + 1 :])

@@ -1,0 +1,72 @@
+"""The worlds with checkpoint saves (quick and full), and mutants, which show that each rule is necessary."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from keepstep.core.checkpoints.barrier import Request
+from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
+from tests.model.checkpoints.model import SaveModel
+from tests.model.checkpoints.world import SaveWorld
+from tests.model.suite import Mutant, Suite
+
+SAVE = SaveWorld(shards="aa", spares=2, save=1)
+STOP = SaveWorld(shards="aa", spares=2, stop=1)
+SAVE_AND_STOP = replace(SAVE, stop=1)
+MIGRATED = replace(STOP, plan=1)
+
+QUICK = {
+    "saves: a stop": SAVE_AND_STOP,
+    "saves: a crash": replace(SAVE, crash=1),
+    "saves: a spurious failure": replace(SAVE, flaky=1),
+    "last save: a crash": replace(STOP, crash=1),
+    "last save: a spurious failure": replace(STOP, flaky=1),
+    "last save: migration": MIGRATED,
+}
+FULL = {
+    "saves: migration": replace(SAVE, plan=1),
+    "saves: migration, a crash": replace(SAVE, plan=1, crash=1),
+    "saves: a stop, a crash": replace(SAVE_AND_STOP, crash=1),
+    "saves: a stop, a spurious failure": replace(SAVE_AND_STOP, flaky=1),
+    "saves: a stop, migration": replace(SAVE_AND_STOP, plan=1),
+    "last save: a crash and a spurious failure": replace(STOP, crash=1, flaky=1),
+    "last save: migration, a crash": replace(MIGRATED, crash=1),
+    "last save: migration, a spurious failure": replace(MIGRATED, flaky=1),
+    "last save: three replicas, a crash": replace(STOP, shards="aaa", crash=1),
+}
+
+
+class WithoutAgreement(CheckpointControl):
+    """Saves only if this rank has signaled the request."""
+
+    def decode(self, reduced: int) -> int:
+        pending = super().decode(reduced)
+        if self._signaled is None:
+            self._due = Request.NONE
+        return pending
+
+
+class WithoutHold(CheckpointControl):
+    """Continues to train while its last save is being written."""
+
+    def hold(self) -> None:
+        self._holds = False
+
+
+class WithoutSecondSignal(CheckpointControl):
+    """Forgets a request that a planned switch has hidden."""
+
+    def decode(self, reduced: int) -> int:
+        pending = super().decode(reduced)
+        if self._request is self._signaled:
+            self._request = None
+        return pending
+
+
+STUCK = "no move is left"
+MUTANTS = {
+    "save together": Mutant(SAVE_AND_STOP, STUCK, {"control": WithoutAgreement}),
+    "hold": Mutant(replace(STOP, fault_steps=2), "the stop loses step 2", {"control": WithoutHold}),
+    "signal again": Mutant(MIGRATED, STUCK, {"control": WithoutSecondSignal}),
+}
+SUITE = Suite(SaveModel, QUICK, FULL, MUTANTS)

@@ -1,0 +1,15 @@
+"""All models, by the name that selects their tests: `python -m pytest tests/model -k NAME`."""
+
+from tests.model import worlds as recovery
+from tests.model.checkpoints import worlds as checkpoints
+from tests.model.election import worlds as election
+from tests.model.mirrors import worlds as mirrors
+from tests.model.transparent import worlds as transparent
+
+SUITES = {
+    "recovery": recovery.SUITE,
+    "mirrors": mirrors.SUITE,
+    "transparent": transparent.SUITE,
+    "checkpoints": checkpoints.SUITE,
+    "election": election.SUITE,
+}
