@@ -1,7 +1,7 @@
 """Save the last committed step before the job stops on a signal, or gives up for lack of a spare.
 
-With all ranks alive this is an ordinary save, after which they stop training. With a rank missing it is a
-rescue: the survivors that are furthest write their own parts and those of all other ranks.
+With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
+failed step it is a rescue: the survivors that are furthest write their own parts and those of all other ranks.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ from collections import Counter
 
 from keepstep.core.actions import RescueCheckpoint, StayForCheckpoint
 from keepstep.core.checkpoints.directory import settings
-from keepstep.core.checkpoints.saving import obstacle, open_save, request_save, saved_outcome, unsaved_outcome
+from keepstep.core.checkpoints.saving import (
+    obstacle,
+    open_save,
+    request_save,
+    running_generation,
+    saved_outcome,
+    unsaved_outcome,
+)
 from keepstep.core.events import CheckpointOffered, StopRequested
 from keepstep.core.job.stopping import stop_workers
 from keepstep.core.recovery.protection import SCRIPT, failed_check
@@ -81,11 +88,12 @@ def advance_last_save(state: JobState, now_s: float) -> None:
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:
     checkpoints, report = state.checkpoints, state.failure_report
-    assert state.newest is not None
     if last.rescue is None:
-        saves = checkpoints.saves.values()
-        if any(save.trigger == "stop" and save.generation == state.newest.number for save in saves):
-            return  # it fails if one of its writers is lost
+        running = running_generation(state)
+        for save in checkpoints.saves.values():
+            # A rank that reports a failure may have missed the barrier, and then never writes its part.
+            if save.trigger == "stop" and save.generation == running and (report is None or save.committer):
+                return  # it fails if one of its writers is lost
         if not state.gone() and report is None:
             request_save(state, now_s, stop=True)
             return
@@ -142,7 +150,7 @@ def _assign_writers(state: JobState, last: LastSave, rescue: Rescue, now_s: floa
             parts[writer].append(rank)
         writers.append(writer)
     name = settings(state).name(step, state.newest.number, rescue=True)
-    open_save(state, name, step, "rescue", writers, now_s)
+    open_save(state, name, step, "rescue", state.newest.number, writers, now_s)
     for worker, ranks in parts.items():
         state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks)))
 

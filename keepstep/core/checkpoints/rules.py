@@ -39,10 +39,11 @@ def handle_checkpoint_event(state: JobState, event: events.CheckpointEvent, now_
 
 
 def _save_started(state: JobState, event: events.CheckpointStarted, now_s: float) -> None:
-    checkpoints, newest = state.checkpoints, state.newest
-    if newest is None or not state.is_member(event.worker):
+    checkpoints = state.checkpoints
+    if not state.is_member(event.worker):
         return
-    stops = event.stop and event.name == directory.settings(state).name(event.step, newest.number)
+    current = directory.settings(state).name(event.step, saving.running_generation(state))
+    stops = event.stop and event.name == current
     if stops:  # also if an earlier controller asked for it: the ranks are waiting
         last_save.stop_requested(state, events.StopRequested(signal=checkpoints.signal), now_s)
     saving.save_started(state, event, now_s)

@@ -29,6 +29,12 @@ def obstacle(state: JobState) -> str:
     return (state.transparent and failed_check(state, SCRIPT)) or ""
 
 
+def running_generation(state: JobState) -> int:
+    """Return the number of the generation in which the ranks train. Before a planned switch it is not the newest."""
+    assert state.newest is not None
+    return state.newest.number - state.moves.pending
+
+
 # ---- requests -----------------------------------------------------------------------------------
 
 
@@ -102,16 +108,15 @@ def save_deadlines(state: JobState) -> list[float | None]:
 
 
 def open_save(
-    state: JobState, name: str, step: int, trigger: str, writers: Sequence[int], now_s: float
+    state: JobState, name: str, step: int, trigger: str, generation: int, writers: Sequence[int], now_s: float
 ) -> Save:
     """Begin to track a save."""
     checkpoints, spec = state.checkpoints, settings(state)
-    assert state.newest is not None
     save = checkpoints.saves[name] = Save(
         name=name,
         step=step,
         trigger=trigger,
-        generation=state.newest.number,
+        generation=generation,
         writers=writers,
         started_s=now_s,
         until_s=now_s + spec.timeout_s,
@@ -130,7 +135,10 @@ def _save_of(state: JobState, event: CheckpointStarted | CheckpointWritten, now_
     if event.name in checkpoints.saves:
         return checkpoints.saves[event.name]
     assert state.newest is not None
-    return open_save(state, event.name, event.step, "interval", state.newest.ranks, now_s)
+    # The first report can arrive after a newer generation has started.
+    spec, generations = settings(state), reversed(state.generations)
+    origin = next((g for g in generations if spec.name(event.step, g.number) == event.name), state.newest)
+    return open_save(state, event.name, event.step, "interval", origin.number, origin.ranks, now_s)
 
 
 def save_started(state: JobState, event: CheckpointStarted, now_s: float) -> None:
@@ -213,7 +221,7 @@ def _commit(state: JobState, save: Save, now_s: float) -> None:
         return
     for older in list(state.checkpoints.saves.values()):
         if older.step < save.step and not older.committer:  # it would be taken for the newest
-            fail(state, older, "a later checkpoint was complete first", now_s)
+            fail(state, older, "a later checkpoint was complete first", now_s, decisive=False)
             abandon(state, older)
     assert save.lineage is not None
     save.committer, mode = node, state.members.launch.mode or MODEL_AWARE
