@@ -8,14 +8,12 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor, Partial, Placement, Replicate
-from torch.distributed.tensor import Shard as Sharded
+from torch.distributed.tensor import DTensor
 
+from keepstep.redundancy.distribution import Distribution, distributed, distribution_of
 from keepstep.redundancy.entries import dtype_named
 from keepstep.redundancy.shard import Address, Contents, Shard, is_bulk, local
 
-# How a state tensor is distributed: its placements and global shape, or None if it is no DTensor.
-Distribution = tuple[list[str], list[int]] | None
 Description = tuple[Any, ...]
 
 
@@ -33,7 +31,7 @@ def describe(shard: Shard, contents: Contents) -> Description:
                     rows.append([name, owner, key])
                     values.append(value)
                 if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
-                    unusual.append((name, owner, key, _distribution(originals[key])))
+                    unusual.append((name, owner, key, distribution_of(originals[key])))
     outline = {
         "tensors": {name: _outline(one) for name, one in contents.tensors.items()},
         "groups": {
@@ -113,9 +111,9 @@ def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None
             state.clear()  # keep the lost rank's order of keys, which shows in a saved state_dict
             for key, value in wanted.items():
                 if isinstance(value, Tensor):
-                    usual = _distribution(parameter) if _is_like(parameter, key, value) else None
-                    distributed = isinstance(parameter, DTensor)
-                    distribution = unusual.get((name, owner, key), usual) if distributed else None
+                    usual = distribution_of(parameter) if _is_like(parameter, key, value) else None
+                    is_dtensor = isinstance(parameter, DTensor)
+                    distribution = unusual.get((name, owner, key), usual) if is_dtensor else None
                     state[key] = _installed(current.get(key), value, parameter, distribution)
                 else:
                     state[key] = value
@@ -134,37 +132,21 @@ def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *sh
 
 
 def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distribution) -> Tensor:
-    if isinstance(current, Tensor) and _distribution(current) == distribution:
+    if isinstance(current, Tensor) and distribution_of(current) == distribution:
         part = local(current)
         if (part.shape, part.dtype, part.device) == (value.shape, value.dtype, value.device):
             if part.data_ptr() != value.data_ptr():
                 part.copy_(value)
             return current
-    if distribution is None:
-        return value
-    names, shape = distribution
-    if distribution == _distribution(parameter):
+    if distribution is not None and distribution == distribution_of(parameter):
         created = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False)
         local(created).copy_(value)
         return created
-    known = {repr(one): one for one in (*parameter.placements, *_placements(len(shape)))}
-    like = torch.empty(shape, device="meta")
-    placements = [known[name] for name in names]
-    return DTensor.from_local(
-        value, parameter.device_mesh, placements, shape=like.shape, stride=like.stride()
-    )
+    return distributed(value, distribution, parameter)
 
 
 def _outline(tensor: Tensor) -> str:
     return " ".join(map(str, (tensor.dtype, *tensor.shape)))
-
-
-def _placements(dimensions: int) -> list[Placement]:
-    return [Replicate(), Partial("sum"), Partial("avg"), *map(Sharded, range(dimensions))]
-
-
-def _distribution(tensor: Tensor) -> Distribution:
-    return (list(map(repr, tensor.placements)), list(tensor.shape)) if isinstance(tensor, DTensor) else None
 
 
 def _is_like(parameter: Tensor, key: str, part: Tensor) -> bool:

@@ -7,7 +7,6 @@ replica, or has them rebuilt from the rank's mirror.
 from __future__ import annotations
 
 import dataclasses
-import time
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -18,7 +17,7 @@ from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record
+from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.trainer.recovery.recovery import report_inexact, report_received
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
@@ -29,8 +28,6 @@ from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.warmup import Restored, WarmUp
-
-_FETCH_ATTEMPTS, _FETCH_PAUSE_S = 3, 0.5  # an agent that is busy with a failure may miss a lookup's deadline
 
 
 class Replacement:
@@ -195,16 +192,16 @@ class Replacement:
     def _fetch(self, lineage: str | None) -> Record:
         """Return the rank's record of `lineage`, or its newest."""
         session, rank = self._session, self._rank
-        for attempt in range(_FETCH_ATTEMPTS):
-            time.sleep(attempt and _FETCH_PAUSE_S)
-            answer = (
+        answer = retry_lookup(
+            lambda: (
                 fetch_newest_record(session, rank)
                 if lineage is None
                 else fetch_record(session, rank, lineage)
             )
-            if answer.data is not None:
-                try:
-                    return self._codec.decode(answer.data)
-                except RestoreError as error:
-                    self.fail(str(error))
-        self.fail(f"it has no snapshot: {answer.detail}")
+        )
+        if answer.data is None:
+            self.fail(f"it has no snapshot: {answer.detail}")
+        try:
+            return self._codec.decode(answer.data)
+        except RestoreError as error:
+            self.fail(str(error))

@@ -13,7 +13,8 @@ from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import Part
 from keepstep.core.types import Lineage
-from keepstep.trainer.checkpointing.optimizer_state import distribution_of, state_name, state_tensors
+from keepstep.redundancy.distribution import distribution_of
+from keepstep.trainer.checkpointing.optimizer_state import state_name, state_tensors
 from keepstep.trainer.checkpointing.outline import Outline, TensorOutline
 from keepstep.trainer.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
 from keepstep.trainer.distributed import ddp

@@ -7,10 +7,10 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.optim import Optimizer
 
-from keepstep.trainer.checkpointing.saved_state import Distribution, StateTensor
+from keepstep.redundancy.distribution import Distribution, distributed, distribution_of
+from keepstep.trainer.checkpointing.saved_state import StateTensor
 from keepstep.trainer.state.optimizers import Shape
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.tensors import dtype_named, local_part
@@ -58,10 +58,6 @@ def allocate(
     return found
 
 
-def distribution_of(tensor: Tensor) -> Distribution:
-    return (list(map(repr, tensor.placements)), list(tensor.shape)) if isinstance(tensor, DTensor) else None
-
-
 def _fitted(
     current: Tensor | None, parameter: Any, spec: Shape, on_host: bool, wanted: Distribution
 ) -> Tensor:
@@ -74,20 +70,4 @@ def _fitted(
             return current  # the script may hold a reference to it
     if (like.shape, like.device, distribution_of(parameter)) == (shape, device, wanted):
         return torch.empty_like(parameter, dtype=dtype, requires_grad=False)  # with its memory format
-    local = torch.empty(shape, dtype=dtype, device=device)
-    if wanted is None:
-        return local
-    names, size = wanted
-    candidates = (
-        *parameter.placements,
-        Replicate(),
-        Partial("sum"),
-        Partial("avg"),
-        *map(Shard, range(len(size))),
-    )
-    known = {repr(one): one for one in candidates}
-    whole = torch.empty(size, device="meta")
-    placements = [known[name] for name in names]
-    return DTensor.from_local(
-        local, parameter.device_mesh, placements, shape=whole.shape, stride=whole.stride()
-    )
+    return distributed(torch.empty(shape, dtype=dtype, device=device), wanted, parameter)

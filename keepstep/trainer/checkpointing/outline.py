@@ -10,7 +10,8 @@ import dataclasses
 from dataclasses import dataclass
 
 from keepstep.checkpoint.pieces import KeyPath, Position
-from keepstep.trainer.checkpointing.saved_state import Distribution, StateTensor
+from keepstep.redundancy.distribution import Distribution
+from keepstep.trainer.checkpointing.saved_state import StateTensor
 from keepstep.trainer.state import serialization
 
 

@@ -6,12 +6,11 @@ import dataclasses
 from dataclasses import dataclass, field
 from typing import Any
 
+from keepstep.redundancy.distribution import Distribution
 from keepstep.trainer.state import serialization
 
 VALUES_BLOB, RECORD_BLOB = "values", "record"
 
-# The placements and global shape of a DTensor, or None for a plain tensor.
-Distribution = tuple[list[str], list[int]] | None
 # The optimizer, parameter and key of a state tensor, whether it is in host memory, and its distribution.
 StateTensor = tuple[str, str, str, bool, Distribution]
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -16,6 +18,16 @@ if TYPE_CHECKING:
 
 _REQUESTS_IN_FLIGHT = 8
 _NEWEST_ATTEMPTS = 5
+_LOOKUP_ATTEMPTS, _LOOKUP_PAUSE_S = 3, 0.5
+
+
+def retry_lookup(fetch: Callable[[], Fetched]) -> Fetched:
+    """Repeat a lookup that finds nothing, because an agent that is busy with a failure may miss its deadline."""
+    for _ in range(_LOOKUP_ATTEMPTS - 1):
+        if (answer := fetch()).data is not None:
+            return answer
+        time.sleep(_LOOKUP_PAUSE_S)
+    return fetch()
 
 
 def fetch_record(session: Session, rank: int, lineage: str) -> Fetched:

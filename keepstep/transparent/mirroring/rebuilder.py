@@ -18,6 +18,7 @@ from keepstep.errors import ProtectionError
 from keepstep.redundancy.client import MirrorError, MirrorReader
 from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.mirroring.lookup import MirrorLookup
+from keepstep.trainer.rank_state.fetch import retry_lookup
 from keepstep.trainer.recovery.recovery import TransferResult
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
@@ -25,8 +26,6 @@ from keepstep.transparent.mirroring.parking import Parked, parked_lineage
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.tensors import TensorState
-
-_ATTEMPTS, _PAUSE_S = 3, 0.5  # an agent that is busy with a failure may miss a lookup's deadline
 
 
 class Rebuilder:
@@ -63,13 +62,9 @@ class Rebuilder:
         return [lineage for lineage in restorable(reader) if self._has_snapshot(lineage)]
 
     def _has_snapshot(self, lineage: Lineage) -> bool:
-        session = self._session
-        assert session.rank is not None
-        for attempt in range(_ATTEMPTS):
-            time.sleep(attempt and _PAUSE_S)
-            if session.link.fetch("record", session.rank, lineage=lineage.digest).data is not None:
-                return True
-        return False
+        link, rank = self._session.link, self._session.rank
+        assert rank is not None
+        return retry_lookup(lambda: link.fetch("record", rank, lineage=lineage.digest)).data is not None
 
     def rebuild(self, lineage: Lineage) -> TransferResult:
         """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
