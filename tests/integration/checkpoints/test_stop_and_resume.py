@@ -5,11 +5,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import os
 import signal
 import urllib.request
 
 import pytest
 
+from keepstep.checkpoint import layout
 from keepstep.ledger.checkpoint_progress import read_progress
 from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
@@ -56,6 +58,19 @@ def assert_resumed(job, step, steps_lost=0):
 
 def is_mirrored(job):
     return job.status().get("mirrors", {}).get("covered") == 2
+
+
+def stall_next_save(job):
+    """Wait until a save is stuck with all its parts written, and return its directory. It saves every 3 steps."""
+    saved = job.until(lambda: job.status() and job.notes("saved"))[0]
+    stalled = []
+    for step in range(120, saved["step"], -3):
+        name = saved["name"].replace(f"{saved['step']:09d}", f"{step:09d}", 1)
+        layout.create(prepared := job.folder / name)
+        os.mkfifo(prepared / f"{layout.DCP_METADATA}.tmp")  # PyTorch blocks when it opens this
+        with contextlib.suppress(OSError):  # that save has begun
+            stalled.append(prepared.rename(job.checkpoints / name))
+    return job.until(lambda: [path for path in stalled if (path / layout.DCP_METADATA_CLAIM).exists()])[0]
 
 
 def metrics(job):
@@ -153,9 +168,16 @@ def test_two_nodes_with_shards_save_on_signals_and_after_losing_a_node(make_job,
     job.launchers[0].terminate()
     step = assert_saved_last_step(job, "rescue", [143, -9])
 
-    job.start()
-    assert job.finish() == baseline("fsdp")
+    # The job is killed in the middle of a save. The same command resumes from the checkpoint before it.
+    job.start("--checkpoint-every", "3steps")
+    torn = stall_next_save(job)
     assert_resumed(job, step)
+    job.kill()
+    previous = list_checkpoints(job.checkpoints)[0]
+    assert previous.name < torn.name and list(torn.glob("*.distcp"))
+    job.start("--checkpoint-every", "3steps")
+    assert job.finish() == baseline("fsdp")
+    assert job.notes("resumed")[0]["name"] == previous.name and not torn.exists()
 
 
 def test_full_disk_fails_saves_but_neither_training_nor_the_resume(tmp_path, baseline):
