@@ -25,7 +25,7 @@ _ACTIONS = {
     "DIR`",
     "restarted_in_setup": "none: only the startup was repeated",
     "rollback": "use `keepstep replicas` to find state that has too few copies, or all of them on one node",
-    "unresolved": "the job has exited: restart it from the script's own checkpoint",
+    "unresolved": "the job has exited: restart it from its latest checkpoint",
     "after_training": "the code after the training loop may not have run: rerun it from the latest complete checkpoint",
     "observed": (
         "restart the job if it has exited; without `--mode observe`, Keepstep takes the action "

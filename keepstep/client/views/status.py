@@ -290,7 +290,7 @@ def controller_down_lines(status: Mapping[str, Any]) -> list[str]:
     gone = "the controller died without recording an end: it was killed, or its machine went down"
     if not status.get("again"):
         return [
-            f"{gone}. Its workers exited with it: restart the job from the script's own checkpoint",
+            f"{gone}. Its workers exited with it: restart the job from its latest checkpoint",
             "  to see the last output: keepstep logs",
         ]
     limit = "for up to 10 minutes after it died (the nodes' --isolation-timeout)"
@@ -321,7 +321,7 @@ def _maybe_dead(status: Mapping[str, Any]) -> list[str]:
     """
     dead = "  If this machine has rebooted since, its controller is dead"
     if not status.get("again"):
-        return [f"{dead}, and so are its workers: restart the job from the script's own checkpoint"]
+        return [f"{dead}, and so are its workers: restart the job from its latest checkpoint"]
     return [
         *_failover_lines(status),
         f"{dead}: restart it within 10 minutes of its death (this is safe even if it is still running):",

@@ -72,11 +72,8 @@ def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, n
         state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="script")
     elif refusal:
         state.end(EXIT_USAGE, refusal, now_s, by="usage")
-    else:
-        if not state.transparent:  # there, ranks that never train may end at different times
-            state.log(f"{name} exited early with status 0", "warning")
-        if state.failure_report is not None:
-            state.failure_report.until_s = now_s + state.config.report_grace_s
+    elif state.failure_report is not None:
+        state.failure_report.until_s = now_s + state.config.report_grace_s
 
 
 def report_wait_s(state: JobState) -> float:

@@ -157,8 +157,8 @@ def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> s
         why = f"there is no step that all live copies and the mirrors of {_ranks(mirrored)} can reach"
     else:
         why = "there is no step at which all shards have a live copy with the same lineage"
-    where = "the start of the script" if checkpoint is None else f"the checkpoint of step {checkpoint.step}"
-    return f"{why}: roll back to {where}"
+    # Without one in the votes, the controller chooses and logs where the ranks restart.
+    return why if checkpoint is None else f"{why}: roll back to the checkpoint of step {checkpoint.step}"
 
 
 MAX_LISTED_RANKS = 16  # every member sends this text, so longer lists are shortened to ranges

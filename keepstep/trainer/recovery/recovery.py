@@ -312,7 +312,7 @@ class Recovery:
                 case ApplyUpdate():
                     return Outcome.ROLL
                 case LoadCheckpoint(recovery_plan=recovery_plan):
-                    # The controller restarts every rank from the script's own checkpoint.
+                    # The controller restarts every rank, from a checkpoint if there is one.
                     session.log(f"rollback: {recovery_plan.reason}")
                     session.await_restart()
 

@@ -88,6 +88,15 @@ def test_early_exit_of_one_rank_ends_the_job_when_others_continue() -> None:
     assert end.exit_code == 1 and "rank 1: worker 1 exited early with status 0" in end.reason
 
 
+def test_break_on_all_ranks_is_no_cause_for_a_warning() -> None:
+    job = training()
+    for worker in (0, 1, 2):
+        job.send(ScriptEnded(worker=worker, step=6, published=5))
+        job.die(worker, status=0)
+    [end] = of(EndJob, job.past)
+    assert end.exit_code == 0 and "early" not in job.log_text()
+
+
 def test_announced_exit_ends_the_job_with_its_code_even_if_slow() -> None:
     job = training()
     report_failure(job, 0)

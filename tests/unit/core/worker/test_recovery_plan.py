@@ -84,9 +84,9 @@ def test_lost_shard_rolls_back_to_the_newest_checkpoint() -> None:
     assert "rank 1" in result.reason and "checkpoint of step 4" in result.reason
 
 
-def test_rollback_without_a_checkpoint_restarts_the_script() -> None:
+def test_rollback_without_a_voted_checkpoint_does_not_say_where_the_ranks_restart() -> None:
     result = compute_plan([vote(9, None, shard="a")])
-    assert result.checkpoint is None and "the start of the script" in result.reason
+    assert result.checkpoint is None and result.reason.endswith("(shard a)")
 
 
 def test_the_order_of_the_votes_does_not_matter() -> None:
