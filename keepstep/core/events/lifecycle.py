@@ -1,0 +1,85 @@
+"""Events about the end of a script, and the controller's own events."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+# ---- the end of a script --------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptFailed:
+    """User code raised an exception in an otherwise healthy step.
+
+    `hardware` is True if the exception is classified as a machine fault (CUDA, NCCL, I/O).
+    """
+
+    worker: int
+    summary: str
+    traceback: str
+    hardware: bool = False
+    step: int = 0
+    published: int = 0
+    internal: bool = False  # raised by Keepstep's own code, not the script's
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UsageRejected:
+    """The library rejected the script's use of it. `message` is the one-line usage error."""
+
+    worker: int
+    message: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptEnded:
+    """A member's script is exiting before the final commit barrier, through `sys.exit` or by reaching its
+    end.
+
+    The exit status follows in `WorkerExited`. `refusal` is the usage error to report if that status is 0.
+    """
+
+    worker: int
+    refusal: str = ""
+    step: int = 0
+    published: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerFinished:
+    """A worker passed the final commit barrier and its script ended, so every rank has completed all steps.
+
+    `generation` is the one in which it and all other members passed the barrier, or None if unknown.
+    """
+
+    worker: int
+    step: int
+    generation: int | None = None
+
+
+# ---- the controller -------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PersistFailed:
+    """The ledger could not be written, for example because the disk is full. Training continues."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopRequested:
+    """The user or a scheduler asked the job to stop.
+
+    `signal` is the signal's name, and `hard` skips the grace period. `refusal` is a usage error, set when the
+    launcher stops a job whose options cannot work.
+    """
+
+    signal: str = ""
+    hard: bool = False
+    refusal: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ticked:
+    """A timer fired, so deadlines should be checked."""

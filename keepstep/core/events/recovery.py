@@ -1,0 +1,128 @@
+"""Events about failed workers and the steps of a recovery."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+# ---- worker failures ------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerExited:
+    """A worker's process exited.
+
+    Attributes:
+        status: As in `subprocess` (negative for a signal), or None if unknown, as for an adopted worker.
+        phase: The main thread's phase. Like `step`, it is read from the worker's shared-memory segment.
+        published: The highest value in any segment on that node.
+        gone: False if the process has stopped working but still holds its slot. A second event then frees the
+            slot.
+    """
+
+    worker: int
+    status: int | None
+    step: int = 0
+    phase: str = ""
+    published: int = 0
+    first_evidence_s: float | None = None
+    oom_killed: bool = False
+    gone: bool = True
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerSuspected:
+    """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
+
+    worker: int
+    reason: str
+    published: int = 0
+    evidence: Mapping[str, Any] = field(default_factory=dict)
+    first_evidence_s: float | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FailureReported:
+    """A collective, connection or state transfer failed in `generation`. The agent sets `first_evidence_s`."""
+
+    worker: int
+    generation: int
+    reason: str
+    step: int = 0
+    published: int = 0
+    first_evidence_s: float | None = None
+
+
+# ---- recovery -------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryPlanned:
+    """A member computed the recovery plan of `generation`.
+
+    `course` is the member's own `Course`. `recomputed` is the number of steps that it will compute again;
+    None means one if it keeps its state and zero otherwise.
+    """
+
+    worker: int
+    generation: int
+    target: int | None
+    course: str
+    reason: str
+    connect_s: float
+    vote_s: float
+    bit_exact: bool = True
+    recomputed: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeRecoveryPlanned:
+    """`RecoveryPlanned` events from one node that differ only in their timings (worker -> seconds)."""
+
+    node: str
+    generation: int
+    target: int | None
+    course: str
+    reason: str
+    connected_s: Mapping[int, float]
+    voted_s: Mapping[int, float]
+    bit_exact: bool = True
+    recomputed: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateReceived:
+    """A replacement received and verified its state from the workers in `sources`.
+
+    `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
+    a replica. After a rebuild there are no sources: `mirror` is the node that held the state, and `replayed`
+    the number of updates that were applied to it.
+    """
+
+    worker: int
+    generation: int
+    transfer_s: float
+    bytes: int
+    sources: tuple[int, ...]
+    bit_exact: bool = True
+    mirror: str = ""
+    replayed: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resumed:
+    """A member committed its first new step in `generation`."""
+
+    worker: int
+    generation: int
+    step: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeResumed:
+    """`Resumed` events from one node. `steps` maps each worker to its committed steps."""
+
+    node: str
+    generation: int
+    steps: Mapping[int, int]

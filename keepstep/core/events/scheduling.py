@@ -1,0 +1,156 @@
+"""Events about migrations, backfill jobs and preemption."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+# ---- migration ------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationRequested:
+    """A live migration of `rank` was requested, to node `to` or, if that is empty, to the best spare."""
+
+    rank: int
+    to: str = ""
+    reason: str = ""
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrainRequested:
+    """A drain was requested: migrate all ranks off the node and start nothing new on it."""
+
+    node: str
+    reason: str = ""
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class UndrainRequested:
+    """A drained node may be used again."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaveAnnounced:
+    """A node's agent was told to shut down and is waiting for its ranks to migrate."""
+
+    node: str
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationSourceReady:
+    """A migration source is serving its state to worker `target` at `address` (reply to `ServeMigration`)."""
+
+    worker: int
+    target: int
+    address: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationSourceStopped:
+    """In transparent mode, a migration source has entered the planned `generation`, and waits for its target."""
+
+    worker: int
+    generation: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MigrationTargetReady:
+    """A migration target has built its rank and copied the source's state once (reply to `Prepare`).
+
+    `fits` is True if the copy finished within one step; otherwise the state is copied after the switch. The
+    event is sent again if the final copy, for which the source pauses briefly, had a different result.
+    """
+
+    worker: int
+    rank: int
+    bytes: int = 0
+    seconds: float = 0.0
+    fits: bool = True
+
+
+MigrationEvent = (
+    MigrationRequested
+    | DrainRequested
+    | UndrainRequested
+    | LeaveAnnounced
+    | MigrationSourceReady
+    | MigrationSourceStopped
+    | MigrationTargetReady
+)
+
+# ---- backfill jobs --------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackfillAdded:
+    """A command was queued to run in `directory`. A higher `priority` starts first and is evicted last."""
+
+    command: tuple[str, ...]
+    directory: str
+    priority: int = 0
+    by: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackfillRemoved:
+    """A user removed a queued or running backfill job."""
+
+    fill: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackfillEnded:
+    """All processes of one run of a backfill job have exited.
+
+    Attributes:
+        status: Exit status as in `subprocess`, or None if unknown.
+        detail: Why it could not be started.
+        waited_s: Time from the stop request until the last process exited; 0 if it exited on its own.
+    """
+
+    fill: int
+    run: int
+    status: int | None
+    detail: str = ""
+    waited_s: float = 0.0
+
+
+BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
+
+# ---- preemption -----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PreemptibleFound:
+    """A `machine` can be preempted from `job` (empty if it is idle). If none was found, `detail` says why."""
+
+    number: int
+    job: str = ""
+    machine: str = ""
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachinePreempted:
+    """The machine's job was requeued and an agent was started as `agent_job`. On failure, `detail` says why."""
+
+    number: int
+    agent_job: str = ""
+    detail: str = ""
+    seconds: float = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MachineReturned:
+    """The preempted job was released. On failure, `detail` says why."""
+
+    number: int
+    detail: str = ""
+
+
+PreemptionEvent = PreemptibleFound | MachinePreempted | MachineReturned

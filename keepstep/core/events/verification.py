@@ -1,0 +1,153 @@
+"""Events about replicas, self-checks and the protection of each mode."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from keepstep.core.types import StatePart
+
+# ---- replicas and self-checks ---------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateDescribed:
+    """The composition of a rank's state. Each worker sends it once, after two updates.
+
+    Ranks with the same `shard` can restore each other. `place` describes the shard for display.
+    """
+
+    worker: int
+    rank: int
+    step: int
+    shard: str
+    place: str
+    parts: tuple[StatePart, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FingerprintTaken:
+    """A digest of a rank's replicated state after `step` commits, on which its replicas must agree.
+
+    `parts` holds one digest per `StatePart`.
+    """
+
+    worker: int
+    rank: int
+    step: int
+    shard: str
+    digest: str
+    parts: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SelfCheckFailed:
+    """A worker found that its rank could not be recovered exactly. `check` names the check, such as "record"."""
+
+    worker: int
+    check: str
+    reason: str
+    step: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SelfCheckPassed:
+    """A worker's previously failed check passes again."""
+
+    worker: int
+    check: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaChecked:
+    """Checksums of part of a rank's state after `step` updates, encoded by `replicas.comparison.encode`."""
+
+    worker: int
+    step: int
+    lineage: str
+    table: bytes
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SourcesDiverged:
+    """A replacement found that its sources differ in `names`.
+
+    `outvoted` lists the workers that differ from the majority. It is empty if there is no majority.
+    """
+
+    worker: int
+    step: int
+    names: tuple[str, ...]
+    sources: tuple[int, ...]
+    outvoted: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryInexact:
+    """A worker cannot establish that the recovery into `generation` was bit-exact."""
+
+    worker: int
+    generation: int
+    reason: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeepPerRank:
+    """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
+
+    worker: int
+    names: tuple[str, ...]
+
+
+ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
+REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
+
+# ---- modes ----------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModeChosen:
+    """A worker's script called `keepstep.init()` or `init_process_group`. Sent before any other report."""
+
+    worker: int
+    mode: Literal["model-aware", "transparent"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CensusTaken:
+    """A census ended on a rank of a transparent job. If not `ok`, `detail` says what its snapshots miss.
+
+    `drill_address` is where the rank serves drills, or empty if it does not.
+    """
+
+    worker: int
+    ok: bool
+    detail: str = ""
+    step: int = 0
+    drill_address: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DrillFinished:
+    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why."""
+
+    worker: int
+    drill: int
+    rank: int
+    outcome: Literal["passed", "failed", "skipped"]
+    detail: str = ""
+    step: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreFailed:
+    """A replacement or a migration target in a transparent job cannot restore `rank`, and exits.
+
+    `retry` is True if another worker might succeed, as after an exception during the warm-up.
+    """
+
+    worker: int
+    rank: int
+    reason: str
+    retry: bool = False
