@@ -95,7 +95,9 @@ class _Task:
         if record is None:
             return False
         # The ranks of a job that is being cancelled may still be saving.
-        return record.restarts != self._attempt.restarts or not (record.is_active or record.state == "COMPLETING")
+        return record.restarts != self._attempt.restarts or not (
+            record.is_active or record.state == "COMPLETING"
+        )
 
     def _save(self, agent: Daemon) -> None:
         """Have the controller that replaces the batch host's save a checkpoint and stop the job."""

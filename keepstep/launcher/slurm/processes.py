@@ -46,7 +46,9 @@ class Daemon:
     def can_restart(self) -> bool:
         """Whether the process has crashed, and has not done so too often."""
         status = self.process.poll()
-        return status is not None and (status < 0 or status == EXIT_INTERNAL) and self._restarts < MAX_RESTARTS
+        return (
+            status is not None and (status < 0 or status == EXIT_INTERNAL) and self._restarts < MAX_RESTARTS
+        )
 
     def restart(self) -> None:
         self._restarts += 1

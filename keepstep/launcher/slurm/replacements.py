@@ -88,7 +88,9 @@ def members_of(status: Mapping[str, Any]) -> dict[str, Member]:
     quarantined = Counter(one["node"] for one in status["kept_out"])
     return {
         one["node"]: Member(
-            usable_slots=0 if one["node"] in status["draining"] else max(0, one["slots"] - quarantined[one["node"]]),
+            usable_slots=0
+            if one["node"] in status["draining"]
+            else max(0, one["slots"] - quarantined[one["node"]]),
             lost=one["state"] == Link.LOST,
             has_ranks=bool(one["ranks"]),
         )

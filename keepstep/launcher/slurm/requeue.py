@@ -41,7 +41,9 @@ def requeue(attempt: Attempt, reason: str, log_line: LogLine) -> bool:
         return False
     if is_stalled(attempt.earlier_requeues(), step):
         count = MAX_REQUEUES_WITHOUT_PROGRESS + 1
-        log_line(f"{reason}; {subject} is not requeued: {count} runs in a row saved no new checkpoint", "error")
+        log_line(
+            f"{reason}; {subject} is not requeued: {count} runs in a row saved no new checkpoint", "error"
+        )
         return False
     with contextlib.suppress(OSError):  # a full disk must not keep the job out of the queue
         attempt.record_requeue(step)

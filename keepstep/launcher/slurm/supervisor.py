@@ -37,14 +37,18 @@ from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions
 
 STATUS_INTERVAL_S = 2.0
-ELECTION_S = 45.0  # added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start
+ELECTION_S = (
+    45.0  # added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start
+)
 STOP_MARGIN_S = 60.0
 NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
 
 
 def given_settings(submission: Submission) -> dict[str, str]:
     """Return the flags for `keepstep run` as `keepstep.config.settings.resolve` takes them."""
-    return {flag.name.replace("-", "_"): "yes" if flag.value is None else flag.value for flag in submission.flags}
+    return {
+        flag.name.replace("-", "_"): "yes" if flag.value is None else flag.value for flag in submission.flags
+    }
 
 
 def settings_of(submission: Submission) -> dict[str, Any]:
@@ -70,7 +74,9 @@ def supervise(submission: Submission, batch: BatchOptions) -> int:
 
 
 class _Supervisor:
-    def __init__(self, submission: Submission, batch: BatchOptions, signals: Signals, log_line: LogLine) -> None:
+    def __init__(
+        self, submission: Submission, batch: BatchOptions, signals: Signals, log_line: LogLine
+    ) -> None:
         self._submission, self._signals, self._log_line = submission, signals, log_line
         job, settings = os.environ["SLURM_JOB_ID"], settings_of(submission)
         run_dir = run_directory(submission, job)
@@ -78,7 +84,10 @@ class _Supervisor:
         if batch.requeue and settings["checkpoint_dir"] is None and settings["mode"] != "observe":
             given["checkpoint_dir"] = str(run_dir / f"checkpoints-{job}")
         self._options = options = _resolve(submission, given)
-        nodes, slots = node_names(os.environ["SLURM_JOB_NODELIST"]), settings["slots"] or options.ranks_per_node
+        nodes, slots = (
+            node_names(os.environ["SLURM_JOB_NODELIST"]),
+            settings["slots"] or options.ranks_per_node,
+        )
         can_fail_over = options.takeover_s > 0 and len(nodes) > 2
         self._attempt = Attempt(
             job=job,
@@ -141,7 +150,12 @@ class _Supervisor:
         attempt, submission = self._attempt, self._submission
         host = format_host(node_address(os.environ["SLURMD_NODENAME"]))
         return [
-            *("controller", *submission.flags_for("controller"), f"--job={submission.name}", f"--bind={host}:0"),
+            *(
+                "controller",
+                *submission.flags_for("controller"),
+                f"--job={submission.name}",
+                f"--bind={host}:0",
+            ),
             *(f"--log-dir={attempt.run_dir}", f"--token-file={attempt.token_file}"),
             *([f"--checkpoint-dir={attempt.checkpoint_dir}"] if attempt.checkpoint_dir else []),
             *("--", submission.script, *submission.args),

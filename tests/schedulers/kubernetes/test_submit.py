@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 import subprocess
@@ -169,7 +170,7 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
     cluster.add_nodes(1)
     claim = {"accessModes": ["ReadWriteMany"], "resources": {"requests": {"storage": "1Gi"}}}
     cluster.create("persistentvolumeclaims", {"metadata": {"name": "saves"}, "spec": claim})
-    steps = 800
+    steps = 100
     permit(cluster.shared, 5)
     done = submit(
         cluster,
@@ -195,7 +196,14 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
 
     cluster.wait_for(lambda: step() >= 4, "training")
     cluster.kubectl("delete", "pod", "--wait=false", "-l", "app.kubernetes.io/component=node")
-    cluster.wait_for(lambda: "saving a checkpoint first" in output(cluster, "controller"), "the last save")
+    cluster.wait_for(lambda: "saving a checkpoint first" in output(cluster, "controller"), "the stop")
+    permits = itertools.count(6)
+
+    def has_saved() -> bool:
+        permit(cluster.shared, min(next(permits), steps - 2))  # a save needs a step, but not the last one
+        return "saved step" in output(cluster, "controller")
+
+    cluster.wait_for(has_saved, "the last save")
     permit(cluster.shared, steps)
     assert result(cluster, "train") == "Complete", cluster.describe()
     assert len(pods(cluster, "controller")) == 2
