@@ -40,7 +40,8 @@ def test_dashboard_follows_a_job_through_a_migration_a_kill_and_a_restart(
     references: Path, tmp_path: Path
 ) -> None:
     baseline = reference(references, DDP, 2)
-    with cluster(tmp_path, (*DDP, *HOT), ranks_per_node=1, spares=1, permitted=8) as job:
+    no_failover = ("--takeover-timeout", "0")
+    with cluster(tmp_path, (*DDP, *HOT), ranks_per_node=1, spares=1, permitted=8, options=no_failover) as job:
         viewer = Viewer.of(lambda: job.controller.output)
         assert job.token not in job.controller.output
         job.wait_for_spares(["hot"])
