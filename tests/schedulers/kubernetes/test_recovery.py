@@ -8,6 +8,7 @@ import pytest
 
 from keepstep.core.state.nodes import Link
 from tests.integration.jobs import Job, reference
+from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import Cluster
 from tests.schedulers.kubernetes.pods import pod_of, wait_for_phase
 from tests.schedulers.kubernetes.training import (
@@ -28,28 +29,31 @@ def baseline(cluster: Cluster, prefork: None, session_dir: Path) -> Job:
     return reference(session_dir, ARGUMENTS, RANKS)
 
 
+def assert_rebuilt_then_migrated(incidents: list[Object]) -> None:
+    assert [incident["resolution"] for incident in incidents] == ["rebuilt", "moved"], incidents
+    assert incidents[1]["steps_recomputed"] == 0
+
+
 def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Cluster, baseline: Job) -> None:
     cluster.add_nodes(3)
     with submitted(cluster, "--spare-nodes", "1") as job:
         status = job.wait_for_training(spares=1)
-        (lost, kept), [spare] = rank_nodes(status), spare_nodes(status)
+        drained = job.controller_node()  # after the recovery, it also has a rank
+        lost = next(node for node in rank_nodes(status) if node != drained)
         old_pod = job.pod_on(lost)
 
         job.destroy(old_pod)
 
         status = job.wait_for_training(spares=1, avoiding=lost)
-        assert (rank_nodes(status), spare_nodes(status)) == ([spare, kept], [lost])
+        assert spare_nodes(status) == [lost]
         assert job.pod_on(lost)["status"]["podIP"] != old_pod["status"]["podIP"]
 
-        controller_node = job.pods("controller")[0]["spec"]["nodeName"]
-        drained = spare if spare != controller_node else kept
-        cluster.kubectl("drain", drained)
+        job.drain(drained)
 
         assert lost in rank_nodes(job.wait_for_training(spares=0, avoiding=drained))
-        failure, migration = job.assert_finishes_like(baseline)
-    assert failure["resolution"] == "rebuilt"
-    assert (migration["cause"], migration["resolution"]) == ("migration", "moved")
-    assert migration["steps_recomputed"] == 0
+        assert job.controller_node() != drained
+        incidents = job.assert_finishes_like(baseline)
+    assert_rebuilt_then_migrated(incidents)
 
 
 def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, baseline: Job) -> None:
@@ -57,7 +61,9 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
     with submitted(cluster, "--spare-nodes", "1") as job:
         faulty = rank_nodes(job.wait_for_training(spares=1))[0]
 
-        job.post("/api/signals", node=faulty, source="kernel", kind="xid", severity="critical", code=79, slot=0)
+        job.post(
+            "/api/signals", node=faulty, source="kernel", kind="xid", severity="critical", code=79, slot=0
+        )
 
         before = job.wait_for_training(spares=1, avoiding=faulty)  # the new spare is on the fourth node
         assert faulty not in spare_nodes(before)
@@ -70,7 +76,9 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
         assert job.pods("controller")[0]["status"]["podIP"] != old_controller["status"]["podIP"]
         assert rank_nodes(after) == rank_nodes(before)
         job.wait_for(
-            lambda status: any(node["node"] == faulty and node["state"] == Link.CONNECTED for node in status["nodes"]),
+            lambda status: any(
+                node["node"] == faulty and node["state"] == Link.CONNECTED for node in status["nodes"]
+            ),
             "the new pod on the quarantined node",
         )
 
@@ -85,7 +93,9 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
     assert [incident["resolution"] for incident in incidents] == ["rebuilt", "rebuilt"]
 
 
-def test_rank_without_a_spare_resumes_in_place_of_a_low_priority_pod(cluster: Cluster, baseline: Job) -> None:
+def test_without_spares_a_rank_preempts_a_pod_and_migrates_to_its_replacement(
+    cluster: Cluster, baseline: Job
+) -> None:
     cluster.add_nodes(3, cpus=8)
     cluster.create("priorityclasses", {"metadata": {"name": cluster.namespace}, "value": 1000})
     with submitted(cluster, "--spare-nodes", "0", "--cpu", "4", "--priority-class", cluster.namespace) as job:
@@ -104,5 +114,11 @@ def test_rank_without_a_spare_resumes_in_place_of_a_low_priority_pod(cluster: Cl
         cluster.wait_for(
             lambda: any(event["reason"] == "Preempted" for event in cluster.list("events")), "the preemption"
         )
-        [incident] = job.assert_finishes_like(baseline)
-    assert incident["resolution"] == "rebuilt"
+
+        cluster.kubectl("uncordon", nodes[1])
+        drained = next(node for node in (nodes[0], borrowed) if node != job.controller_node())
+        job.drain(drained)
+
+        assert nodes[1] in rank_nodes(job.wait_for_training(spares=0, avoiding=drained))
+        incidents = job.assert_finishes_like(baseline)
+    assert_rebuilt_then_migrated(incidents)

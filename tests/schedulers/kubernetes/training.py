@@ -17,9 +17,9 @@ from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
 
 NAME, RANKS = "train", 2
-TEST_TIMEOUT_S = 900
-STEP_S = 1.0
-STEPS = 912  # at one step per STEP_S, a test times out before the job ends
+TEST_TIMEOUT_S = 720
+STEP_S = 2.0
+STEPS = 384  # a test times out before it has permitted so many
 ARGUMENTS = ("--depth", "1", "--norm", "--epochs", "99", "--until", str(STEPS))
 
 
@@ -29,14 +29,20 @@ class Training:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._released = threading.Event()
+        self._lock = threading.Lock()
+        self._permitted = 0
+
+    def permit(self, steps: int) -> None:
+        """Let the ranks run this many more steps."""
+        with self._lock:
+            self._permitted += steps
+            permit(self._cluster.shared, self._permitted)
 
     def pace(self) -> None:
-        """Permit one step per STEP_S, which migrations need, until `release` is called."""
-        for steps in range(4, STEPS):
-            if self._released.wait(STEP_S):
-                break
-            permit(self._cluster.shared, steps)
-        permit(self._cluster.shared, STEPS)
+        """Permit one step per STEP_S, which recoveries and migrations need, until `release` is called."""
+        while not self._released.wait(STEP_S):
+            self.permit(1)
+        self.permit(STEPS)
 
     def release(self) -> None:
         self._released.set()
@@ -57,9 +63,17 @@ class Training:
         self._cluster.first_process(pod).kill()
         self._cluster.kubectl("delete", "pod", pod["metadata"]["name"], "--ignore-not-found")
 
-    def result(self, name: str = NAME) -> str:
+    def drain(self, node: str) -> None:
+        """Run `kubectl drain`, which returns when the node's pods have exited."""
+        self._cluster.kubectl("drain", node, "--delete-emptydir-data")
+
+    def controller_node(self) -> str:
+        [pod] = self.pods("controller")
+        return str(pod["spec"]["nodeName"])
+
+    def result(self) -> str:
         """Return `Complete` or `Failed` once a Job has ended."""
-        conditions = self._cluster.get("jobs", name)["status"].get("conditions", ())
+        conditions = self._cluster.get("jobs", NAME)["status"].get("conditions", ())
         return next((item["type"] for item in conditions if item["type"] in ("Complete", "Failed")), "")
 
     # ---- Keepstep ----
@@ -87,7 +101,7 @@ class Training:
         return self._cluster.wait_for(met, what)
 
     def wait_for_training(self, *, spares: int, avoiding: str = "") -> Object:
-        """Wait until the job has a rank on no node `avoiding`, has its spares, and has then made two steps."""
+        """Wait until all ranks run, none on the node `avoiding`, the spares are ready, and two steps have passed."""
 
         def settled(status: Object) -> bool:
             nodes = rank_nodes(status)
@@ -95,6 +109,7 @@ class Training:
             return ready and len(spare_nodes(status)) >= spares
 
         step = self.wait_for(settled, f"training with {spares} spares")["step"] or 0
+        self.permit(2)
         return self.wait_for(lambda status: settled(status) and status["step"] >= step + 2, "two more steps")
 
     def assert_finishes_like(self, baseline: Job) -> list[Object]:
@@ -125,13 +140,13 @@ def spare_nodes(status: Object) -> list[str]:
 @contextlib.contextmanager
 def submitted(cluster: Cluster, *options: str) -> Iterator[Training]:
     """Submit the test script as a user would."""
-    permit(cluster.shared, 3)
+    training = Training(cluster)
+    training.permit(3)
     done = cluster.keepstep(
         *("submit", "kubernetes", "--name", NAME, "--image", IMAGE, "--nodes", str(RANKS), *options),
         *("train.py", *ARGUMENTS, "--permit", f"{SHARED}/permit"),
     )
     assert done.returncode == 0, done.stdout + done.stderr + cluster.describe()
-    training = Training(cluster)
     pacer = threading.Thread(target=training.pace)
     pacer.start()
     try:
