@@ -31,6 +31,7 @@ from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY, Migration, MigrationStage
+from keepstep.core.state.nodes import UNDATED
 from keepstep.core.timeouts import RULES, Workload
 
 MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
@@ -348,6 +349,8 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         return
     if move.serving_generation != state.newest.number:
         move.stage = MigrationStage.ASKED  # a source stops serving when it enters another generation
+    if move.asked_s == UNDATED:  # restored from the ledger: it is timed from its new start
+        move.asked_s = now_s
     target = None if move.target is None else state.members.workers[move.target]
     if target is not None and not _usable(state, target):
         move.target, move.stage, target = None, MigrationStage.ASKED, None

@@ -390,6 +390,7 @@ def test_migration_starts_over_after_a_controller_restart() -> None:
     prepare(job, 1)
     later = restarted(job)
     assert [(serve.worker, serve.target) for serve in of(ServeMigration, later.past)] == [(1, 3)]
+    assert later.machine.state.moves.by_rank[1].asked_s >= 0, "else reports show the uptime as its duration"
 
 
 def test_pending_switch_completes_after_a_controller_restart() -> None:
