@@ -89,6 +89,7 @@ class Cluster:
         self.api.create(path_of("namespaces"), {"metadata": metadata})
         self.adopt_namespace(name)
         self.wait_for(lambda: self.list("serviceaccounts", namespace=name), "the default service account")
+        self.wait_for(lambda: self.list("configmaps", namespace=name), "the cluster's certificate")
 
     def adopt_namespace(self, name: str) -> None:
         """Delete a namespace after the test, and show its pods if the test fails."""

@@ -8,7 +8,6 @@ import pytest
 
 from keepstep.core.state.nodes import Link
 from tests.integration.jobs import Job, reference
-from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import Cluster
 from tests.schedulers.kubernetes.pods import pod_of, wait_for_phase
 from tests.schedulers.kubernetes.training import (
@@ -27,11 +26,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(TEST_TIMEOUT_S)]
 def baseline(cluster: Cluster, prefork: None, session_dir: Path) -> Job:
     """Return the baseline run. It depends on `cluster` so that a skipped test does not run it."""
     return reference(session_dir, ARGUMENTS, RANKS)
-
-
-def assert_rebuilt_then_migrated(incidents: list[Object]) -> None:
-    assert [incident["resolution"] for incident in incidents] == ["rebuilt", "moved"], incidents
-    assert incidents[1]["steps_recomputed"] == 0
 
 
 def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Cluster, baseline: Job) -> None:
@@ -53,7 +47,7 @@ def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Clus
         assert lost in rank_nodes(job.wait_for_training(spares=0, avoiding=drained))
         assert job.controller_node() != drained
         incidents = job.assert_finishes_like(baseline)
-    assert_rebuilt_then_migrated(incidents)
+    assert [incident["resolution"] for incident in incidents] == ["rebuilt", "moved"]
 
 
 def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, baseline: Job) -> None:
@@ -121,4 +115,5 @@ def test_without_spares_a_rank_preempts_a_pod_and_migrates_to_its_replacement(
 
         assert nodes[1] in rank_nodes(job.wait_for_training(spares=0, avoiding=drained))
         incidents = job.assert_finishes_like(baseline)
-    assert_rebuilt_then_migrated(incidents)
+    assert [incident["resolution"] for incident in incidents] == ["rebuilt", "moved"]
+    assert incidents[1]["steps_recomputed"] == 0

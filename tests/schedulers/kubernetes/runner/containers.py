@@ -13,7 +13,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.schedulers.kubernetes.api import Api, Object
+from tests.schedulers.kubernetes.api import Api, ApiError, Object
 from tests.schedulers.kubernetes.runner import ConfigError, UnsupportedError, container
 from tests.schedulers.kubernetes.runner.environment import expand, variables_of
 from tests.schedulers.kubernetes.runner.image import VARIABLES, Image
@@ -109,6 +109,9 @@ class Container:
             config = self._configure(image)
         except ConfigError as error:
             self._state = {"waiting": {"reason": "CreateContainerConfigError", "message": str(error)}}
+            return
+        except ApiError as error:  # for example, the pod or its service account has just been deleted
+            self._state = {"waiting": {"reason": "ContainerCreating", "message": str(error)}}
             return
         path = self._sandbox.folder / f"{self._spec['name']}.json"
         path.write_text(json.dumps(config))
