@@ -209,6 +209,21 @@ class Cluster:
                     return process.children()[0]
         raise AssertionError(f"{pod['metadata']['name']} is not running")
 
+    def execute(self, pod: Object, *command: str) -> str:
+        """Run a command in a pod's container, like `kubectl exec`. Assert success and return the output."""
+        [path] = folder_of(self.folder, pod).glob("*.json")
+        config = json.loads(path.read_text())
+        enter = ["nsenter", f"--target={self.first_process(pod).pid}", "--all", "--root", "--wd"]
+        user = [f"--setuid={config['uid']}", f"--setgid={config['gid']}"]
+        variables = [
+            "/usr/bin/env",
+            "-i",
+            *(f"{name}={value}" for name, value in config["variables"].items()),
+        ]
+        done = self.run(*enter, *user, *variables, *command)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
     def wait_for(self, condition: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
         """Return the first true result of `condition`."""
         deadline_s = time.monotonic() + timeout_s

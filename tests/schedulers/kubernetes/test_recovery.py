@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -67,7 +68,10 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
         job.destroy(job.pod_on(faulty))  # its replacement fits only on the same node
 
         after = job.wait_for_training(spares=1)
-        assert job.pods("controller")[0]["status"]["podIP"] != old_controller["status"]["podIP"]
+        [controller] = job.pods("controller")
+        assert controller["status"]["podIP"] != old_controller["status"]["podIP"]
+        shown = cluster.execute(controller, "keepstep", "status", "--json", "--run", "/var/lib/keepstep/run")
+        assert faulty in json.loads(shown)["draining"]
         assert rank_nodes(after) == rank_nodes(before)
         job.wait_for(
             lambda status: any(
