@@ -167,6 +167,7 @@ class Announce:
         second_keepers: Node -> its second backup node, where there is one.
         mirrors: Rank -> the node whose agent holds its mirror. Other ranks are not mirrored.
         mirrors_pending: Which ranks are mirrored will be decided once all have described their state.
+        fresh_since: The last generation that started all ranks, for nodes that joined later or missed it.
     """
 
     generation: Generation
@@ -177,6 +178,7 @@ class Announce:
     second_keepers: Mapping[str, str] = field(default_factory=dict)
     mirrors: Mapping[int, str] = field(default_factory=dict)
     mirrors_pending: bool = False
+    fresh_since: int = 0
 
     def backups_of(self, node: str) -> dict[str, str]:
         """Return the address of each backup node of `node`."""

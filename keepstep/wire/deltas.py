@@ -24,6 +24,8 @@ def change_between(old: Announce, new: Announce) -> AnnounceChange | None:
     before, after = old.generation, new.generation
     if after.fresh or after.start_step != before.start_step or len(before.ranks) != len(after.ranks):
         return None
+    if new.fresh_since != old.fresh_since:
+        return None
     return AnnounceChange(
         base=before.number,
         number=after.number,
@@ -74,6 +76,7 @@ def apply_change(old: Announce | None, change: AnnounceChange) -> Announce:
         second_keepers=_merged(old.second_keepers, change.second_keepers, change.second_keepers_gone),
         mirrors=_merged(old.mirrors, change.mirrors, change.mirrors_gone),
         mirrors_pending=change.mirrors_pending,
+        fresh_since=old.fresh_since,
     )
 
 

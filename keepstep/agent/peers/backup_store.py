@@ -99,13 +99,12 @@ class BackupStore:
         self._drop_superseded(record.rank, worker)
         return True
 
-    def announce(self, generation: int, fresh: bool, published: int) -> None:
-        """Drop the records that predate a full restart or the step `published`.
+    def announce(self, fresh_since: int, published: int) -> None:
+        """Drop the records that predate the full restart in generation `fresh_since`, or the step `published`.
 
         Every rank has reached `published`, so earlier records are never needed again.
         """
-        if fresh:
-            self._fresh_since = max(self._fresh_since, generation)
+        self._fresh_since = max(self._fresh_since, fresh_since)
         self._drop_where(lambda entry: entry.generation < self._fresh_since or entry.newest_step < published)
 
     def of_rank(self, rank: int) -> list[tuple[int, int, RecordSent, bool]]:

@@ -106,8 +106,7 @@ class PeerService:
 
     def announce(self, announce: Announce) -> None:
         """Apply a new generation and disconnect the workers that it fences."""
-        generation = announce.generation
-        self.backups.announce(generation.number, generation.fresh, self._published())
+        self.backups.announce(self._announcements.fresh_since, self._published())
         self._listener.abort(lambda hello: self._announcements.fenced(hello.worker) is not None)
         self.replay_logs.announced()
         self.mirrors.announced()

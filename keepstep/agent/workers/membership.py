@@ -45,8 +45,9 @@ class Membership:
         if self.newest is None or generation.number > self.newest.generation.number + 1:
             self._missed_until = generation.number - 1
         self.newest, self.certain = announce, True
-        if generation.fresh and generation.number > self.fresh_since:
-            self.fresh_since = generation.number
+        fresh_since = generation.number if generation.fresh else announce.fresh_since
+        if fresh_since > self.fresh_since:
+            self.fresh_since = fresh_since
             self._rank_history.clear()
         for rank, worker in enumerate(generation.ranks):
             self._rank_history.setdefault(rank, {})[worker] = generation.number

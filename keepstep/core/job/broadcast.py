@@ -78,6 +78,7 @@ def build_announcement(state: JobState, reason: str) -> Announce:
         second_keepers=second_keepers,
         mirrors=state.mirrors.assigned(),
         mirrors_pending=decision_pending(state),
+        fresh_since=next((one.number for one in reversed(state.generations) if one.fresh), 0),
     )
 
 

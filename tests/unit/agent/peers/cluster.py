@@ -82,6 +82,7 @@ class Cluster(dict[str, Node]):
         keepers = fields.pop("keepers", dict(zip(names, names[1:] + names[:1], strict=True)))
         peers = {name: self[name].peers.address for name in self} | fields.pop("peers", {})
         more = {name: fields.pop(name, {}) for name in ("second_keepers", "mirrors")}
+        more["fresh_since"] = fields.pop("fresh_since", 0)
         generation = Generation(number=number, ranks=ranks, **fields)
         for name in names:
             node = self[name]

@@ -73,8 +73,7 @@ def test_only_records_before_the_published_step_are_dropped() -> None:
     backups = BackupStore()
     backups.keep(5, sent(10))
     backups.keep(6, sent(4, rank=1))
-    for generation in range(1, 20):
-        backups.announce(generation, fresh=False, published=10)
+    backups.announce(0, published=10)
     assert backups.ranks == (0,)
 
 
@@ -82,7 +81,7 @@ def test_full_restart_drops_old_records_but_keeps_early_new_ones() -> None:
     backups = BackupStore()
     backups.keep(5, sent(10))
     backups.keep(8, sent(0, rank=1, generation=3))
-    backups.announce(3, fresh=True, published=0)
+    backups.announce(3, published=0)
     assert backups.ranks == (1,)
     assert not backups.keep(5, sent(11))
     assert backups.bytes == 100

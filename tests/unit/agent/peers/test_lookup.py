@@ -140,3 +140,14 @@ def test_backup_node_that_takes_over_a_rank_backs_up_its_replay_log(tmp_path: Pa
                 await asyncio.sleep(0.01)
 
     run(tmp_path, scenario)
+
+
+def test_node_that_joined_after_a_full_restart_serves_its_records(tmp_path: Path) -> None:
+    async def scenario(nodes: Cluster) -> None:
+        nodes.announce(3, 4, 5, lost="c", fresh=True)
+        nodes.announce(4, 4, 6, fresh_since=3)
+        nodes["c"].peers.backups.keep(6, record(9, A, b"state", generation=4))
+        nodes.announce(5, 4, 7, fresh_since=3)
+        assert (await nodes["a"].fetch(7, "record", 1, A)).data == b"state"
+
+    run(tmp_path, scenario)

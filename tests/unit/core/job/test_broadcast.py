@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from keepstep.core.actions import Announce, AnnounceTo, Persist
-from keepstep.core.events import AgentJoined, AgentLost
+from keepstep.core.actions import Announce, AnnounceTo, KillWorker, Persist
+from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobMachine
 from tests.unit.core.detection.test_node_failure import cluster, two_and_a_spare_node
-from tests.unit.core.harness import Job, of
+from tests.unit.core.harness import Job, of, started
 
 
 def test_lost_backup_node_is_replaced_immediately() -> None:
@@ -52,3 +52,20 @@ def test_announcements_for_new_nodes_are_batched() -> None:
         assert sent.node == name and name in sent.announce.peers, "a joining agent is updated immediately"
     [together] = of(Announce, job.advance_time(0.2))
     assert together.peers.keys() == set("abcdefgh")
+
+
+def test_node_that_joins_after_a_full_restart_is_told_of_it() -> None:
+    job = started()
+    job.die(1)  # during setup, so all ranks restart
+    for order in of(KillWorker, job.advance_time(0.02)):
+        job.die(order.worker)
+    for worker in range(4, 8):
+        job.send(WorkerIdle(worker=worker, readiness="warm"))
+    job.resume_all(step=1)
+    job.send(Progressed(worker=job.generation.ranks[0], generation=1, step=5, published=5))
+    job.die(job.generation.ranks[0])
+    job.advance_time(1.0)
+    job.send(AgentJoined(node="late", slots=1, peer="10.0.0.9:1"))
+    job.advance_time(60.0)
+    sent = of(Announce, job.past)[-1]
+    assert "late" in sent.peers and (sent.generation.number, sent.fresh_since) == (2, 1)
