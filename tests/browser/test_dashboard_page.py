@@ -109,7 +109,8 @@ def test_network_and_all_other_panels_are_readable(chromium: Chromium, tmp_path:
     controller.add_incident("rank 1 was killed")
     controller.add_incident("rank 2 hangs", state="open", closed_s=None)
     controller.add_reading("node1", 1, "warn", "too hot")
-    controller.status |= {"draining": {"node2": "maintenance"}}
+    move = {"rank": 4, "target": None, "stage": "asked", "waits": "a spare", "reason": "maintenance"}
+    controller.status |= {"draining": {"node2": "maintenance"}, "moves": [move]}
     with controller.watched(tmp_path) as url:
         page = Dashboard(chromium, url)
         page.wait_for(".suspect h3", "link node0 -> leaf0 loses 2% of packets")
@@ -118,6 +119,7 @@ def test_network_and_all_other_panels_are_readable(chromium: Chromium, tmp_path:
         page.click(".tabs button:nth-child(4)")
         assert page.text(".heat i.level-6").split("\n") == ["2%"] * 3
         page.wait_for(".chip.warn", "3")
+        page.wait_for(".readings", "migrating rank 4: asked, waiting for a spare")
         page.wait_for("#protection", "Incident 2 is open")
         page.wait_for("#incident-1 .phase")
         for width, scheme in [(1440, "light"), (1440, "dark"), (360, "light"), (800, "dark")]:

@@ -17,16 +17,19 @@ export function network(answer, error, view) {
   return [
     h("h2", null, "Network ", state !== "live" && [badge("warn", state), " "], h("small", null, state_text)),
     outdated(error),
-    suspects.length === 0 && h("p", null, verdict),
-    suspects.map(({ headline, details }, index) =>
-      h("article.suspect", null,
-        h("h3", null, `${index + 1}: ${headline}`),
-        details.map(([label, text]) => h("p.faint", null, `${label}: ${text}`)))),
-    warnings.map((warning) => h("p.warning", null, warning)),
-    h("div.network", { key: "drawings" },
-      heatmap?.labels.length > 0 && heatMap(heatmap, view),
+    h("div.network", { key: "columns" },
+      h("div", null,
+        suspects.length === 0 ? h("p", null, verdict) : h("div.suspects", null, suspects.map(suspect)),
+        warnings.map((warning) => h("p.warning", null, warning)),
+        heatmap?.labels.length > 0 && heatMap(heatmap, view)),
       fabric_svg && fabricDrawing(fabric_svg)),
   ];
+}
+
+function suspect({ headline, details }, index) {
+  return h("article.suspect", null,
+    h("h3", null, `${index + 1}: ${headline}`),
+    details.map(([label, text]) => h("p.faint", null, `${label}: ${text}`)));
 }
 
 function heatMap({ labels, block, measures }, view) {
@@ -58,7 +61,8 @@ function fabricDrawing(source) {
   if (source !== fabric.source) {
     const element = new DOMParser().parseFromString(source, "image/svg+xml").documentElement;
     // A large fabric scrolls, instead of shrinking until its labels are illegible.
-    element.style.minWidth = `${MIN_FABRIC_SCALE * Number(element.getAttribute("width"))}px`;
+    const width = Number(element.getAttribute("width"));
+    Object.assign(element.style, { minWidth: `${MIN_FABRIC_SCALE * width}px`, maxWidth: `${width}px` });
     fabric = { source, element };
   }
   return h("div.fabric", { key: "fabric", tabindex: 0, content: fabric.element });

@@ -31,7 +31,9 @@ export function nodes({ status, summary }, health, error, view, actions) {
       h("span.faint", null, `${page * PAGE + 1}–${page * PAGE + shown.length} of ${counted(found.length, "node")}, those with problems first`),
       h("button", { disabled: page === 0, onclick: () => view.change({ page: page - 1 }) }, "Previous"),
       h("button", { disabled: page === last, onclick: () => view.change({ page: page + 1 }) }, "Next")),
-    h("ul.summary", { key: "summary" }, summary.map((line) => h("li", null, line))),
+    summary.length > 0 && h("details.summary", null,
+      h("summary", null, "Checkpoints, mirrors, failover and other status"),
+      summary.map((line) => h("p", null, line))),
     outdated(error),
   ];
 }
@@ -89,7 +91,7 @@ function describeWorker(worker, node, move, placed) {
     worker.pid && `PID ${worker.pid}`,
     slot && `health: ${slot.severity}`,
   ].filter(Boolean).join(", ");
-  return { worker: worker.worker, rank: worker.rank, tone, label, text, movable: running && !move };
+  return { worker: worker.worker, rank: worker.rank, tone, label, text, move, movable: running && !move };
 }
 
 /** A number finds that rank's node, and other text finds nodes by name. */
@@ -115,17 +117,19 @@ function map(all, view) {
 }
 
 function row(node, filter, actions) {
-  const labels = Object.entries(node.labels ?? {}).map(([name, value]) => `${name}=${value}`);
   const drained = node.drained != null;
   const [verb, action] = drained ? ["Undrain", actions?.undrain] : ["Drain", actions?.drain];
   return h("li", { key: node.node },
     h("div.name", null,
       h("b", null, node.node), " ",
-      node.badges.map(([tone, text]) => [badge(tone, text), " "]),
-      labels.length > 0 && h("span.faint", null, labels.join(", "))),
+      node.badges.map(([tone, text]) => [badge(tone, text), " "])),
     h("div.workers", null, node.workers.map((worker) => chip(worker, filter, actions))),
     action && node.state && h("button.drain", { "aria-label": `${verb} ${node.node}`, onclick: () => action(node) }, verb),
-    h("div.readings", null, drained && h("p", null, `drained: ${node.drained}`), healthLines(node.health)));
+    h("div.readings", null,
+      drained && h("p", null, `drained: ${node.drained}`),
+      node.workers.map(({ move }) => move && h("p.busy", null, migrationLine(move))),
+      healthLines(node.health),
+      routineFacts(node)));
 }
 
 function chip(worker, filter, actions) {
@@ -140,17 +144,31 @@ function chip(worker, filter, actions) {
   return h("button.chip", { ...props, "aria-label": `Migrate rank ${worker.rank}`, onclick }, worker.label);
 }
 
+function migrationLine({ rank, stage, waits }) {
+  return `migrating rank ${rank}: ${stage}${waits ? `, waiting for ${waits}` : ""}`;
+}
+
+function inSlot(slot, text) {
+  return slot == null ? text : `slot ${slot}: ${text}`;
+}
+
+/** Return the node's warnings and critical readings, and what the health policy decided. */
 function healthLines(health) {
   if (!health) return [];
-  const where = (slot) => (slot == null ? "" : `slot ${slot}: `);
   const verdicts = [[null, health], ...Object.entries(health.slots)].filter(([, one]) => one.verdict);
-  const plain = health.readings.filter(({ severity }) => !(severity in SEVERITY_TONES));
   return [
     health.readings.filter(({ severity }) => severity in SEVERITY_TONES).map(({ severity, slot, source, text }) =>
-      h("p", { class: SEVERITY_TONES[severity] }, `${where(slot)}${source} ${text}`)),
-    verdicts.map(([slot, { verdict }]) => h("p", null, `${where(slot)}policy: ${verdict}`)),
-    plain.length > 0 && h("details", null,
-      h("summary.faint", null, counted(plain.length, "reading")),
-      plain.map(({ slot, source, text }) => h("p.faint", null, `${where(slot)}${source} ${text}`))),
+      h("p", { class: SEVERITY_TONES[severity] }, inSlot(slot, `${source} ${text}`))),
+    verdicts.map(([slot, { verdict }]) => h("p", null, inSlot(slot, `policy: ${verdict}`))),
   ];
+}
+
+/** Return the node's labels, which unfold to its informational readings. */
+function routineFacts({ labels, health }) {
+  const plain = (health?.readings ?? []).filter(({ severity }) => !(severity in SEVERITY_TONES));
+  const words = Object.entries(labels ?? {}).map(([name, value]) => `${name}=${value}`);
+  if (plain.length === 0) return words.length > 0 && h("p", null, words.join(", "));
+  return h("details", null,
+    h("summary.faint", null, [counted(plain.length, "reading"), ...words].join(", ")),
+    plain.map(({ slot, source, text }) => h("p", null, inSlot(slot, `${source} ${text}`))));
 }
