@@ -21,6 +21,7 @@ from tests.chaos.campaign.machines import SCRIPTS, SPARES, Site, site
 from tests.chaos.campaign.plan import JobPlan, Round
 
 LIMIT_S = 240.0  # a longer wait counts as a hang
+BASELINE_STEP_LIMIT_S = 5.0
 POLL_S = 0.4
 BURST_STEPS = 12  # run at full speed, so that faults hit all parts of a step
 STEPS_AHEAD = 2  # permitted beyond the newest step, which limits the job's speed
@@ -213,6 +214,7 @@ def _baseline(plan: JobPlan, folder: Path, steps: int) -> Results:
     ]
     # fmt: on
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=LIMIT_S)
+    limit_s = LIMIT_S + steps * BASELINE_STEP_LIMIT_S
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=limit_s)
     assert done.returncode == 0, f"the baseline failed:\n{done.stderr}"
     return _results(folder, plan.ranks)
