@@ -66,6 +66,7 @@ def options_of(folder: Path) -> RunOptions:
         "tee": "3",
         "redirects": "1",
         "open_metrics": "yes",
+        "dashboard": "off",
         "webhook": "https://example.org/hook",
         "no_transparent": "yes",
         "require_protection": "yes",
@@ -154,5 +155,5 @@ def test_stored_settings_keep_their_released_format(tmp_path: Path) -> None:
         "record_limit": "1048576", "record_ack": "0.5", "preload": "torch", "tee": "3", "redirects": "1",
         "open_metrics": "yes", "webhook": "https://example.org/hook",
         "no_transparent": "yes", "require_protection": "yes", "drill_interval": "960.0",
-        "net_monitor": "yes", "net_window": "3.0", "redundancy": "off",
+        "net_monitor": "yes", "net_window": "3.0", "redundancy": "off", "dashboard": "off",
     }  # fmt: skip
