@@ -2,7 +2,8 @@
 
 Each worker has a production `CheckpointControl`, whose requests share the commit barrier with planned switches. The
 production `JobMachine` replaces the modelled controller. The added invariants: a checkpoint has every rank's part
-of one state, checkpoints are committed in order, a stop loses no step, and nothing waits for a timeout.
+of one state, checkpoints are committed in order, nothing waits for a timeout, and a stop loses no step unless a
+survivor dies during the rescue.
 """
 
 from __future__ import annotations
@@ -236,6 +237,7 @@ class SaveModel(Model):
 
     def crash(self, state: SaveState, x: int) -> None:
         super().crash(state, x)
+        state.rescuer_lost |= state.savers[x].control._position is not None
         self.post(state, x, evt.WorkerExited(worker=x, status=-9))
 
     # ---- invariants -----------------------------------------------------------------------------
@@ -247,7 +249,8 @@ class SaveModel(Model):
         if job.over or job.restarting:
             return "the job ends or rolls back"
         steps = max(len(p.content) for p in state.processes if p.alive and p.content is not None)
-        if job.stopping and (state.committed < steps or "is saved" not in job.stopping.reason) and steps:
+        saved = job.stopping and "is saved" in job.stopping.reason
+        if job.stopping and (state.committed < steps if saved else not state.rescuer_lost):
             return f"the stop loses step {steps}: {job.stopping.reason}"
         return ""
 

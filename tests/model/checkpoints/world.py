@@ -18,7 +18,7 @@ class SaveWorld(World):
     The ranks train `fault_steps` steps in every order. They continue up to `steps` only if the job needs that.
     """
 
-    steps: int = 4
+    steps: int = 6
     fault_steps: int = 1
     save: int = 0
     stop: int = 0
@@ -68,11 +68,22 @@ class SaveState(State):
     allowed_steps: int
     disk: frozenset[Part] = frozenset()
     committed = 0  # the step of the newest checkpoint
+    rescuer_lost = False
 
     def key(self) -> int:
         savers = zip(self.processes, self.savers, strict=True)
         own = tuple(saver.key() if process.alive else saver.reports for process, saver in savers)
-        return hash((super().key(), id(self.job), own, self.allowed_steps, self.disk, self.committed))
+        return hash(
+            (
+                super().key(),
+                id(self.job),
+                own,
+                self.allowed_steps,
+                self.disk,
+                self.committed,
+                self.rescuer_lost,
+            )
+        )
 
     def change(self, x: int, **changes: object) -> None:
         self.savers = (*self.savers[:x], self.savers[x]._replace(**changes), *self.savers[x + 1 :])
