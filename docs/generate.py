@@ -70,7 +70,7 @@ def command_sections(title: str, command: Any) -> list[str]:
     for paragraph in inspect.cleandoc(command.help or "").split("\n\n"):
         preformatted = paragraph.startswith("\b")
         sections.append(f"```text\n{paragraph[2:]}\n```" if preformatted else escape(paragraph))
-    if isinstance(command, LaunchCommand):
+    if type(command) is LaunchCommand:  # the subcommands of submit have options of their own
         sections.append("Its options are listed under [Settings](settings.md).")
     elif rows := [row for parameter in command.params if (row := parameter.get_help_record(context))]:
         sections.append(table(("Option", "Description"), [(code(name), escape(text)) for name, text in rows]))

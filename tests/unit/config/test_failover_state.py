@@ -25,6 +25,7 @@ MACHINE_SPECIFIC = {
     "node",
     "node_rank",
     "job_named",
+    "inferred_flags",
     "failover_state",
 }
 MACHINE_SPECIFIC |= {"checkpoints"}  # excluded by observe mode, and tested separately

@@ -49,7 +49,7 @@ def test_every_option_is_documented(name: str) -> None:
     sections = dict(re.findall(r"(?ms)^### ([^\n]+)\n(.*?)(?=^#|\Z)", read(DOCS / "reference/cli.md")))
     for title, command in with_subcommands(f"keepstep {name}", command_of(name)):
         text = sections[title]
-        if isinstance(command, LaunchCommand):
+        if type(command) is LaunchCommand:
             text = read(DOCS / "reference/settings.md")
         documented = documented_options(text)
         for parameter in command.params:
