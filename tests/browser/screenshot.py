@@ -15,6 +15,7 @@ from pathlib import Path
 
 from PIL import Image
 
+from keepstep.cli.output import echo
 from keepstep.tools.local_job import stoppable
 from tests.browser.chromium import Chromium
 from tests.browser.dashboard import Dashboard, printed_url
@@ -26,25 +27,28 @@ SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "gpt.py"
 JOB = "tiny-gpt"
 HOSTS = ("node0", "node1", "node2", "head")  # two on each leaf; the controller runs on head
 PHASE_STEPS = 40
-TIMEOUT_S = 900.0
+TIMEOUT_S = 240.0
 
 
 def train(job: Cluster) -> None:
-    job.wait_for_step(job.step_of(0) + PHASE_STEPS, TIMEOUT_S)
+    """Wait for some steps and a hot spare."""
+    step = job.step_of(0) + PHASE_STEPS
+    echo(f"Training until step {step}, with a hot spare")
+    job.wait_until(
+        lambda: job.step_of(0) >= step and "hot" in job.spares(), TIMEOUT_S, "steps and a hot spare", poll_s=1
+    )
 
 
 def disturb(network: Fabric, job: Cluster) -> None:
     """Kill rank 0, and make rank 1 leave a lossy link."""
     train(job)
-    job.wait_for_spares(["hot"], TIMEOUT_S)
     os.kill(next(one["pid"] for one in job.status()["workers"] if one["rank"] == 0), signal.SIGKILL)
     train(job)
-    job.wait_for_spares(["hot"], TIMEOUT_S)
     victim = job.node_of_rank(1)
+    echo(f"Dropping packets of {victim.name} until rank 1 migrates")
     network.lose(network.uplink(victim.name), 0.02)
     job.wait_until(lambda: job.node_of_rank(1) is not victim, TIMEOUT_S, "the migration", poll_s=1)
     train(job)
-    job.wait_for_spares(["hot"], TIMEOUT_S)
 
 
 def photograph(job: Cluster, files: Sequence[Path]) -> None:
