@@ -208,3 +208,12 @@ def test_job_resumes_from_its_checkpoint_after_all_pods_with_ranks_are_evicted(c
     assert result(cluster, "train") == "Complete", cluster.describe()
     assert len(pods(cluster, "controller")) == 2
     assert re.search(r"all ranks start at step [1-9]", output(cluster, "controller")), cluster.describe()
+
+
+def test_unreachable_cluster_is_one_error(cluster: Cluster) -> None:
+    # The port is closed, in the control plane's own network namespace.
+    cluster.kubectl("config", "set-cluster", "down", "--server", "https://127.0.0.1:1")
+    user = cluster.kubectl("config", "view", "--output", "jsonpath={.users[0].name}")
+    cluster.kubectl("config", "set-context", "down", "--cluster", "down", "--user", user)
+    error = error_of(submit(cluster, "--context", "down", "train.py"))
+    assert error.count("127.0.0.1:1") <= 2 and "refused" in error, error
