@@ -269,9 +269,9 @@ class _Job:
             contact_task = asyncio.create_task(
                 failover.contact_absent_nodes(self.controller, self._entries, server.url, options)
             )
-            supervising = self._supervisor and asyncio.create_task(
-                self._supervisor.run(self.controller, self.terminal)
-            )
+            supervising = None
+            if self._supervisor is not None:
+                supervising = asyncio.create_task(self._supervisor.run(self.controller, self.terminal))
             if self.monitor is not None:
                 self.monitor.start()
             if self._webhook is not None:

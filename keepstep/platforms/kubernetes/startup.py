@@ -70,7 +70,7 @@ def _obstacle(pod: Manifest) -> str:
         if status.get("nominatedNodeName"):
             return ""  # the pods that it preempts are terminating
         conditions = (one for one in status.get("conditions", ()) if one["type"] == "PodScheduled")
-        message = next(conditions, {}).get("message") or "no scheduler has looked at it"
+        message = next((one.get("message") for one in conditions), "") or "no scheduler has looked at it"
         return f"cannot be scheduled: {message.partition(' preemption: ')[0].rstrip('. ')}"
     if problem := _container_problem(pod):
         details = (problem.get("reason"), (problem.get("message") or "").strip().rpartition("\n")[2])
@@ -88,7 +88,7 @@ def _container_problem(pod: Manifest) -> dict[str, Any]:
 def _container_state(pod: Manifest, kind: str) -> dict[str, Any]:
     """Return the state of Keepstep's container if it is of this kind. Webhooks may have added others."""
     statuses = pod.get("status", {}).get("containerStatuses", ())
-    own = next((one for one in statuses if one["name"] in (CONTROLLER, NODE)), {})
+    own: Manifest = next((one for one in statuses if one["name"] in (CONTROLLER, NODE)), {})
     return dict(own.get("state", {}).get(kind, {}))
 
 
