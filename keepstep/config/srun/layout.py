@@ -22,6 +22,8 @@ def is_manual(step: Step, explicit: Mapping[str, str], settings: Mapping[str, An
     """Return whether the user has laid out the job, so that nothing is taken from the step."""
     if "standalone" in explicit or ("nnodes" in explicit and settings["nnodes"] == 1):
         return True
+    if step.tasks_per_node != 1 and "nproc_per_node" in explicit and "nnodes" not in explicit:
+        return not has_endpoint(explicit) or len(step.nodes) == 1  # each task starts its own ranks: a sweep
     if len(step.nodes) == 1:  # the step may be one node of a larger job
         return has_endpoint(explicit) or "nnodes" in explicit
     return has_endpoint(explicit) and "nnodes" in explicit

@@ -65,6 +65,7 @@ def resolved(folder: Path, given: dict[str, str], variables: dict[str, str]) -> 
         ({"spares": "1"}, ONE_NODE, (1, 3, 1)),
         # Nothing is taken from the step:
         ({"standalone": "True"}, {"SLURM_LOCALID": "1"}, (1, 1, 0)),
+        ({"nproc_per_node": "2"}, {"SLURM_STEP_TASKS_PER_NODE": "2(x3)", "SLURM_LOCALID": "1"}, (1, 2, 0)),
         ({"nnodes": "1"}, {}, (1, 1, 0)),
         ({"nnodes": "2", "rdzv_endpoint": "127.0.0.1:1"}, {"KEEPSTEP_JOB_TOKEN": TOKEN}, (2, 1, 0)),
         ({}, {"SLURM_STEP_ID": ""}, (1, 1, 0)),
