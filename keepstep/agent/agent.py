@@ -260,6 +260,7 @@ class Agent:
             peer=self._peers.address,
             fills=self._backfill.reported_runs,
             mirrors=tuple(self._peers.mirrors.store.usage()),
+            job="" if self._spec is None else self._spec.job,
             **self._workers.hello_fields(self._controller.unsent_exits),
         )
 

@@ -144,7 +144,7 @@ class Controller:
         self._heartbeats = Heartbeats(self._links, spec, self._put, heartbeat_timeout_s)
         self._requests = PendingRequests()
         self._places: dict[int, tuple[str, int]] = {}  # worker -> node, slot
-        self._admission = Admission(spec.world_size, self._places, log_line)
+        self._admission = Admission(spec.job, spec.world_size, self._places, log_line)
         self._announcer = Announcer()
         self._batcher = ReportBatcher(self._events, lambda: len(self._links))
         self._counters = EventCounters()

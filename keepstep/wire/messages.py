@@ -274,6 +274,7 @@ class AgentHello:
         fills: The run of each backfill job whose exit has been or will be reported on this connection.
         pids: The PID of each live worker that has sent Hello.
         mirrors: The ranks whose mirrors it holds. A restarted agent has lost them.
+        job: The job that it has joined, when reconnecting.
     """
 
     version: int
@@ -290,6 +291,7 @@ class AgentHello:
     fills: Mapping[int, int] = field(default_factory=dict)
     pids: Mapping[int, int] = field(default_factory=dict)
     mirrors: tuple[int, ...] = ()
+    job: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -103,8 +103,9 @@ class Admission:
     """Validates one job's agents and their reports. `places` maps each worker to its node and slot."""
 
     def __init__(
-        self, world_size: int, places: Mapping[int, tuple[str, int]], log_line: Callable[[str, str], None]
+        self, job: str, world_size: int, places: Mapping[int, tuple[str, int]], log_line: Callable[[str, str], None]
     ) -> None:
+        self._job = job
         self._log_line = log_line
         self._newest: int | None = None
         self._world_size = world_size
@@ -127,6 +128,8 @@ class Admission:
 
     async def _validate(self, hello: AgentHello, link: AgentLink | None, socket: WebSocket) -> None:
         check_hello(hello)
+        if hello.job not in ("", self._job):  # an earlier job had this address and token
+            raise AdmissionError(CLOSED_PROTOCOL, f"the agent of {hello.node} belongs to another job")
         for worker in (*hello.workers, *hello.finished, *hello.exited):
             node = self._places.get(worker, (hello.node, -1))[0]
             if node != hello.node:

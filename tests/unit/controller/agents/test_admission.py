@@ -78,6 +78,7 @@ def listener() -> Iterator[socket.socket]:
         ({"slots": 1 << 40}, "a node must have 1 to"),
         ({"labels": {"rack": "r" * 1000}}, "a node may have at most"),
         ({"workers": (-1,)}, "worker numbers must not be negative"),
+        ({"job": "an-earlier-job"}, "belongs to another job"),
         ({"peer": "no-port"}, "not HOST:PORT"),
         ({"token": read_token(TOKEN)}, "this token is read-only"),
     ],
