@@ -29,6 +29,7 @@ class Attempt:
     job: str
     restarts: int
     run_dir: str
+    batch_host: str
     nodes: list[str]
     training_nodes: int
     requeue: bool

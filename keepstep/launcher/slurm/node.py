@@ -61,15 +61,15 @@ class _Task:
             if time.monotonic() >= query_s:
                 query_s += interval_s
                 record = self._query()
-                if record and record.restarts == attempt.restarts and record.has_lost_batch_host:
+                if record and record.restarts == attempt.restarts and record.has_lost(attempt.batch_host):
                     self._save(agent)
-                    self._requeue(record)
+                    self._requeue()
                     return self._stop(agent)
                 if index is None and self._is_obsolete(record):
                     return self._stop(agent)
             time.sleep(POLL_S)
-        if not attempt.is_over and (record := self._query()) and record.script_killed:
-            self._requeue(record)
+        if not attempt.is_over and (record := self._query()) and record.has_lost(attempt.batch_host):
+            self._requeue()
         return self._stop(agent)
 
     def _agent_arguments(self) -> list[str]:
@@ -107,9 +107,9 @@ class _Task:
                 until_s = time.monotonic() + self._attempt.save_s
             time.sleep(POLL_S if accepted else 1.0)
 
-    def _requeue(self, record: jobs.JobRecord) -> None:
-        reason = f"the batch host {record.batch_host} is lost"
-        if not requeue(self._attempt, reason, self._log_line):
+    def _requeue(self) -> None:
+        reason = f"the batch host {self._attempt.batch_host} is lost"
+        if not requeue(self._attempt, reason, self._log_line) and not self._signals.terminated:
             try:
                 jobs.cancel(self._attempt.job)  # it would hold its nodes until the time limit
             except SchedulerError as error:

@@ -33,20 +33,25 @@ def request_stop(attempt: Attempt) -> bool:
     return True
 
 
-def requeue(attempt: Attempt, reason: str, log_line: LogLine) -> bool:
-    """Requeue the job unless that is futile, and return whether this attempt is being replaced or ended."""
-    subject, step = f"Slurm job {attempt.job}", _newest_step(attempt)
+def requeue(attempt: Attempt, reason: str, log_line: LogLine, *, counted: bool = True) -> bool:
+    """Requeue the job unless that is futile, and return whether this attempt is being replaced or ended.
+
+    Args:
+        counted: Whether this requeue counts towards the limit on runs without progress.
+    """
+    subject, step = f"Slurm job {attempt.job}", newest_step(attempt)
     if not attempt.requeue:
         log_line(f"{reason}; {subject} is not requeued, because --no-requeue is set", "error")
         return False
-    if is_stalled(attempt.earlier_requeues(), step):
+    if counted and is_stalled(attempt.earlier_requeues(), step):
         count = MAX_REQUEUES_WITHOUT_PROGRESS + 1
         log_line(
             f"{reason}; {subject} is not requeued: {count} runs in a row saved no new checkpoint", "error"
         )
         return False
     with contextlib.suppress(OSError):  # a full disk must not keep the job out of the queue
-        attempt.record_requeue(step)
+        if counted:
+            attempt.record_requeue(step)
     until_s = time.monotonic() + TIMEOUT_S
     while True:
         try:
@@ -67,7 +72,8 @@ def requeue(attempt: Attempt, reason: str, log_line: LogLine) -> bool:
             return True
 
 
-def _newest_step(attempt: Attempt) -> int:
+def newest_step(attempt: Attempt) -> int:
+    """Return the step of the newest checkpoint, or 0."""
     try:
         entries = list_checkpoints(Path(attempt.checkpoint_dir)) if attempt.checkpoint_dir else []
     except OSError:

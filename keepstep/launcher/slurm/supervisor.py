@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shlex
 import signal
 import subprocess
 import time
@@ -28,7 +29,7 @@ from keepstep.launcher.slurm import node
 from keepstep.launcher.slurm.attempt import Attempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
-from keepstep.launcher.slurm.requeue import LogLine, request_stop, requeue
+from keepstep.launcher.slurm.requeue import LogLine, newest_step, request_stop, requeue
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.platforms.api import SchedulerError, Submission
@@ -93,6 +94,7 @@ class _Supervisor:
             job=job,
             restarts=int(os.environ.get("SLURM_RESTART_COUNT", "0")),
             run_dir=str(run_dir),
+            batch_host=os.environ["SLURMD_NODENAME"],
             nodes=nodes,
             training_nodes=submission.nodes,
             requeue=batch.requeue,
@@ -103,6 +105,7 @@ class _Supervisor:
             labels=dict(settings["labels"]),
         )
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
+        self._join_s = time.monotonic() + settings["join_timeout"]
         self._stopped_for = ""  # a reason to requeue
         self._failure = 0  # the exit code of an srun that started no node
 
@@ -116,12 +119,13 @@ class _Supervisor:
         self._prepare()
         controller, srun = Daemon(self._controller_arguments()), None
         try:
-            while attempt.run.address(dead=True) is None:
-                if (code := controller.exit_code) is not None:
-                    return code or EXIT_FAILED  # it has printed the reason
+            while controller.exit_code is None and attempt.run.address(dead=True) is None:
                 time.sleep(POLL_S)
-            srun = self._start_nodes()
-            end = self._watch(controller, srun)
+            if controller.exit_code is None:
+                srun = self._start_nodes()
+                end = self._watch(controller, srun)
+            elif (end := _job_end(attempt.run)) is None:
+                return controller.exit_code or EXIT_FAILED  # it has printed why it cannot start
         finally:
             attempt.mark_over()
             self._replacements.cancel()
@@ -148,7 +152,7 @@ class _Supervisor:
 
     def _controller_arguments(self) -> list[str]:
         attempt, submission = self._attempt, self._submission
-        host = format_host(node_address(os.environ["SLURMD_NODENAME"]))
+        host = format_host(node_address(attempt.batch_host))
         return [
             *(
                 "controller",
@@ -213,6 +217,9 @@ class _Supervisor:
             self._log_line(f"no node is running: srun exited with code {srun.returncode}", "error")
             self._failure = max(srun.returncode, EXIT_FAILED)
             return True
+        if not status["nodes"] and time.monotonic() >= self._join_s:  # the controller would wait forever
+            self._stopped_for = "no node has joined within --join-timeout"
+            return True
         # A job that cannot save uses its remaining time, in which it may still finish.
         if signal.SIGUSR1 in self._signals.received and (saves := status["checkpoints"]):
             if not saves["obstacle"]:
@@ -223,21 +230,27 @@ class _Supervisor:
 
     def _conclude(self, end: JobEnd | None) -> int:
         code = EXIT_TEMPFAIL if end is None else end.exit_code
-        if not code or self._signals.terminated:
-            return code
-        if self._failure:
-            return self._failure
-        reason = reason_to_requeue(end, self._stopped_for or self._preemption())
-        if reason:
-            requeue(self._attempt, reason, self._log_line)
-        return code
+        if not code:
+            return 0
+        if not self._requeue(end) and newest_step(self._attempt):
+            directory = shlex.quote(self._attempt.checkpoint_dir)
+            self._log_line(f"to resume in a new Slurm job, pass --checkpoint-dir {directory}", "info")
+        return self._failure or code
 
-    def _preemption(self) -> str:
+    def _requeue(self, end: JobEnd | None) -> bool:
+        if self._signals.terminated:
+            return False
+        if self._is_preempted():
+            return requeue(self._attempt, "the job is preempted", self._log_line, counted=False)
+        reason = "" if self._failure else reason_to_requeue(end, self._stopped_for)
+        return bool(reason) and requeue(self._attempt, reason, self._log_line)
+
+    def _is_preempted(self) -> bool:
         """During a preemption's grace time, Slurm signals the nodes but not the batch script."""
         with contextlib.suppress(SchedulerError):
-            if (record := jobs.describe(self._attempt.job)) and record.preempted:
-                return "the job was preempted"
-        return ""
+            record = jobs.describe(self._attempt.job)
+            return record is not None and record.preempted
+        return False
 
 
 def _resolve(submission: Submission, given: Mapping[str, str]) -> RunOptions:

@@ -74,7 +74,9 @@ def batch_options(
     else:
         before_s = _seconds(save_before, "--save-before", bare_unit_s=1.0)
         if before_s > MAX_SAVE_BEFORE_S:
-            raise UsageError(f"--save-before must be at most {MAX_SAVE_BEFORE_S} s, not {quoted(save_before)}")
+            raise UsageError(
+                f"--save-before must be at most {MAX_SAVE_BEFORE_S} s, not {quoted(save_before)}"
+            )
     if time_s is not None and time_s <= before_s + SIGNAL_JITTER_S:
         raise UsageError(
             f"--time must exceed --save-before ({before_s} s) by more than {SIGNAL_JITTER_S} s, or the job "
@@ -168,7 +170,9 @@ def _time_limit_s(text: str) -> int:
     else:
         days, parts = found[1], [int(part) for part in found[2].split(":")]
         units_s = (3600, 60, 1) if days is not None or len(parts) == 3 else (60, 1)
-        seconds = 86_400 * int(days or 0) + sum(part * unit for part, unit in zip(parts, units_s, strict=False))
+        seconds = 86_400 * int(days or 0) + sum(
+            part * unit for part, unit in zip(parts, units_s, strict=False)
+        )
     return 60 * math.ceil(seconds / 60)
 
 
@@ -194,5 +198,8 @@ def _shell_word(word: str) -> str:
     """Quote a word for bash in printable characters, so that the script is the same when it is displayed."""
     if word.isprintable():
         return shlex.quote(word)
-    escaped = (chr(byte) if chr(byte).isascii() and chr(byte).isalnum() else f"\\x{byte:02x}" for byte in os.fsencode(word))
+    escaped = (
+        chr(byte) if chr(byte).isascii() and chr(byte).isalnum() else f"\\x{byte:02x}"
+        for byte in os.fsencode(word)
+    )
     return f"$'{''.join(escaped)}'"

@@ -15,7 +15,7 @@ QUERY_TIMEOUT_S = 15.0
 # A user's default filters would hide jobs, and an allocation's variables would constrain a job submitted from it.
 _FOREIGN = ("SQUEUE_", "SCANCEL_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
 _NEEDED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
-_RECORD = "State:|,Reason:|,RestartCnt:|,BatchHost:|,NodeList:|,exit_code:|,PreemptTime:"
+_RECORD = "State:|,Reason:|,RestartCnt:|,NodeList:|,exit_code:|,PreemptTime:"
 _SIGKILL_STATUS = ("9", "0:9")  # squeue prints a wait status, or CODE:SIGNAL in later releases
 
 
@@ -31,7 +31,6 @@ class JobRecord:
 
     state: str
     restarts: int
-    batch_host: str
     nodes: tuple[str, ...]
     script_killed: bool
     preempted: bool
@@ -40,11 +39,10 @@ class JobRecord:
     def is_active(self) -> bool:
         return self.state in ("RUNNING", "SUSPENDED", "STOPPED", "RESIZING", "CONFIGURING", "SIGNALING")
 
-    @property
-    def has_lost_batch_host(self) -> bool:
-        """With --no-kill, Slurm does not requeue such a job. It runs on without its script, or fails."""
+    def has_lost(self, batch_host: str) -> bool:
+        """Return whether the batch host has failed. With --no-kill, the job then fails or runs without its script."""
         if self.state == "RUNNING":
-            return self.batch_host not in self.nodes
+            return bool(self.nodes) and batch_host not in self.nodes
         return self.state in ("COMPLETING", "FAILED") and self.script_killed
 
 
@@ -77,13 +75,12 @@ def describe(job: str) -> JobRecord | None:
     if not line:
         return None
     fields = [field.strip() for field in line.split("|")]
-    if len(fields) != 7 or not fields[2].isdecimal():
+    if len(fields) != 6 or not fields[2].isdecimal():
         raise SchedulerError(f"squeue printed {quoted(line)} instead of a job's record")
-    state, reason, restarts, batch_host, nodes, status, preempt_time = fields
+    state, reason, restarts, nodes, status, preempt_time = fields
     return JobRecord(
         state=state,
         restarts=int(restarts),
-        batch_host=batch_host,
         nodes=tuple(node_names(nodes)) if nodes else (),
         script_killed=status in _SIGKILL_STATUS and reason.startswith(("JobLaunchFailure", "RaisedSignal")),
         preempted=preempt_time[:1].isdecimal(),

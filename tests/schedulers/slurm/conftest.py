@@ -8,15 +8,32 @@ from pathlib import Path
 import pytest
 
 from tests.integration.jobs import DDP, Job, reference
-from tests.integration.slurm import Slurm, missing, slurm
+from tests.integration.slurm import NODES, Slurm, missing, slurm
 from tests.support.needs import skip_or_fail
+
+CONFIG = """
+SchedulerParameters=batch_sched_delay=0,sched_interval=1
+TaskProlog={prolog}
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
+PartitionName=spot Nodes=n[1-{nodes}] MaxTime=1:00:00 State=UP PriorityTier=1 GraceTime=600
+"""
+# An agent at the controller's address counts as being on its machine, and cannot take over from it.
+# The agent on the node whose index is BROKEN_NODE does not start.
+PROLOG = """#!/bin/sh
+[ "$SLURM_NODEID" = 0 ] || echo "export KEEPSTEP_ADVERTISE=127.0.0.1$SLURM_NODEID"
+[ "$SLURM_NODEID" != "$BROKEN_NODE" ] || echo "export KEEPSTEP_PEER_PORT=invalid"
+"""
 
 
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Slurm]:
     if reason := missing():
         skip_or_fail("slurmctld", reason)
-    with slurm(tmp_path / "slurm", "SchedulerParameters=batch_sched_delay=0,sched_interval=1") as cluster:
+    prolog = tmp_path / "prolog"
+    prolog.write_text(PROLOG)
+    prolog.chmod(0o755)
+    with slurm(tmp_path / "slurm", CONFIG.format(prolog=prolog, nodes=NODES)) as cluster:
         yield cluster
 
 

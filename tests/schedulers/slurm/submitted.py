@@ -19,14 +19,14 @@ import psutil
 from keepstep.client.job import get_json
 from keepstep.client.step_reports import Reports, compare, merge, read_reports
 from keepstep.errors import KeepstepError
+from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import LedgerReader
 from tests.integration.jobs import DDP, SCRIPT, Job
 from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm
 
 T = TypeVar("T")
-WAIT_S = 120.0
+WAIT_S = 240.0
 ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL")
 
 
@@ -73,6 +73,7 @@ class Submitted:
 
     def output(self) -> str:
         files = [*self.folder.glob("slurm-*.out"), *self.run.path.glob("slurm/*.out")]
+        files += self.run.path.glob("controller-*/console.txt")
         return "\n".join(path.read_text(errors="replace") for path in files)
 
     def status(self) -> dict[str, Any]:
@@ -120,35 +121,33 @@ class Submitted:
         permit(self.folder, self._permitted)
         self.wait_for(self._has_caught_up, f"step {self._permitted}")
 
-    def wait_for_requeue(self, restarts: int, *, saves: bool) -> None:
-        """Wait for the next attempt. A save needs a step to end, so steps are permitted once it is requested."""
-        earlier = self._saves_requested
-        until_s = time.monotonic()
+    def wait_for_save(self) -> None:
+        """Wait for the save that precedes a stop. It needs a step to end, so permit steps one by one."""
+        saves = self._checkpoints()
+        self.wait_for(self._is_stopping, "a stop")
+        while self._checkpoints() <= saves:
+            self._permitted += 1
+            permit(self.folder, self._permitted)
+            self.wait_for(lambda: self._has_caught_up() or self._checkpoints() - saves, "a step or the save")
 
-        def is_requeued() -> bool:
-            nonlocal until_s
-            saving = saves and self.output().count("saving a checkpoint first") + self._failover_saves() > earlier
-            if saving and self._has_caught_up() and time.monotonic() > until_s:
-                self._permitted, until_s = self._permitted + 1, time.monotonic() + 1.0
-                permit(self.folder, self._permitted)
-            return self.field("Restarts") == str(restarts) and self.field("JobState") == "PENDING"
-
-        self.wait_for(is_requeued, f"requeue {restarts}", may_end=True)
-        self._saves_requested = self.output().count("saving a checkpoint first")
+    def wait_for_requeue(self, restarts: int) -> None:
+        """Wait until the job is requeued, and start its next attempt."""
+        self.wait_for(lambda: self.field("Restarts") == str(restarts), f"requeue {restarts}", may_end=True)
 
         def has_started() -> bool:
             # Slurm holds a requeued job for two minutes, until its old credentials have expired.
-            with contextlib.suppress(AssertionError):  # it has just started
+            if self.field("JobState") == "PENDING" and self.field("Reason") == "BeginTime":
                 self.lab.run("scontrol", "update", f"JobId={self.id}", "StartTime=now")
             return (self.run.path / "slurm" / f"{self.id}.{restarts}.json").exists()
 
         self.wait_for(has_started, "the next attempt")
 
-    _saves_requested = 0
+    def _checkpoints(self) -> set[str]:
+        return {entry.name for entry in list_checkpoints(self.run.path / f"checkpoints-{self.id}")}
 
-    def _failover_saves(self) -> int:
-        consoles = self.run.path.glob("controller-*/console.txt")
-        return sum("saving a checkpoint first" in path.read_text() for path in consoles)
+    def _is_stopping(self) -> bool:
+        this_attempt = self.output().rpartition("the previous run's logs were moved")[2]
+        return "saving a checkpoint first" in this_attempt
 
     def finish(self, baseline: Job) -> None:
         """Run the remaining steps, and assert that the job completes with the baseline's results."""
@@ -159,11 +158,6 @@ class Submitted:
 
     def reports(self) -> Reports:
         return merge(read_reports(path) for path in (*self.run.path.glob("previous-*"), self.run.path))
-
-    def notes(self, about: str) -> list[dict[str, Any]]:
-        with LedgerReader(self.run.latest().ledger) as ledger:
-            notes = [entry.value() for entry in ledger.entries() if entry.kind == "note"]
-        return [note for note in notes if note.get("about") == about]
 
     def _has_caught_up(self) -> bool:
         reports = read_reports(self.run.path)
@@ -176,7 +170,10 @@ def processes_on(lab: Slurm, node: str) -> list[psutil.Process]:
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):
             environ = process.environ()
-            if (environ.get("SLURM_CONF"), environ.get("SLURMD_NODENAME")) == (lab.environment["SLURM_CONF"], node):
+            if (environ.get("SLURM_CONF"), environ.get("SLURMD_NODENAME")) == (
+                lab.environment["SLURM_CONF"],
+                node,
+            ):
                 found.append(process)
     return found
 

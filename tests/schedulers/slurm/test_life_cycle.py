@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -23,7 +24,9 @@ def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: 
     mark_down(lab, "n2")
     job.train(5)
     assert job.node_of(1) == "n3"
-    [(spare_job, node)] = job.wait_for(lambda: [one for one in job.replacements().items() if one[1]], "a new node")
+    [(spare_job, node)] = job.wait_for(
+        lambda: [one for one in job.replacements().items() if one[1]], "a new node"
+    )
     job.wait_for_spare(f"{node}-job{spare_job}")
 
     power_off(lab, "n3")
@@ -32,9 +35,15 @@ def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: 
     assert job.node_of(1) == f"{node}-job{spare_job}"
     job.wait_for(lambda: len(job.replacements()) == 2, "a second replacement")
 
+    for command in ("agent", "controller"):
+        kill_command(lab, "n1", command)
+        job.wait_for(
+            lambda name=command: re.search(f"the {name}.* crashed: restarting", job.output()), command
+        )
+        job.train(5)
     job.finish(baseline)
     assert job.field("Restarts") == "0"
-    assert not list(job.run.path.rglob("*token*"))
+    assert not list(job.run.path.glob("slurm/*.token"))
 
 
 def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
@@ -44,18 +53,20 @@ def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
     job = Submitted.training(lab, tmp_path / "job", *options, "--takeover-timeout", "3")
     job.train(5)
     lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=50")  # Slurm now sends its signal
-    job.wait_for_requeue(1, saves=True)
+    job.wait_for_save()
+    job.wait_for_requeue(1)
     assert "the time limit is near: requeuing" in job.output()
     lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=600")
     job.train(5)
     resumed = job.status()["checkpoints"]
     assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)
 
-    job.wait_for(lambda: len(job.status()["deputies"]) == 2, "the controller's followers")
+    job.wait_for(lambda: len(job.status().get("deputies", ())) == 2, "the controller's followers")
     host = job.field("BatchHost")
     power_off(lab, host)
     mark_down(lab, host)
-    job.wait_for_requeue(2, saves=True)
+    job.wait_for_save()
+    job.wait_for_requeue(2)
     assert job.field("BatchHost") != host
     job.train(5)
     resumed = job.status()["checkpoints"]

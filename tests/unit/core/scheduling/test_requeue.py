@@ -1,0 +1,41 @@
+"""Which endings send a job back to the queue."""
+
+from __future__ import annotations
+
+import pytest
+
+from keepstep.core.scheduling.requeue import JobEnd, is_stalled, reason_to_requeue
+
+
+@pytest.mark.parametrize(
+    ("end", "stopped_for", "reason"),
+    [
+        (None, "", "the controller is lost"),
+        (JobEnd(exit_code=75), "", "it ran out of nodes"),
+        (JobEnd(exit_code=143, by="stop"), "time", "time"),
+        (JobEnd(exit_code=143, by="stop"), "", ""),
+        (JobEnd(exit_code=0), "time", ""),
+        (JobEnd(exit_code=1, by="script"), "time", ""),
+        (JobEnd(exit_code=75, by="script"), "", ""),
+        (JobEnd(exit_code=137), "", ""),
+    ],
+)
+def test_only_endings_that_a_new_allocation_can_fix_are_requeued(
+    end: JobEnd | None, stopped_for: str, reason: str
+) -> None:
+    assert reason_to_requeue(end, stopped_for) == reason
+
+
+@pytest.mark.parametrize(
+    ("earlier", "step", "stalled"),
+    [
+        ([0], 0, False),
+        ([0, 0], 0, True),
+        ([0, 0], 5, False),
+        ([5, 5], 5, False),
+        ([5, 5, 5], 5, True),
+        (range(99), 99, False),
+    ],
+)
+def test_third_run_without_a_new_checkpoint_is_the_last(earlier: list[int], step: int, stalled: bool) -> None:
+    assert is_stalled(earlier, step) == stalled

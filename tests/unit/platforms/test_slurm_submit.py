@@ -1,0 +1,150 @@
+"""`keepstep submit slurm` without a cluster: its options, its scripts and its errors."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from keepstep.cli.main import run
+from keepstep.launcher.slurm.replacements import members_of
+from keepstep.platforms.api import Submission
+from keepstep.platforms.slurm import jobs
+from keepstep.platforms.slurm.batch_script import BatchOptions, replacement_options
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Work in a directory that has a script, and whose `bin` is the whole PATH."""
+    (tmp_path / "train.py").touch()
+    (tmp_path / "bin").mkdir()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    return tmp_path
+
+
+def fake(name: str, body: str) -> None:
+    Path("bin", name).write_text(f"#!/bin/sh\n{body}\n")
+    Path("bin", name).chmod(0o755)
+
+
+def directives(capsys: pytest.CaptureFixture[str], *options: str) -> list[str]:
+    assert run(["submit", "slurm", "--dry-run", *options, "train.py"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    return [line.removeprefix("#SBATCH ") for line in lines if line.startswith("#SBATCH ")]
+
+
+def test_script_asks_for_whole_nodes_and_survives_their_failure(capsys: pytest.CaptureFixture[str]) -> None:
+    found = directives(capsys, "--nodes", "4", "--spare-nodes", "1", "--account", "lab")
+    assert {"--nodes=5", "--account=lab", "--exclusive", "--mem=0", "--no-kill", "--requeue"} <= {*found}
+    assert "--signal=B:USR1@300" in found
+
+
+def test_own_memory_and_cpu_requests_replace_the_defaults(capsys: pytest.CaptureFixture[str]) -> None:
+    assert {"--exclusive", "--mem=0"} & {*directives(capsys, "--sbatch=--mem-per-cpu=1G")} == {"--exclusive"}
+    assert not {"--exclusive", "--mem=0"} & {*directives(capsys, "--sbatch=--cpus-per-task=8")}
+
+
+@pytest.mark.parametrize(
+    ("text", "limit", "before_s"),
+    [("240", "4:00:00", 300), ("4h", "4:00:00", 300), ("4:00:00", "4:00:00", 300), ("1-2", "26:00:00", 300),
+     ("1-0:30", "24:30:00", 300), ("7:30", "0:08:00", 120)],
+)  # fmt: skip
+def test_time_limit_takes_slurms_formats_and_units(
+    capsys: pytest.CaptureFixture[str], text: str, limit: str, before_s: int
+) -> None:
+    assert {f"--time={limit}", f"--signal=B:USR1@{before_s}"} <= {*directives(capsys, "--time", text)}
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        (["--time", "soon"], "--time "),
+        (["--time", "10", "--save-before", "9min"], "would stop as soon as it starts"),
+        (["--save-before", "0"], "must be above 0"),
+        (["--save-before", "20h"], "at most 65535 s"),
+        (["--sbatch=-N3"], "one long option"),
+        (["--sbatch=--mem 4G"], "one long option"),
+        (["--partition", "a\n#SBATCH --uid=0"], "on one line"),
+        (["--sbatch=--nodes=3"], "use --nodes"),
+        (["--sbatch=--sig=TERM"], "use --save-before"),
+        (["--sbatch=--output=missing/out"], "not a writable directory"),
+        (["--log-dir", "train.py/run"], "not a writable directory"),
+        (["--no-requeue", "--checkpoint-every", "5min"], "--checkpoint-dir is missing"),
+        (["--virtual-local-rank"], "use srun keepstep run"),
+        (["--in-allocation"], "submit the script with sbatch"),
+    ],
+)
+def test_bad_option_is_rejected_before_slurm_is_called(
+    capsys: pytest.CaptureFixture[str], options: list[str], message: str
+) -> None:
+    assert run(["submit", "slurm", *options, "train.py"]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("sbatch", "message"),
+    [
+        (None, "sbatch was not found"),
+        ("echo 'sbatch: error: Access/permission denied' >&2; exit 1", "permission denied"),
+        ("[ $1 = --test-only ] || { echo 'Socket timed out' >&2; exit 1; }", "may have been queued"),
+        ("echo welcome", "instead of a job id"),
+    ],
+)
+def test_failed_submission_gives_one_error_and_leaves_no_file(
+    capsys: pytest.CaptureFixture[str], folder: Path, sbatch: str | None, message: str
+) -> None:
+    if sbatch is not None:
+        fake("sbatch", sbatch)
+    assert run(["submit", "slurm", "train.py"]) == 1
+    [line] = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert {path.name for path in folder.iterdir()} == {"bin", "train.py"}
+
+
+def test_submitted_script_is_kept_and_holds_no_token(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KEEPSTEP_JOB_TOKEN", "a-token-for-this-test-only")
+    fake("sbatch", "echo 'note from the site'; echo '812;cluster'")
+    assert run(["submit", "slurm", "--name", "demo", "train.py"]) == 0
+    assert capsys.readouterr().out.startswith("Submitted batch job 812\n")
+    script = Path("keepstep-runs/demo-812/slurm/812.sbatch").read_text()
+    assert script.startswith("#!/bin/bash\n") and "a-token" not in script
+
+
+def test_replacement_gets_the_same_kind_of_node_but_not_the_jobs_conditions() -> None:
+    submission = Submission(
+        name="demo", named=True, nodes=4, spare_nodes=1, ranks_per_node=8, gpus_per_node=8, flags=(),
+        script="train.py", args=(), dry_run=False,
+    )  # fmt: skip
+    further = ("--constraint=h100", "--nodelist=n[1-5]", "--dependency=singleton", "--exclude=n9")
+    found = replacement_options(
+        submission, BatchOptions(sbatch=further), name="s", avoid=["n2"], log_dir="/1%"
+    )
+    assert {"--nodes=1", "--gpus-per-node=8", "--constraint=h100", "--exclude=n9,n2"} <= {*found}
+    assert "--output=/1%%/spare-%j.out" in found
+    assert not {*further[1:]} & {*found}
+
+
+@pytest.mark.parametrize(
+    ("line", "lost"),
+    [
+        ("RUNNING|None|0|n[1-3]|0|N/A", False),
+        ("RUNNING|None|0|n[2-3]|0|N/A", True),
+        ("COMPLETING|JobLaunchFailure|0|n[2-3]|9|N/A", True),
+        ("COMPLETING|None|0|n[2-3]|9|N/A", False),  # cancelled, and killed after KillWait
+        ("COMPLETING|NonZeroExitCode|0|n3|256|N/A", False),
+        ("CANCELLED|None|0|n[2-3]|15|N/A", False),
+    ],
+)
+def test_lost_batch_host_is_told_from_other_endings(line: str, lost: bool) -> None:
+    fake("squeue", f"echo '{line}'")
+    record = jobs.describe("812")
+    assert record is not None and record.has_lost("n1") == lost
+
+
+def test_drained_nodes_and_quarantined_slots_are_not_usable() -> None:
+    nodes = [{"node": name, "state": "connected", "slots": 2, "ranks": []} for name in "abc"]
+    members = members_of({"nodes": nodes, "draining": {"a": "fan"}, "kept_out": [{"node": "b", "slot": 1}]})
+    assert [member.usable_slots for member in members.values()] == [0, 1, 2]
