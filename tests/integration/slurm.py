@@ -38,7 +38,7 @@ TaskPlugin=task/none
 SwitchType=switch/none
 MpiDefault=none
 ReturnToService=2
-KillWait=2
+KillWait={kill_wait_s}
 SchedulerType=sched/builtin
 SelectType=select/cons_tres
 SelectTypeParameters=CR_Core
@@ -103,18 +103,25 @@ def _reserve_ports(lock: socket.socket) -> int:
 
 
 @contextlib.contextmanager
-def slurm(folder: Path, extra: str = "") -> Iterator[Slurm]:
+def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Slurm]:
     """Yield a cluster with all nodes idle. Cancel its jobs and stop its daemons on exit.
 
     Args:
         extra: Further lines of slurm.conf.
+        kill_wait_s: The time between SIGTERM and SIGKILL when a job ends.
     """
     folder.mkdir(parents=True)
     folder.chmod(0o755)
     lock = socket.socket(socket.AF_UNIX)
     first = _reserve_ports(lock)
     text = CONFIG.format(
-        folder=folder, port=first, first=first + 1, last=first + NODES, nodes=NODES, gpus=GPUS
+        folder=folder,
+        port=first,
+        first=first + 1,
+        last=first + NODES,
+        nodes=NODES,
+        gpus=GPUS,
+        kill_wait_s=kill_wait_s,
     )
     (folder / "slurm.conf").write_text(f"{text}{extra}\n")
     for number in range(GPUS):

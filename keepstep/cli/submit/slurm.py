@@ -86,8 +86,7 @@ def _submit(submission: Submission, batch: BatchOptions) -> None:
     _check_writable(Path(batch.value_of("output") or "slurm.out").absolute().parent, "the job's output")
     run_dir = run_directory(submission, "ID")
     _check_writable(next(path for path in (run_dir, *run_dir.parents) if path.exists()), "the run directory")
-    jobs.check_schedulable(text, options)
-    job = jobs.submit(text, options)
+    job = jobs.submit_if_schedulable(text, options)
     run_dir = run_directory(submission, job)
     with contextlib.suppress(OSError):  # only a copy: the job is queued either way
         (run_dir / FOLDER).mkdir(parents=True, exist_ok=True)

@@ -63,13 +63,14 @@ class Attempt:
     @property
     def follows_another(self) -> bool:
         """Whether the run directory holds an earlier attempt of the same job."""
-        return any(self.folder.glob(f"{self.job}.*.json"))
+        return self.restarts > 0 and any(self.folder.glob(f"{self.job}.*.json"))
 
     def save(self, token: str) -> None:
         """Write the attempt and its token for the nodes, and delete the tokens of earlier ones. Raises OSError."""
         self.folder.mkdir(parents=True, exist_ok=True)
         for stale in self.folder.glob(f"{self.job}.*.token"):
             stale.unlink(missing_ok=True)
+        self._file("ended").unlink(missing_ok=True)  # Slurm reuses ids eventually
         write_private(self.token_file, token)
         write_private(self.file, json.dumps(asdict(self), indent=2) + "\n")
 

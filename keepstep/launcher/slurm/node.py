@@ -61,7 +61,8 @@ class _Task:
             if time.monotonic() >= query_s:
                 query_s += interval_s
                 record = self._query()
-                if record and record.restarts == attempt.restarts and record.has_lost(attempt.batch_host):
+                lost = record and record.restarts == attempt.restarts and record.has_lost(attempt.batch_host)
+                if lost and (attempt.requeue or agent.exit_code is not None):  # or it may still finish
                     self._save(agent)
                     self._requeue()
                     return self._stop(agent)

@@ -22,7 +22,7 @@ from keepstep.config.settings import resolve
 from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
 from keepstep.core.state.nodes import Link
 from keepstep.errors import KeepstepError, UsageError
-from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL
+from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL, EXIT_USAGE
 from keepstep.launcher.archive import move_run_files
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.slurm import node
@@ -38,6 +38,7 @@ from keepstep.platforms.slurm.allocation import node_address, node_names
 from keepstep.platforms.slurm.batch_script import BatchOptions
 
 STATUS_INTERVAL_S = 2.0
+RANKS_PER_S = 256  # a large job's status is requested less often, because building it occupies the controller
 ELECTION_S = (
     45.0  # added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start
 )
@@ -107,7 +108,7 @@ class _Supervisor:
         self._replacements = Replacements(self._attempt, submission, batch, slots, log_line)
         self._join_s = time.monotonic() + settings["join_timeout"]
         self._stopped_for = ""  # a reason to requeue
-        self._failure = 0  # the exit code of an srun that started no node
+        self._rejected = False  # the agents rejected their options, and would do so again
 
     def run(self) -> int:
         attempt = self._attempt
@@ -180,6 +181,7 @@ class _Supervisor:
     def _watch(self, controller: Daemon, srun: subprocess.Popen[bytes]) -> JobEnd | None:
         """Wait for the job's end. Return None if it has lost its controller for good."""
         attempt, status_s, alive_s, stopping = self._attempt, 0.0, time.monotonic(), False
+        interval_s = max(STATUS_INTERVAL_S, self._options.world_size / RANKS_PER_S)
         while True:
             now_s, replaced = time.monotonic(), attempt.run.latest().path != attempt.run.path
             if controller.exit_code is None and not replaced:
@@ -189,10 +191,10 @@ class _Supervisor:
             elif controller.can_restart and not (replaced or self._signals.terminated):
                 self._log_line("the controller crashed: restarting it", "warning")
                 controller.restart()
-            elif now_s - alive_s > attempt.failover_s + STATUS_INTERVAL_S:
+            elif now_s - alive_s > attempt.failover_s + interval_s:
                 return None
             if now_s >= status_s:
-                status_s = now_s + STATUS_INTERVAL_S
+                status_s = now_s + interval_s
                 if (status := self._status()) is not None:
                     alive_s = time.monotonic()
                     if self._should_stop(status, srun):
@@ -211,11 +213,12 @@ class _Supervisor:
         return None
 
     def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
-        if self._signals.terminated or self._stopped_for or self._failure:
+        if self._signals.terminated or self._stopped_for:
             return True
         if srun.poll() is not None and all(one["state"] == Link.LOST for one in status["nodes"]):
-            self._log_line(f"no node is running: srun exited with code {srun.returncode}", "error")
-            self._failure = max(srun.returncode, EXIT_FAILED)
+            self._stopped_for = f"no node is running, and srun exited with code {srun.returncode}"
+            self._log_line(self._stopped_for, "error")
+            self._rejected = srun.returncode == EXIT_USAGE
             return True
         if not status["nodes"] and time.monotonic() >= self._join_s:  # the controller would wait forever
             self._stopped_for = "no node has joined within --join-timeout"
@@ -235,14 +238,14 @@ class _Supervisor:
         if not self._requeue(end) and newest_step(self._attempt):
             directory = shlex.quote(self._attempt.checkpoint_dir)
             self._log_line(f"to resume in a new Slurm job, pass --checkpoint-dir {directory}", "info")
-        return self._failure or code
+        return EXIT_USAGE if self._rejected else code
 
     def _requeue(self, end: JobEnd | None) -> bool:
         if self._signals.terminated:
             return False
         if self._is_preempted():
             return requeue(self._attempt, "the job is preempted", self._log_line, counted=False)
-        reason = "" if self._failure else reason_to_requeue(end, self._stopped_for)
+        reason = "" if self._rejected else reason_to_requeue(end, self._stopped_for)
         return bool(reason) and requeue(self._attempt, reason, self._log_line)
 
     def _is_preempted(self) -> bool:

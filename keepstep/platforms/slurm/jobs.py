@@ -16,6 +16,10 @@ QUERY_TIMEOUT_S = 15.0
 _FOREIGN = ("SQUEUE_", "SCANCEL_", "SLURM_", "SBATCH_ARRAY", "SBATCH_WAIT")
 _NEEDED = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_JWT")
 _RECORD = "State:|,Reason:|,RestartCnt:|,NodeList:|,exit_code:|,PreemptTime:"
+# Reasons for waiting that no other job's end will remove.
+_NEVER_STARTS = re.compile(
+    r"Partition(TimeLimit|NodeLimit|Config)|BadConstraints|PerJob|NotAllowed|Invalid(QOS|Acc)"
+)
 _SIGKILL_STATUS = ("9", "0:9")  # squeue prints a wait status, or CODE:SIGNAL in later releases
 
 
@@ -30,6 +34,7 @@ class JobRecord:
     """
 
     state: str
+    reason: str
     restarts: int
     nodes: tuple[str, ...]
     script_killed: bool
@@ -59,9 +64,24 @@ def submit(script: str, options: Sequence[str]) -> str:
     return found[1]
 
 
-def check_schedulable(script: str, options: Sequence[str]) -> None:
-    """Check that the job can ever start. By default, sbatch queues one that exceeds its partition's limits."""
-    _call("sbatch", "--test-only", *options, stdin=script)
+def submit_if_schedulable(script: str, options: Sequence[str]) -> str:
+    """Like `submit`, but leave no job that can never start. By default, Slurm keeps those in the queue."""
+    _call("sbatch", "--test-only", *options, stdin=script)  # does not check the partition's limits
+    job = submit(script, options)
+    if os.environ.get("SLURM_CLUSTERS") or os.environ.get("SBATCH_CLUSTERS"):
+        return job  # on this cluster, the id may be another job's
+    try:
+        record = describe(job)
+    except SchedulerError:
+        return job  # it is queued, and nothing is known against it
+    if record is not None and record.state == "PENDING" and _NEVER_STARTS.search(record.reason):
+        problem = f"Slurm cannot schedule this job ({record.reason})"
+        try:
+            cancel(job)
+        except SchedulerError as error:
+            raise SchedulerError(f"{problem}, and {error}: run scancel {job}") from None
+        raise SchedulerError(f"{problem}: check the limits of its partition, account and QOS")
+    return job
 
 
 def describe(job: str) -> JobRecord | None:
@@ -80,6 +100,7 @@ def describe(job: str) -> JobRecord | None:
     state, reason, restarts, nodes, status, preempt_time = fields
     return JobRecord(
         state=state,
+        reason=reason,
         restarts=int(restarts),
         nodes=tuple(node_names(nodes)) if nodes else (),
         script_killed=status in _SIGKILL_STATUS and reason.startswith(("JobLaunchFailure", "RaisedSignal")),
@@ -117,5 +138,6 @@ def _call(*command: str, stdin: str = "") -> str:
         name: value for name, value in os.environ.items() if name in _NEEDED or not name.startswith(_FOREIGN)
     }
     if command[0] == "sbatch":  # a site's submission filter can be slow
+        environ |= {name: os.environ[name] for name in ("SLURM_CLUSTERS",) if name in os.environ}
         return call_scheduler(command, stdin=stdin, environ=environ)
     return call_scheduler(command, environ=environ, timeout_s=QUERY_TIMEOUT_S)

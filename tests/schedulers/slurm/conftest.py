@@ -22,7 +22,7 @@ PartitionName=spot Nodes=n[1-{nodes}] MaxTime=1:00:00 State=UP PriorityTier=1 Gr
 # The agent on the node whose index is BROKEN_NODE does not start.
 PROLOG = """#!/bin/sh
 [ "$SLURM_NODEID" = 0 ] || echo "export KEEPSTEP_ADVERTISE=127.0.0.1$SLURM_NODEID"
-[ "$SLURM_NODEID" != "$BROKEN_NODE" ] || echo "export KEEPSTEP_PEER_PORT=invalid"
+[ "$SLURM_NODEID" != "$BROKEN_NODE" ] || [ -z "$SLURM_STEP_NODELIST" ] || echo "export KEEPSTEP_PEER_PORT=invalid"
 """
 
 
@@ -33,7 +33,7 @@ def lab(tmp_path: Path) -> Iterator[Slurm]:
     prolog = tmp_path / "prolog"
     prolog.write_text(PROLOG)
     prolog.chmod(0o755)
-    with slurm(tmp_path / "slurm", CONFIG.format(prolog=prolog, nodes=NODES)) as cluster:
+    with slurm(tmp_path / "slurm", CONFIG.format(prolog=prolog, nodes=NODES), kill_wait_s=120) as cluster:
         yield cluster
 
 

@@ -133,14 +133,10 @@ class Submitted:
     def wait_for_requeue(self, restarts: int) -> None:
         """Wait until the job is requeued, and start its next attempt."""
         self.wait_for(lambda: self.field("Restarts") == str(restarts), f"requeue {restarts}", may_end=True)
-
-        def has_started() -> bool:
-            # Slurm holds a requeued job for two minutes, until its old credentials have expired.
-            if self.field("JobState") == "PENDING" and self.field("Reason") == "BeginTime":
-                self.lab.run("scontrol", "update", f"JobId={self.id}", "StartTime=now")
-            return (self.run.path / "slurm" / f"{self.id}.{restarts}.json").exists()
-
-        self.wait_for(has_started, "the next attempt")
+        self.wait_for(lambda: self.field("JobState") == "PENDING", "the nodes to clean up")
+        # Slurm holds a requeued job for two minutes. Its new credentials only need a later second than the old.
+        self.lab.run("scontrol", "update", f"JobId={self.id}", "StartTime=now+2seconds")
+        self.wait_for((self.run.path / "slurm" / f"{self.id}.{restarts}.json").exists, "the next attempt")
 
     def _checkpoints(self) -> set[str]:
         return {entry.name for entry in list_checkpoints(self.run.path / f"checkpoints-{self.id}")}
@@ -180,14 +176,20 @@ def processes_on(lab: Slurm, node: str) -> list[psutil.Process]:
 
 def kill_command(lab: Slurm, node: str, command: str) -> None:
     """Kill the process on a node that runs `keepstep COMMAND`."""
-    [process] = [one for one in processes_on(lab, node) if one.cmdline()[2:4] == ["keepstep", command]]
-    process.kill()
+    for process in processes_on(lab, node):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if process.cmdline()[2:4] == ["keepstep", command]:
+                process.kill()
 
 
 def power_off(lab: Slurm, node: str) -> None:
     """Kill everything on a node at once, so that nothing reports to slurmctld."""
     processes = processes_on(lab, node)
-    parents = {parent for one in processes if (parent := one.parent()) and parent.name() == "slurmstepd"}
+    parents = set()
+    for process in processes:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            if (parent := process.parent()) and parent.name() == "slurmstepd":
+                parents.add(parent)
     lab.daemons[node].kill()
     for action in (psutil.Process.suspend, psutil.Process.kill):
         for process in (*parents, *processes):

@@ -73,6 +73,12 @@ def test_failing_script_is_not_requeued(lab: Slurm, folder: Path) -> None:
     assert (job.field("ExitCode"), job.field("Restarts")) == ("75:0", "0")
 
 
+def test_job_whose_agents_reject_their_options_fails_at_once(lab: Slurm, folder: Path) -> None:
+    job = Submitted.start(lab, folder, "train.py", BROKEN_NODE="0")
+    assert job.wait_for_end() == "FAILED"
+    assert (job.field("ExitCode"), job.field("Restarts")) == ("2:0", "0"), job.output()
+
+
 def test_job_without_nodes_is_requeued_until_it_proves_to_make_no_progress(lab: Slurm, folder: Path) -> None:
     job = Submitted.start(lab, folder, "--nodes", "2", "--spare-timeout", "0.1", "train.py", BROKEN_NODE="1")
     job.wait_for_requeue(1)
@@ -93,7 +99,9 @@ def test_job_is_requeued_when_preempted_and_when_its_live_batch_host_is_set_down
     job.wait_for_requeue(1)
     assert "the job is preempted: requeuing" in job.output()
     wait_for_ranks(job, 1, 2)
-    mark_down(lab, job.field("BatchHost"))
+    host = job.field("BatchHost")
+    lab.run("scontrol", "update", f"NodeName={host}", "State=DRAIN", "Reason=faulty")  # or it returns at once
+    mark_down(lab, host)
     job.wait_for_requeue(2)
     (folder / "exit").touch()
     assert job.wait_for_end() == "COMPLETED", job.output()
@@ -120,12 +128,12 @@ def test_queued_replacement_is_withdrawn_when_not_needed_and_when_the_job_is_can
 def test_rejected_job_gives_one_error_and_leaves_nothing(lab: Slurm, folder: Path) -> None:
     for options, message in (
         (("--nodes", str(NODES), "--spare-nodes", "1"), "node configuration is not available"),
-        (("--partition", "spot", "--time", "2h"), "time limit is invalid"),
+        (("--partition", "spot", "--time", "2h"), "cannot schedule this job (Partition"),
         (("--partition", "nowhere"), "invalid partition"),
         (("--gpus-per-node", str(GPUS + 1)), "node configuration is not available"),
     ):
         done = submit(lab, folder, *options, "train.py")
         assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1), done.stderr
         assert message in done.stderr
-    assert not lab.run("squeue", "--noheader", "--states", "all")
+    assert not lab.run("squeue", "--noheader")
     assert [path.name for path in folder.iterdir()] == ["train.py"]

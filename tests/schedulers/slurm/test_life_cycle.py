@@ -53,10 +53,11 @@ def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
     job = Submitted.training(lab, tmp_path / "job", *options, "--takeover-timeout", "3")
     job.train(5)
     lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=50")  # Slurm now sends its signal
+    job.wait_for(lambda: "the time limit is near" in job.output(), "the signal")
+    lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=600")  # for the next attempts
     job.wait_for_save()
     job.wait_for_requeue(1)
     assert "the time limit is near: requeuing" in job.output()
-    lab.run("scontrol", "update", f"JobId={job.id}", "TimeLimit=600")
     job.train(5)
     resumed = job.status()["checkpoints"]
     assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)
@@ -72,3 +73,13 @@ def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
     resumed = job.status()["checkpoints"]
     assert (resumed["resumes"], resumed["steps_lost"]) == (1, 0)
     job.finish(baseline)
+
+
+def test_cancelled_job_saves_and_is_not_requeued(lab: Slurm, tmp_path: Path) -> None:
+    job = Submitted.training(lab, tmp_path / "job", "--nodes", "2")
+    job.train(5)
+    lab.run("scancel", job.id)
+    job.wait_for_save()
+    assert job.wait_for_end() == "CANCELLED"
+    assert job.field("Restarts") == "0"
+    assert f"pass --checkpoint-dir {job.run.path}/checkpoints-{job.id}" in job.output()
