@@ -84,7 +84,7 @@ class Replenisher:
         self._short_since_s = None
         if not joining:
             self._retry_s, self._delay_s = 0.0, FIRST_RETRY_S
-        for request in sorted(kept[::-1], key=lambda one: bool(one.node)):  # queued and newest first
+        for request in sorted(kept, key=lambda one: not one.node)[::-1]:  # queued and newest first
             member = members.get(request.node, Member(usable_slots=self._slots))
             if not member.has_ranks and missing + member.usable_slots <= 0:
                 missing += member.usable_slots

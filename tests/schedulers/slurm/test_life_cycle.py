@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 
 import pytest
@@ -35,12 +34,12 @@ def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: 
     assert job.node_of(1) == f"{node}-job{spare_job}"
     job.wait_for(lambda: len(job.replacements()) == 2, "a second replacement")
 
-    for command in ("agent", "controller"):
-        kill_command(lab, "n1", command)
-        job.wait_for(
-            lambda name=command: re.search(f"the {name}.* crashed: restarting", job.output()), command
-        )
-        job.train(5)
+    kill_command(lab, "n1", "agent")
+    job.wait_for(lambda: "the agent on n1 crashed: restarting it" in job.output(), "the agent's restart")
+    job.train(5)
+    kill_command(lab, "n1", "controller")
+    job.wait_for(lambda: "the controller crashed: restarting it" in job.output(), "the controller's restart")
+    job.train(5)
     job.finish(baseline)
     assert job.field("Restarts") == "0"
     assert not list(job.run.path.glob("slurm/*.token"))
