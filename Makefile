@@ -3,6 +3,7 @@ PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
+TEST_FLAGS ?=
 SOAK_KILLS ?= 50
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
@@ -62,9 +63,9 @@ demo-network: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.integration.network.demo build/demo-network
 
 test: venv
-	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent -m "not soak" -n 3 --durations=15
+	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent $(TEST_FLAGS) -m "not soak" -n 3 --durations=15
 
-# Part of `make test`.
+# Part of `make test`. CI runs it separately.
 test-schedulers: venv
 	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/schedulers -n 2 --durations=15
 

@@ -97,8 +97,10 @@ def test_source_paths_exist(path: Path) -> None:
 def test_links_outside_the_site_resolve(name: str) -> None:
     """MkDocs checks the links in docs/."""
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#]+)#?([^)]*)\)", read(ROOT / name)):
-        headings = re.findall(r"(?m)^#+ (.+)$", read(ROOT / target))
-        assert not anchor or anchor in {slugify(heading, "-") for heading in headings}, f"{target}#{anchor}"
+        assert (ROOT / target).exists(), target
+        if anchor:
+            headings = re.findall(r"(?m)^#+ (.+)$", read(ROOT / target))
+            assert anchor in {slugify(heading, "-") for heading in headings}, f"{target}#{anchor}"
 
 
 def test_index_links_to_every_page() -> None:
