@@ -103,7 +103,11 @@ class Admission:
     """Validates one job's agents and their reports. `places` maps each worker to its node and slot."""
 
     def __init__(
-        self, job: str, world_size: int, places: Mapping[int, tuple[str, int]], log_line: Callable[[str, str], None]
+        self,
+        job: str,
+        world_size: int,
+        places: Mapping[int, tuple[str, int]],
+        log_line: Callable[[str, str], None],
     ) -> None:
         self._job = job
         self._log_line = log_line
