@@ -143,8 +143,10 @@ def _save_of(state: JobState, event: CheckpointStarted | CheckpointWritten, now_
 
 def save_started(state: JobState, event: CheckpointStarted, now_s: float) -> None:
     save = _save_of(state, event, now_s)
-    if save is not None and event.stop:
-        save.trigger, state.checkpoints.request = "stop", None
+    if event.stop:
+        state.checkpoints.request = None  # also if the save has already failed: the rank ignores a repeat
+        if save is not None:
+            save.trigger = "stop"
 
 
 def part_written(state: JobState, event: CheckpointWritten, now_s: float) -> None:

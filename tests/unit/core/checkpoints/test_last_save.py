@@ -12,6 +12,7 @@ from keepstep.core.actions import (
 )
 from keepstep.core.events import (
     CheckpointOffered,
+    CheckpointStarted,
     FingerprintTaken,
     LeaveAnnounced,
     NodeSignalled,
@@ -55,6 +56,19 @@ def test_stop_does_not_depend_on_the_save(why):
     assert len(of(KillWorker, job.past)) == 2
     (end,) = of(EndJob, job.advance_time(30))
     assert end.exit_code == 143 and "is saved" not in end.reason
+
+
+def test_last_save_that_a_recovery_overtook_is_requested_again():
+    job = training(world_size=3, spares=1)
+    job.die(1)
+    job.advance_time(0.1)
+    job.send(STOP)
+    name = job.spec.name(11, 0)
+    job.write(name, 11, 2)  # it fails at once, because worker 1 is dead
+    job.send(CheckpointStarted(worker=0, name=name, step=11, stop=True))
+    assert len({one.serial for one in of(SaveCheckpoint, job.past)}) == 2
+    job.save(12)
+    assert "step 12 is saved" in of(EndJob, job.advance_time(30))[0].reason
 
 
 def test_job_without_new_steps_stops_at_once():
