@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -15,6 +16,7 @@ from tests.integration.jobs import Job
 from tests.integration.nodes import permit
 from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
+from tests.schedulers.kubernetes.runner.pods import folder_of
 
 NAME, RANKS = "train", 2
 TEST_TIMEOUT_S = 720
@@ -64,8 +66,22 @@ class Training:
         self._cluster.kubectl("delete", "pod", pod["metadata"]["name"], "--ignore-not-found")
 
     def drain(self, node: str) -> None:
-        """Run `kubectl drain`, which returns when the node's pods have exited."""
-        self._cluster.kubectl("drain", node, "--delete-emptydir-data")
+        """Run `kubectl drain` until the node's pods have exited. Kubernetes removes their objects later."""
+        cluster = self._cluster
+        pods = [
+            pod for pod in (*self.pods("controller"), *self.pods("node")) if pod["spec"]["nodeName"] == node
+        ]
+        command = ["kubectl", "drain", node, "--delete-emptydir-data"]
+        with subprocess.Popen(command, env=cluster.environment()) as kubectl:
+
+            def exited() -> bool:
+                assert not kubectl.poll(), "kubectl drain failed"
+                return all((folder_of(cluster.folder, pod) / "stopped").exists() for pod in pods)
+
+            try:
+                cluster.wait_for(exited, f"the pods on {node} to exit")
+            finally:
+                kubectl.kill()
 
     def controller_node(self) -> str:
         [pod] = self.pods("controller")

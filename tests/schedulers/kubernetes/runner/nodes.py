@@ -60,6 +60,7 @@ class NodeRunner:
             worker.write_hosts(service_records(self._slices.values(), worker.namespace))
             self._spawn(worker.run)
         if event == "DELETED":
+            worker.removed.set()
             self._workers.pop(metadata["uid"]).delete(0)
         elif "deletionTimestamp" in metadata:
             worker.delete(metadata["deletionGracePeriodSeconds"])

@@ -16,6 +16,7 @@ from tests.schedulers.kubernetes.runner.network import GATEWAY, PodNetwork
 from tests.schedulers.kubernetes.runner.volumes import Volumes
 
 POLL_S = 0.1
+RESYNC_S = 5.0
 MIN_GRACE_S = 2.0  # the kubelet's minimum, also for `--force --grace-period=0`
 
 
@@ -37,6 +38,7 @@ class PodWorker:
         self.namespace = pod["metadata"]["namespace"]
         self._path = path_of("pods", self.namespace, pod["metadata"]["name"])
         self._deleted = threading.Event()
+        self.removed = threading.Event()  # from the API
         self._kill_at_s = math.inf
         self._reported: Object = {}
         self._start_time = timestamp()
@@ -69,9 +71,11 @@ class PodWorker:
         self._report(phase)
         (sandbox.folder / "stopped").touch()
         self._deleted.wait()
-        with self._unless_gone():
-            uid = sandbox.pod["metadata"]["uid"]
-            sandbox.api.delete(self._path, gracePeriodSeconds=0, preconditions={"uid": uid})
+        uid = sandbox.pod["metadata"]["uid"]
+        while not self.removed.is_set():  # like the kubelet, which repeats a request that met a conflict
+            with self._unless_gone():
+                sandbox.api.delete(self._path, gracePeriodSeconds=0, preconditions={"uid": uid})
+            self.removed.wait(RESYNC_S)
 
     def _run_containers(self) -> str:
         """Return the pod's final phase. A deleted pod also succeeds if its containers exit with 0."""
