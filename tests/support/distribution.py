@@ -22,6 +22,7 @@ FIRST = (
 QUICK = (
     "tests/test_architecture.py",
     "tests/integration/agent",
+    "tests/integration/cluster/test_srun.py",  # its jobs' ports follow from their ids, so one cluster at a time
     "tests/integration/launch/test_run_jobs.py",
     "tests/integration/launch/test_live_job.py",
     "tests/unit",

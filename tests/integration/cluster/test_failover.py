@@ -12,7 +12,9 @@ import psutil
 import pytest
 
 from keepstep.agent.control.failover import read_followers
+from keepstep.client.job import status_of
 from keepstep.client.step_reports import compare
+from keepstep.core.state.nodes import Link
 from keepstep.dashboard.documents import Documents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
@@ -210,7 +212,12 @@ def test_agent_that_was_down_during_a_failover_finds_the_new_controller(tmp_path
         absent.agent.process.wait()
         job.wait_until(lambda: controller_dir(tmp_path), 60, "another controller")
         absent.start()
-        job.wait_until(lambda: absent.agent.output.count("joined job") == 2, 60, "the agent to rejoin")
+
+        def all_connected() -> bool:
+            status = status_of(controller_dir(tmp_path))
+            return status["live"] and [node["state"] for node in status["nodes"]] == [Link.CONNECTED] * 4
+
+        job.wait_until(all_connected, 60, "the agent to rejoin")
         permit(tmp_path, 1000)
         job.wait_until(lambda: all(n.agent.exit_code is not None for n in job.nodes.values()), 90, "the end")
         assert absent.agent.exit_code == 0, job.last_output()

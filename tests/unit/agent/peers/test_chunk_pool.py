@@ -25,5 +25,5 @@ def test_a_full_pool_rejects_records_until_outdated_ones_are_dropped() -> None:
     assert [unpack_ack(reply)[1] for reply in replies] == [True, False, False, False, False, True]
     role.received(PUT + b"an upload that is never finished")
     role.closed()
-    backups.announce(1, True, 0)
+    backups.announce(1, 0)
     assert backups.chunks.used_bytes == 0

@@ -87,7 +87,7 @@ def test_full_restart_hides_earlier_records(node: LocalNode) -> None:
     node.segments[1].write_record("start", 0, "", b"before restart")
     node.send(1, 1, "start", 0, "")
     node.announce(1, 2, 3, fresh=True)
-    node.backups.announce(1, fresh=True, published=0)
+    node.backups.announce(1, published=0)
     assert node.records.find(1, "") is None
 
 
