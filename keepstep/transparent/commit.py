@@ -130,6 +130,7 @@ class Commits:
         if not self._uses_barriers:
             session.segment.step += 1
             session.segment.enter(Phase.STEP)
+            self._report_step()
             self._state_reports.after_update(optimizer, recovering=False)
             return
         with session.lock:
@@ -140,11 +141,19 @@ class Commits:
                 self._progress.resumption_due = False
                 report_resumed(session, self._reports)
             self._recovery.migration.after_update(lambda: self._recovery.settled)
+        self._report_step()
         self._state_reports.after_update(optimizer, recovering=self._progress.resumption_due)
         self._saver.updated()
         self._drills.updated(covered=self._mirror.covered)
         self._mirror.after_update(described=self._state_reports.described)
         self._begin_segment()
+
+    def _report_step(self) -> None:
+        """Write when the step ended, for the charts of step time and goodput."""
+        session = self._session
+        assert session.rank is not None
+        line = {"step": session.segment.step - 1, "generation": session.generation_number}
+        self._reports.write(session.rank, line)
 
     def finish(self) -> None:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""

@@ -6,8 +6,15 @@ import json
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
+from keepstep.client.job import status_of
+from keepstep.client.step_reports import read_reports
+from keepstep.dashboard.charts import charts
+from keepstep.dashboard.stats import compute_stats
+from keepstep.ledger.incidents import read_incidents
+from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import Job, Kill, check, run_protected
 
 INEXACT = "is not verified as bit-exact"
@@ -22,6 +29,12 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
         Kill(18, ranks=(1,), at="loaded"),
     ]
     assert INEXACT not in check(tmp_path, Job("weight_writes.py"), kills).console
+
+    # The dashboard and `keepstep report` chart an unmodified script too.
+    run = RunDirectory(tmp_path / "protected" / "run")
+    stats = compute_stats(status_of(run), read_incidents(run.path), read_reports(run.path), time.time())
+    assert [chart.title for chart in charts(stats)] == ["Step time", "Goodput"]
+    assert stats.lost_to_incidents_s > 0
 
 
 def test_several_optimizers_survive_kills(tmp_path: Path) -> None:
