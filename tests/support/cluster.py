@@ -331,7 +331,9 @@ class Cluster:
         self.wait_until(reached, timeout_s, f"step {step}")
 
     def wait_for_spares(self, states: Sequence[str], timeout_s: float = 90.0) -> None:
+        """Wait until the spares are in these states and setup is over: until then, a failure restarts all ranks."""
         self.wait_until(lambda: self.spares() == list(states), timeout_s, f"spares {states}", poll_s=0.2)
+        self.wait_until(lambda: self.status()["state"] != "setup", timeout_s, "the end of the setup")
 
     def wait_for_exit(self, timeout_s: float = 120.0) -> int:
         """Wait for the controller to exit, and return its exit code."""

@@ -31,6 +31,7 @@ def test_job_matches_baseline_after_losing_a_node_and_the_head_launcher(
                 job.until(lambda: "joined job" in job.output(2), "node 2")
             job.start(node)
         job.until(lambda: job.hot_spares() == 2, "two hot spares")
+        job.until(lambda: job.reached(5), "the end of the setup")
 
         # Restart only the launcher of a node without the controller. The new one adopts the running worker.
         before = workers_of(job.run_dir(1))
