@@ -91,8 +91,8 @@ def open_run(
         check = ledger.verify()
         if check.flaw is not None:
             raise UsageError(f"{ledger.path} is damaged and cannot be resumed: {check.flaw}")
-        if has_ended(ledger):
-            code = next(entry for entry in entries if entry.kind == "end").value().get("exit_code")
+        if (end := ledger.first("end")) is not None:
+            code = end.value().get("exit_code")
             raise UsageError(
                 f"{run_dir.path} already holds a run that has ended (exit code {code}): choose another "
                 "--log-dir"
@@ -111,7 +111,7 @@ def open_run(
 
 def has_ended(ledger: Ledger) -> bool:
     """Return whether the ledger records the job's end, after which it must not be resumed."""
-    return any(entry.kind == "end" for entry in ledger.entries())
+    return ledger.first("end") is not None
 
 
 def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:

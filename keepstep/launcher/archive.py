@@ -39,7 +39,7 @@ def _is_over(run_dir: RunDirectory, options: RunOptions) -> bool:
     # A checkpointed job may have ended under a later controller.
     last = run_dir if options.checkpoints is None else run_dir.latest()
     with LedgerReader(last.ledger) as ledger:
-        if any(entry.kind == "end" for entry in ledger.entries()):
+        if ledger.first("end") is not None:
             return True
     if options.workers_may_outlive:
         return False

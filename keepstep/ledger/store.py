@@ -26,6 +26,7 @@ FORMAT_VERSION = 1
 APPLICATION_ID = 0x4B505354  # "KPST": distinguishes a ledger from other SQLite files
 MAX_ENTRY_BYTES = 64 << 20  # for readers; far above the largest entry that a controller writes
 
+_SELECT = "SELECT sequence, time_ns, kind, body, previous, hash FROM entries"
 _SCHEMA = f"""
 CREATE TABLE entries (
     sequence INTEGER PRIMARY KEY,
@@ -155,6 +156,10 @@ class Ledger:
         """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
+    def first(self, kind: str) -> Entry | None:
+        """Return the oldest entry of this kind, if there is one."""
+        return _first(self._db, kind)
+
     def verify(self) -> Verification:
         return _verify(self._db)
 
@@ -254,6 +259,10 @@ class LedgerReader:
         """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
+    def first(self, kind: str) -> Entry | None:
+        """Return the oldest entry of this kind, if there is one."""
+        return _first(self._db, kind)
+
     def verify(self) -> Verification:
         return _verify(self._db)
 
@@ -332,11 +341,12 @@ def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
 
 
 def _select(db: sqlite3.Connection, after: int) -> list[Entry]:
-    rows = db.execute(
-        "SELECT sequence, time_ns, kind, body, previous, hash FROM entries WHERE sequence > ? ORDER BY sequence",
-        (after,),
-    )
-    return [Entry(*row) for row in rows]
+    return [Entry(*row) for row in db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,))]
+
+
+def _first(db: sqlite3.Connection, kind: str) -> Entry | None:
+    row = db.execute(f"{_SELECT} WHERE kind = ? ORDER BY sequence LIMIT 1", (kind,)).fetchone()
+    return None if row is None else Entry(*row)
 
 
 def _snapshot(db: sqlite3.Connection) -> tuple[list[Entry], tuple[int, str]]:

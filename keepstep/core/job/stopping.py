@@ -24,6 +24,8 @@ def stop_workers(state: JobState, event: StopRequested, now_s: float, outcome: s
     else:
         code, reason = STOP_EXIT_CODES.get(event.signal, 143), f"stopped by {event.signal}"
         reason += f"; {outcome}" if outcome else ""
-        state.stopping = PendingExit(exit_code=code, reason=reason, until_s=until_s, by="stop")
+        state.stopping = PendingExit(
+            exit_code=code, reason=reason, until_s=until_s, by="stop", signal=event.signal
+        )
     for worker in state.members.alive():
         state.kill(worker.number, state.stopping.reason, grace_s, event.signal or "SIGTERM")

@@ -75,7 +75,8 @@ class Waiting:
 class PendingExit:
     """A pending exit with `exit_code`, no later than `until_s`.
 
-    `awaits` is the worker whose exit status becomes the job's, if any. For `by`, see `JobState.end`.
+    `awaits` is the worker whose exit status becomes the job's, if any. For `by` and `signal`, see
+    `JobState.end`.
     """
 
     exit_code: int
@@ -83,6 +84,7 @@ class PendingExit:
     until_s: float
     awaits: int | None = None
     by: str = ""
+    signal: str = ""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -485,9 +487,9 @@ class JobState:
             progress = checkpoints.progress(self.config.job, steps, how, now_s)
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
-    def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "") -> None:
+    def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "", signal: str = "") -> None:
         """End the job immediately. `by` is "script" (script error), "usage" (usage error), "stop" or
-        "keepstep".
+        "keepstep". `signal` names what requested a stop.
         """
         if self.over is not None:
             return
@@ -498,7 +500,8 @@ class JobState:
         if exit_code == 0 and self.config.require_protection and unprotected:
             exit_code, by = EXIT_UNPROTECTED, "usage"
             reason = f"--require-protection is set, and the job was never protected: {reason}"
-        self.persist("end", {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by})
+        body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
+        self.persist("end", body | ({"signal": signal} if signal else {}))
         self.log(reason, "info" if exit_code == 0 else "error")
         self.over = EndJob(exit_code=exit_code, reason=reason)
         self.actions.append(self.over)

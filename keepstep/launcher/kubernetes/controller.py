@@ -56,7 +56,8 @@ def run_controller_pod(
             end = _recorded_end(run_dir) or ({"exit_code": 0} if code == 0 else None)
             if end is None:
                 return EXIT_FAILED
-            if _was_preempted(end, options) and not supervisor.deleted:
+            # The node pods of a deleted job may terminate before this pod is signalled.
+            if _was_preempted(end, options) and not (supervisor.deleted or _is_deleted(api, name)):
                 warn("all nodes were told to stop: the next pods resume from the newest checkpoint")
                 return EXIT_FAILED
     except UsageError as error:
@@ -74,12 +75,21 @@ def _recorded_end(run_dir: RunDirectory) -> Mapping[str, Any] | None:
     if not run_dir.ledger.exists():
         return None
     with LedgerReader(run_dir.ledger) as ledger:
-        return next((entry.value() for entry in ledger.entries() if entry.kind == "end"), None)
+        end = ledger.first("end")
+    return None if end is None else end.value()
 
 
 def _was_preempted(end: Mapping[str, Any], options: RunOptions) -> bool:
     """Return whether the job saved and stopped because all of its ranks' pods were terminating."""
-    return options.checkpoints is not None and str(end.get("reason")).startswith("stopped by SIGTERM")
+    return options.checkpoints is not None and end.get("signal") == "SIGTERM"
+
+
+def _is_deleted(api: JobsApi, name: str) -> bool:
+    try:
+        job = api.get(name)
+    except ApiError:
+        return False  # in doubt, leave the job running
+    return job is None or "deletionTimestamp" in job["metadata"]
 
 
 def _end_node_pods(api: JobsApi, name: str, succeeded: bool, warn: Callable[[str], None]) -> None:
@@ -112,7 +122,7 @@ class PodSupervisor:
             await self._terminating.wait()
         finally:
             replacing.cancel()
-        self.deleted = await asyncio.to_thread(self._is_deleted)
+        self.deleted = await asyncio.to_thread(_is_deleted, self._api, self._name)
         if self.deleted:
             terminal.log_line(f"the Job {self._name} was deleted: stopping", "warning")
             controller.request_stop("SIGTERM")
@@ -123,13 +133,6 @@ class PodSupervisor:
             terminal.close()
             # Every decision is already in the ledger, and an orderly exit would stop the agents.
             os._exit(EXIT_TEMPFAIL)
-
-    def _is_deleted(self) -> bool:
-        try:
-            job = self._api.get(self._name)
-        except ApiError:
-            return False  # in doubt, leave the job running
-        return job is None or "deletionTimestamp" in job["metadata"]
 
     async def _replace_unusable_pods(self, controller: Controller, terminal: Terminal) -> None:
         handled, limit, last_error = 0, node_pods.max_extra_pods(self._pods), ""

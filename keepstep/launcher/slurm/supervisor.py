@@ -271,7 +271,6 @@ def _resolve(submission: Submission, given: Mapping[str, str]) -> RunOptions:
 
 def _job_end(run: RunDirectory) -> JobEnd | None:
     with contextlib.suppress(KeepstepError, OSError), LedgerReader(run.latest().ledger) as ledger:
-        for entry in ledger.entries():
-            if entry.kind == "end":
-                return JobEnd(exit_code=entry.value()["exit_code"], by=entry.value()["by"])
+        if (end := ledger.first("end")) is not None:
+            return JobEnd(exit_code=end.value()["exit_code"], by=end.value()["by"])
     return None

@@ -11,7 +11,8 @@ import pytest
 
 from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
-from keepstep.exit_codes import EXIT_JOB_FAILED
+from keepstep.exit_codes import EXIT_FAILED, EXIT_JOB_FAILED
+from keepstep.launcher.kubernetes import controller
 from keepstep.launcher.kubernetes.controller import run_controller_pod
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
@@ -22,7 +23,9 @@ from keepstep.platforms.kubernetes.api import JobsApi
 def patches(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, Any]]:
     """Replace the API with one unfinished Job that has no pods, and return the changes made to it."""
     made: list[tuple[str, Any]] = []
-    monkeypatch.setattr(JobsApi, "get", lambda self, name: {"spec": {"completions": 2}, "status": {}})
+    monkeypatch.setattr(
+        JobsApi, "get", lambda self, name: {"metadata": {}, "spec": {"completions": 2}, "status": {}}
+    )
     monkeypatch.setattr(JobsApi, "patch_spec", lambda self, name, spec: made.append((name, spec)))
     return made
 
@@ -65,4 +68,23 @@ def test_job_that_ended_in_an_earlier_pod_is_not_run_again(tmp_path: Path, recor
     ledger = Ledger(RunDirectory(tmp_path).ledger)
     ledger.append("end", {"exit_code": recorded, "reason": "it is over"})
     ledger.close()
+    assert pod(tmp_path, checkpoint_dir="saves")() == code
+
+
+@pytest.mark.parametrize(
+    ("signal", "deleted", "code"),
+    [("SIGTERM", False, EXIT_FAILED), ("SIGTERM", True, EXIT_JOB_FAILED), ("API", False, EXIT_JOB_FAILED)],
+)
+def test_only_a_preempted_job_gets_another_controller(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, signal: str, deleted: bool, code: int
+) -> None:
+    def stop(*arguments: object) -> int:
+        with Ledger(RunDirectory(tmp_path).ledger) as ledger:
+            ledger.append("note", {"signal": "SIGTERM"})
+            ledger.append("end", {"exit_code": 143, "by": "stop", "signal": signal})
+        return 143
+
+    monkeypatch.setattr(controller, "launch", stop)
+    if deleted:
+        monkeypatch.setattr(JobsApi, "get", lambda self, name: None)
     assert pod(tmp_path, checkpoint_dir="saves")() == code

@@ -160,6 +160,7 @@ def test_stop_terminates_all_workers_gracefully(signal: str, code: int) -> None:
     for worker in range(4):
         job.die(worker, status=-15)
     assert of(EndJob, job.past)[0].exit_code == code
+    assert job.persisted("end")[0]["signal"] == signal
 
 
 def test_a_stopping_job_releases_the_survivors_once_without_aborting_their_groups() -> None:
