@@ -135,9 +135,17 @@ def test_job_has_least_privilege_and_one_delete_stops_and_removes_it(cluster: Cl
 
     (controller,) = pods(cluster, "controller")
     cluster.wait_for(lambda: "worker 0 started" in output(cluster, "node"), "the worker")
-    cluster.kubectl("delete", "job", "train")
+    # Kubernetes terminates the pods in any order. The finalizer keeps the node pods until the controller has acted.
+    patch = ("patch", "job", "train-nodes", "--type=merge", "--patch")
+    cluster.kubectl(*patch, json.dumps({"metadata": {"finalizers": ["example.com/hold"]}}))
+    try:
+        cluster.kubectl("delete", "job", "train")
+        cluster.wait_for(
+            lambda: "the Job train was deleted: stopping" in cluster.logs(controller), "the stop"
+        )
+    finally:
+        cluster.kubectl(*patch, json.dumps({"metadata": {"finalizers": None}}))
     cluster.wait_for(lambda: not objects(cluster), "the objects to be removed")
-    assert "the Job train was deleted: stopping" in cluster.logs(controller)
 
 
 def test_printed_objects_run_the_script_with_its_arguments_unchanged(cluster: Cluster) -> None:
