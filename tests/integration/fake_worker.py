@@ -114,7 +114,7 @@ class FakeWorker:
         while self.rank is None:
             self.handle(self.receive())
         print(f"running rank {self.rank}", flush=True)
-        while self.step < self.options.steps:
+        while self.step < self.options.steps and not os.path.exists(self.options.until_file):
             self.handle(self.receive(self.options.step_s))
             self.step += 1
             self.segment.step = self.step
@@ -139,6 +139,7 @@ class FakeWorker:
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--steps", type=int, required=True)
+    parser.add_argument("--until-file", default="", help="finish early, once this file exists")
     parser.add_argument("--step-s", type=float, default=0.02)
     parser.add_argument("--raise-at", type=int, default=-1)
     parser.add_argument("--exit-at")

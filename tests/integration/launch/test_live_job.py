@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -24,8 +25,6 @@ from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 from tests.integration.launched import (
-    DEADLINE_S,
-    FAKE,
     LONG,
     ROOT,
     TWO_AND_A_SPARE,
@@ -113,12 +112,17 @@ def test_incident_is_readable_during_and_after_the_job(
     assert_cleaned_up(job)
 
 
-def test_status_watch_follows_a_job_until_it_ends(launch: Callable[..., FakeWorkerJob]) -> None:
-    job = launch(*TWO_AND_A_SPARE, str(FAKE), "--steps", "150")
+def test_status_watch_follows_a_job_until_it_ends(
+    launch: Callable[..., FakeWorkerJob], tmp_path: Path
+) -> None:
+    job = launch(*TWO_AND_A_SPARE, *LONG, "--until-file", str(tmp_path / "finish"))
     job.until(job.training)
     command = [sys.executable, "-m", "keepstep", "status", "--run", str(job.run_dir), "--watch", "--json"]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=DEADLINE_S, check=True)
-    snapshots = [json.loads(line) for line in done.stdout.splitlines()]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as watch:
+        first = watch.stdout.readline()
+        (tmp_path / "finish").touch()
+        snapshots = [json.loads(line) for line in (first, *watch.stdout)]
+    assert watch.returncode == 0
     assert snapshots[0]["live"] and snapshots[0]["state"] == "running"
     assert (
         not snapshots[-1]["live"] and snapshots[-1]["state"] == "finished" and snapshots[-1]["exit_code"] == 0

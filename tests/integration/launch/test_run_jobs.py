@@ -67,13 +67,15 @@ def signing(folder: Path) -> tuple[str, ...]:
 def test_finished_job_leaves_only_its_run_directory_with_a_signed_ledger(
     launch: Callable[..., FakeWorkerJob], tmp_path: Path
 ) -> None:
-    job = launch(*TWO_AND_A_SPARE, *signing(tmp_path), str(FAKE), "--steps", "60")
+    job = launch(*TWO_AND_A_SPARE, *signing(tmp_path), *LONG, "--until-file", str(tmp_path / "finish"))
     sockets: set[str] = set()
     job.until(lambda: bool(job.members()))
     sockets.update(process.environ()["KEEPSTEP_SOCKET"] for process in job.members() if process.is_running())
     address = job.address()
     assert RunDirectory(job.run_dir).token_file.stat().st_mode & 0o777 == 0o600
     assert RunDirectory(job.run_dir).address_file.stat().st_mode & 0o777 == 0o600
+    job.until(job.training)
+    (tmp_path / "finish").touch()
     assert job.end() == 0
     assert_cleaned_up(job)
     assert not any(Path(path).exists() or Path(path).parent.exists() for path in sockets)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.jobs import run_job
-from tests.integration.launched import FAKE, TWO_AND_A_SPARE, FakeWorkerJob, assert_cleaned_up
+from tests.integration.launched import LONG, TWO_AND_A_SPARE, FakeWorkerJob, assert_cleaned_up
 from tests.support.disks import tiny_disk
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
@@ -74,9 +74,9 @@ def test_job_survives_a_kill_while_the_disk_is_full(tmp_path: Path, tiny_run_dir
 
 
 def test_ledger_write_failure_is_logged_and_training_continues(
-    launch: Callable[..., FakeWorkerJob], tiny_run_dir: Path
+    launch: Callable[..., FakeWorkerJob], tiny_run_dir: Path, tmp_path: Path
 ) -> None:
-    job = launch(*TWO_AND_A_SPARE, str(FAKE), "--steps", "300", run_dir=tiny_run_dir)
+    job = launch(*TWO_AND_A_SPARE, *LONG, "--until-file", str(tmp_path / "finish"), run_dir=tiny_run_dir)
     job.until(job.training)
     logs = list((tiny_run_dir / "logs").iterdir())
     assert logs, "the workers' log files must exist"
@@ -94,6 +94,8 @@ def test_ledger_write_failure_is_logged_and_training_continues(
         job.worker(victim).kill()
         line = f"worker {victim} was killed by SIGKILL"
         job.until(lambda line=line: line in job.output)  # type: ignore[misc]
+    job.until(job.training)
+    (tmp_path / "finish").touch()
     assert job.end() == 0
     assert "cannot write the ledger" in job.output and "training continues" in job.output
     assert_cleaned_up(job)
