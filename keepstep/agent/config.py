@@ -46,7 +46,8 @@ class AgentConfig:
         record_bytes: Overrides the job's setting unless None.
         orphan_timeout_s: Overrides the job's setting unless None. Defaults to 5 s when embedded.
         record_ack_s: Overrides the job's setting unless None.
-        controller_timeout_s: How long an embedded agent runs without a controller.
+        controller_timeout_s: How long an embedded agent runs without a controller. They share a process, so
+            an outage means that this process was starved or paused, and must not stop the workers soon.
         isolation_timeout_s: The same limit for a standalone agent, whose controller may be restarting or
             partitioned.
         stop_grace_s: The delay before SIGKILL once the job has ended.
@@ -78,7 +79,7 @@ class AgentConfig:
     record_bytes: int | None = None
     orphan_timeout_s: float | None = None
     record_ack_s: float | None = None
-    controller_timeout_s: float = 5.0
+    controller_timeout_s: float = 600.0
     isolation_timeout_s: float = 600.0
     stop_grace_s: float = 5.0
     signal_grace_s: float | None = None

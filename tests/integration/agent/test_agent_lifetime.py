@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from keepstep.agent.control.client import WATCH_INTERVAL_S
 from keepstep.agent.workers import cleanup
 from keepstep.core.actions import StartWorker
 from keepstep.core.events import FailureReported, WorkerExited, WorkerIdle
@@ -40,6 +41,22 @@ def test_embedded_agent_stops_its_workers_when_the_controller_is_lost(node: Any)
             with pytest.raises(ProtectionError, match=r"the controller was unreachable for 0.5 s"):
                 await asyncio.wait_for(n.running, 20)
             assert all(gone(pid) for pid in pids) and not n.segment_dir.exists()
+
+    asyncio.run(scenario())
+
+
+def test_embedded_agent_outlasts_a_pause_of_its_process(node: Any) -> None:
+    async def scenario() -> None:
+        async with node(IDLE_WORKER, config={"embedded": True}) as n:
+            await n.start(0)
+            port, connection = await n.stop_controller(), n.agent._controller
+            await n.until(lambda: connection.lost_since_s is not None, "the disconnect")
+            connection.lost_since_s -= 120  # a ping that expires during a pause dates the outage back
+            await asyncio.sleep(2 * WATCH_INTERVAL_S)
+            assert not n.running.done()
+            await n.listen(port)
+            await n.until(lambda: len(n.hellos) == 2, "the reconnect")
+            assert n.hellos[1].workers == (0,) and not gone(n.pid(0))
 
     asyncio.run(scenario())
 

@@ -66,7 +66,7 @@ def test_each_incident_lists_its_own_victim(
 
 def test_worker_that_resumed_during_a_controller_outage_is_not_reported(node: Any) -> None:
     async def scenario() -> None:
-        async with node(IDLE, config={"controller_timeout_s": 60}) as n:
+        async with node(IDLE) as n:
             await start_ranks(n)
             port = await n.stop_controller()
             os.kill(n.pid(0), signal.SIGSTOP)
