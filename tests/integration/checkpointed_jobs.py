@@ -22,6 +22,7 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import environment
+from tests.support.processes import cut_power
 
 SCRIPTS = Path(__file__).parent / "scripts"
 MODES = {"model-aware": SCRIPTS / "stoppable_aware.py", "transparent": SCRIPTS / "stoppable.py"}
@@ -156,9 +157,7 @@ class CheckpointedJob:
 
     def kill(self) -> None:
         """Cut the power."""
-        processes = self.processes()
-        self.send(signal.SIGSTOP, processes)
-        self.send(signal.SIGKILL, processes)
+        cut_power(self.processes())
         for launcher in self.launchers:
             launcher.wait()
 

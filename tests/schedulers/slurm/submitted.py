@@ -24,6 +24,7 @@ from keepstep.ledger.rundir import RunDirectory
 from tests.integration.jobs import DDP, SCRIPT, Job
 from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm
+from tests.support.processes import cut_power
 
 T = TypeVar("T")
 WAIT_S = 240.0
@@ -191,10 +192,7 @@ def power_off(lab: Slurm, node: str) -> None:
             if (parent := process.parent()) and parent.name() == "slurmstepd":
                 parents.add(parent)
     lab.daemons[node].kill()
-    for action in (psutil.Process.suspend, psutil.Process.kill):
-        for process in (*parents, *processes):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                action(process)
+    cut_power((*parents, *processes))
 
 
 def mark_down(lab: Slurm, node: str) -> None:
