@@ -16,7 +16,6 @@ from tests.integration.jobs import Job
 from tests.integration.nodes import permit
 from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
-from tests.schedulers.kubernetes.runner.pods import folder_of
 
 NAME, RANKS = "train", 2
 TEST_TIMEOUT_S = 720
@@ -66,22 +65,15 @@ class Training:
         self._cluster.kubectl("delete", "pod", pod["metadata"]["name"], "--ignore-not-found")
 
     def drain(self, node: str) -> None:
-        """Run `kubectl drain` until the node's pods have exited. Kubernetes removes their objects later."""
+        """Run `kubectl drain`, which returns once the node's pods have been removed."""
         cluster = self._cluster
-        pods = [
-            pod for pod in (*self.pods("controller"), *self.pods("node")) if pod["spec"]["nodeName"] == node
-        ]
         command = ["kubectl", "drain", node, "--delete-emptydir-data"]
         with subprocess.Popen(command, env=cluster.environment()) as kubectl:
-
-            def exited() -> bool:
-                assert not kubectl.poll(), "kubectl drain failed"
-                return all((folder_of(cluster.folder, pod) / "stopped").exists() for pod in pods)
-
             try:
-                cluster.wait_for(exited, f"the pods on {node} to exit")
+                cluster.wait_for(lambda: kubectl.poll() is not None, f"the drain of {node}")
             finally:
                 kubectl.kill()
+        assert kubectl.returncode == 0
 
     def controller_node(self) -> str:
         [pod] = self.pods("controller")
