@@ -83,7 +83,10 @@ def test_deleted_pod_gets_sigterm_and_then_sigkill(cluster: Cluster) -> None:
         pod = cluster.create("pods", pod)
         cluster.wait_for(lambda: "up" in cluster.logs(pod), "the script")
         cluster.kubectl("delete", "pod", name, f"--grace-period={grace_s}", "--wait=false")
-        return wait_for_phase(cluster, name, "Succeeded", "Failed")["status"]
+        status = wait_for_phase(cluster, name, "Succeeded", "Failed")["status"]
+        # Otherwise the pod stays bound to its node's name, and a later test's drain waits for it forever.
+        cluster.kubectl("patch", "pod", name, "--type=merge", '--patch={"metadata":{"finalizers":null}}')
+        return status
 
     cluster.add_nodes(1)
 
