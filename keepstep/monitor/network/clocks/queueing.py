@@ -65,16 +65,20 @@ def choose_offsets(fits: PairFits, predicted: Lines, histories: Sequence[PairHis
     """Choose each pair's offset and update its history. `predicted` is NaN where there is no prediction."""
     known = np.array([np.nan if history.floor_ns is None else history.floor_ns for history in histories])
     floor = np.where(np.isnan(known), np.maximum(fits.margin, 0), known)
-    excess = fits.margin - floor
-    queued = excess > QUEUE_THRESHOLD_NS + floor / 10
+    excess, threshold = fits.margin - floor, QUEUE_THRESHOLD_NS + floor / 10
+    queued = excess > threshold
     forward = Lines(fits.upper.value - floor, fits.upper.slope)
     reverse = Lines(fits.lower.value + floor, fits.lower.slope)
 
     # The prediction is moved into the range that the probes allow.
     has_prediction = ~np.isnan(predicted.value)
     held = Lines(np.minimum(np.maximum(predicted.value, reverse.value), forward.value), predicted.slope)
-    side = (forward.value - held.value < excess / 4).astype(int) - (held.value - reverse.value < excess / 4)
-    side = queued * np.where(has_prediction, side, [history.free_side for history in histories])
+    # A queue that starts or ends within the window leaves free probes at one end only. They keep the margin small
+    # but do not fix the slope. Such a queue shows as a gap between the directions at the centre.
+    partly_queued = (forward.value - reverse.value) / 2 > threshold
+    near = np.where(queued, excess / 4, partly_queued * threshold)
+    side = (forward.value - held.value < near).astype(int) - (held.value - reverse.value < near)
+    side = np.where(has_prediction, (near > 0) * side, queued * [history.free_side for history in histories])
     symmetric = np.abs(fits.middle.value - predicted.value) < QUEUE_THRESHOLD_NS / 2
     holding = queued & has_prediction & ~symmetric
     lines = forward.where(side > 0, reverse.where(side < 0, held.where(holding, fits.middle)))

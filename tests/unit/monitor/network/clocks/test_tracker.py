@@ -100,6 +100,18 @@ def test_host_queued_in_one_direction_is_tracked_through_the_other(size, host, e
     assert run(tracker, fleet, 2) < 300
 
 
+@pytest.mark.parametrize("free_part", [(0.0, 0.05), (0.0, 0.3), (0.95, 1.0)])
+@pytest.mark.parametrize("end", [0, 1])
+def test_queue_that_starts_or_ends_within_a_window_does_not_tilt_the_line(end, free_part):
+    def queue(source, target, times):
+        part = times % WINDOW_NS / WINDOW_NS
+        return 1e6 * ((source, target)[end] == "h1") * ((part < free_part[0]) | (part > free_part[1]))
+
+    tracker, fleet = started(2)
+    fleet.queue = queue
+    assert run(tracker, fleet, 20) < 500
+
+
 def test_host_queued_from_the_start_has_a_wide_bound_until_the_queue_drains():
     tracker, fleet = ClockTracker("h0"), Fleet(6, seed=5)
     queue_on(fleet, lambda source, target: source == "h2")
