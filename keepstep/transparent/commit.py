@@ -152,8 +152,7 @@ class Commits:
         """Write when the step ended, for the charts of step time and goodput."""
         session = self._session
         assert session.rank is not None
-        line = {"step": session.segment.step - 1, "generation": session.generation_number}
-        self._reports.write(session.rank, line)
+        self._reports.flush(session.rank, session.segment.step - 1, session.generation_number)
 
     def finish(self) -> None:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""

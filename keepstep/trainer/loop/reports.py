@@ -46,7 +46,7 @@ class Reports:
         self.waiting.update(values)
 
     def flush(self, rank: int, step: int, generation: int) -> None:
-        """Write the current step's line. Call only if `waiting` is not empty."""
+        """Write the current step's line, with its time and the values in `waiting`, if any."""
         numbers = {name: float(value) for name, value in self.waiting.items()}
         self.waiting = {}
         self.write(rank, {"step": step, "generation": generation, **numbers})
