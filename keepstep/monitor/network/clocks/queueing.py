@@ -76,9 +76,10 @@ def choose_offsets(fits: PairFits, predicted: Lines, histories: Sequence[PairHis
     # A queue that starts or ends within the window leaves free probes at one end only. They keep the margin small
     # but do not fix the slope. Such a queue shows as a gap between the directions at the centre.
     partly_queued = (forward.value - reverse.value) / 2 > threshold
-    near = np.where(queued, excess / 4, partly_queued * threshold)
-    side = (forward.value - held.value < near).astype(int) - (held.value - reverse.value < near)
-    side = np.where(has_prediction, (near > 0) * side, queued * [history.free_side for history in histories])
+    tolerance = np.where(queued, excess / 4, threshold)
+    side = (forward.value - held.value < tolerance).astype(int) - (held.value - reverse.value < tolerance)
+    earlier_side = [history.free_side for history in histories]
+    side = np.where(has_prediction, (queued | partly_queued) * side, queued * earlier_side)
     symmetric = np.abs(fits.middle.value - predicted.value) < QUEUE_THRESHOLD_NS / 2
     holding = queued & has_prediction & ~symmetric
     lines = forward.where(side > 0, reverse.where(side < 0, held.where(holding, fits.middle)))
