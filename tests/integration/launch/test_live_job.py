@@ -25,6 +25,7 @@ from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello
 from tests.integration.launched import (
+    DEADLINE_S,
     LONG,
     ROOT,
     TWO_AND_A_SPARE,
@@ -118,11 +119,15 @@ def test_status_watch_follows_a_job_until_it_ends(
     job = launch(*TWO_AND_A_SPARE, *LONG, "--until-file", str(tmp_path / "finish"))
     job.until(job.training)
     command = [sys.executable, "-m", "keepstep", "status", "--run", str(job.run_dir), "--watch", "--json"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as watch:
-        first = watch.stdout.readline()
-        (tmp_path / "finish").touch()
-        snapshots = [json.loads(line) for line in (first, *watch.stdout)]
-    assert watch.returncode == 0
+    output = tmp_path / "watched"
+    with output.open("w") as file, subprocess.Popen(command, cwd=ROOT, stdout=file) as watch:
+        try:
+            job.until(lambda: "\n" in output.read_text())
+            (tmp_path / "finish").touch()
+            assert watch.wait(DEADLINE_S) == 0
+        finally:
+            watch.kill()
+    snapshots = [json.loads(line) for line in output.read_text().splitlines()]
     assert snapshots[0]["live"] and snapshots[0]["state"] == "running"
     assert (
         not snapshots[-1]["live"] and snapshots[-1]["state"] == "finished" and snapshots[-1]["exit_code"] == 0
