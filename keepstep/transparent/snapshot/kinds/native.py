@@ -58,7 +58,8 @@ def _bind(owner: Any, name: str) -> Any:
     for base in type(owner).__mro__:
         method = namespace_of(base).get(name)
         if type(method) in (MethodDescriptorType, WrapperDescriptorType) and not isinstance(owner, type):
-            return method.__get__(owner)
+            # Without the type, CPython 3.11 crashes on a method that takes its defining class.
+            return method.__get__(owner, type(owner))
     return getattr(owner, name)
 
 

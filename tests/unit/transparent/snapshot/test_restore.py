@@ -146,3 +146,14 @@ def test_backward_through_a_lost_graph_raises(tmp_path):
     same_shape, other_shape = restore(script, tmp_path)
     assert same_shape["outcome"] == expected
     assert "autograd graph was lost" in other_shape["error"]
+
+
+@pytest.mark.parametrize("python", PYTHONS)
+def test_a_bound_method_that_takes_its_defining_class_is_restored(tmp_path, python):
+    script = """
+        import re
+        is_bias = re.compile(".*bias$").match
+        commit()
+        report(is_bias("fc.bias").span())
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path, python)
