@@ -7,6 +7,7 @@ its replica has discarded, so it notices if it needs one after all.
 
 from __future__ import annotations
 
+import atexit
 import threading
 import weakref
 import zlib
@@ -75,6 +76,13 @@ _BASES = {watched: base for base, watched in _WATCHED.items()}
 def register_watched_classes() -> None:
     """Keep gradient clipping from choosing other kernels, and so another rounding, for watched gradients."""
     _foreach_utils._foreach_supported_types.extend(_BASES)
+    atexit.register(_unwatch_all)
+
+
+def _unwatch_all() -> None:
+    """Stop watching at exit. A script's `__del__` may use a gradient after this module's globals are gone."""
+    for kept in list(_watchers.values()):
+        _unwatch(kept.unused())
 
 
 def _unwatch(value: Any) -> bool:

@@ -191,7 +191,8 @@ class CommitPoints:
     def _add(self, ordinal: int, optimizer: Optimizer) -> None:
         self._decided[optimizer] = True
         self._trained.update((storage, True) for storage in _storages(parameters_of(optimizer)))
-        self._stepped[ordinal] = weakref.ref(optimizer, lambda _: self.on_freed())
+        is_finalizing = sys.is_finalizing  # the globals of every module may be gone when the callback runs
+        self._stepped[ordinal] = weakref.ref(optimizer, lambda _: is_finalizing() or self.on_freed())
 
     def _collect(self, stepping: Optimizer) -> None:
         """Free discarded optimizers now, so that all ranks stop counting their parameters at the same step."""

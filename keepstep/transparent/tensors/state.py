@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import sys
 import threading
 import time
 import traceback
@@ -70,9 +71,11 @@ def install() -> None:
 
 
 def _freeing_first(original: Callable[[], None]) -> Callable[[], None]:
+    is_finalizing = sys.is_finalizing  # a script's `__del__` may call it after this module's globals are gone
+
     @functools.wraps(original)
     def empty_cache() -> None:
-        for state in _states:
+        for state in () if is_finalizing() else _states:
             state.free_device_memory()
         original()
 
