@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import os
 import time
 from collections.abc import Callable
 from typing import Any
@@ -13,7 +12,7 @@ from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import write_part
 from keepstep.errors import UsageError, WireError
-from keepstep.inputs.host_memory import read_host_memory
+from keepstep.inputs.host_memory import has_room_for_copies, read_host_memory
 from keepstep.trainer.checkpointing.capture import Capture
 from keepstep.trainer.checkpointing.rescue import Rescue
 from keepstep.trainer.checkpointing.resume import load_part
@@ -138,15 +137,13 @@ class Checkpointer:
 
     def _has_room(self, size_bytes: int) -> bool:
         """Return whether all ranks on this node can copy this much to host memory at once."""
-        memory = read_host_memory()
-        needed_bytes = size_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-        if not memory.total_bytes or needed_bytes <= memory.available_bytes - memory.headroom_bytes:
+        if has_room_for_copies(size_bytes):
             return True
         if not self._warned_of_memory:
             self._warned_of_memory = True
             self._session.log(
-                f"warning: training pauses while checkpoints are written, because a copy of this node's state "
-                f"needs {needed_bytes >> 20} MiB of host memory and {memory.available_bytes >> 20} MiB are free"
+                f"warning: training pauses while checkpoints are written, because a copy needs {size_bytes >> 20} "
+                f"MiB of host memory per rank and {read_host_memory().available_bytes >> 20} MiB are free"
             )
         return False
 

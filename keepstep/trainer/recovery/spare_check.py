@@ -19,6 +19,7 @@ import torch
 from keepstep.core.events import SpareChecked
 from keepstep.core.faults import CheckFault
 from keepstep.exit_codes import EXIT_CHECK_FAILED
+from keepstep.inputs.host_memory import read_host_memory
 
 if TYPE_CHECKING:
     from keepstep.trainer.runtime.session import Session
@@ -83,11 +84,8 @@ def _free_bytes(device: torch.device) -> int:
 
 
 def free_host_bytes() -> int:
-    """Return the host memory that is available without swapping."""
-    for line in Path("/proc/meminfo").read_text(encoding="ascii").splitlines():
-        if line.startswith("MemAvailable:"):
-            return int(line.split()[1]) << 10
-    return 0
+    """Return the host memory that is available without swapping, within this process's cgroup limits."""
+    return read_host_memory().available_bytes
 
 
 def device_of(session: Session) -> torch.device:

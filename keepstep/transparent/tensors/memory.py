@@ -9,10 +9,8 @@ import contextlib
 import ctypes
 import functools
 import hashlib
-import os
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
@@ -73,17 +71,6 @@ def allocate_copy(data: Tensor) -> Tensor:
         return torch.empty_like(data)
     except torch.OutOfMemoryError:
         return torch.empty_like(data, device="cpu")
-
-
-def host_has_room(size_bytes: int) -> bool:
-    """Return whether every rank on this node could allocate this much, with as much to spare."""
-    ranks = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        available_kb = (
-            Path("/proc/meminfo").read_text(encoding="ascii").partition("MemAvailable:")[2].split()[0]
-        )
-        return 2 * ranks * size_bytes <= int(available_kb) << 10
-    return True
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.trainer.replicas.checksums import as_bytes
 from keepstep.trainer.state.tensors import in_memory_order
 from keepstep.transparent.tensors import memory
@@ -178,7 +179,7 @@ class Retention:
             return
         found = layout.regions if storages is None else filter(None, map(layout.by_storage.get, storages))
         regions = self.intact({one for one in found if one.name not in self._copies})
-        if regions and memory.host_has_room(sum(region.data.numel() for region in regions)):
+        if regions and has_room_for_copies(sum(region.data.numel() for region in regions)):
             self._copies |= {region.name: region.data.to("cpu", copy=True) for region in regions}
 
     def spill(self) -> None:

@@ -9,9 +9,9 @@ from torch import nn
 
 from keepstep.checkpoint import writer
 from keepstep.core.types import Lineage
+from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.ledger import checkpoints
-from keepstep.trainer.checkpointing import checkpointer as checkpointers
 from keepstep.trainer.checkpointing.checkpointer import Checkpointer
 from keepstep.trainer.rank_state.recorder import Recorder
 from keepstep.trainer.runtime.checks import Checks
@@ -145,7 +145,7 @@ def test_state_that_cannot_be_saved_is_reported_without_raising(tmp_path):
 
 @pytest.mark.parametrize("available_bytes", [1 << 20, 1 << 40])
 def test_state_is_copied_only_if_host_memory_allows(tmp_path, monkeypatch, available_bytes):
-    monkeypatch.setattr(checkpointers, "read_host_memory", lambda: HostMemory(available_bytes, 1 << 40))
+    monkeypatch.setattr(host_memory, "read_host_memory", lambda: HostMemory(available_bytes, 1 << 40))
     monkeypatch.setattr(writer, "_batches", batches := Mock(wraps=writer._batches))
     rank = Rank(tmp_path, "a", state())
     assert rank.save() == ""
