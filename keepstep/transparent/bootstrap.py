@@ -20,6 +20,7 @@ from typing import Any
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.trainer.runtime import rank_environment, script_runner, spare_start
+from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent import launch, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
 
@@ -106,7 +107,7 @@ def _run_unprotected(why: str) -> None:
             launch.report_unavailable(why)
         return original(*args, **kwargs)
 
-    dist.init_process_group = init_process_group
+    replace_function(original, init_process_group)
 
 
 def _on_script_end(succeeded: bool) -> None:

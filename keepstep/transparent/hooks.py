@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from keepstep.errors import ProtectionError
 from keepstep.trainer import torch_internals
 from keepstep.trainer.runtime.forked_exit import flush_open_files
+from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
@@ -222,7 +223,7 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     if not sandbox.active():
         sandbox.record_start()
     hooks = _hooks = _Hooks(factory)
-    dist.init_process_group = c10d.init_process_group = hooks.wrap_init(c10d.init_process_group)
+    replace_function(c10d.init_process_group, hooks.wrap_init(c10d.init_process_group))
     with_step_hooks = Optimizer.profile_hook_step
 
     def profile_hook_step(original: Callable[..., Any]) -> Callable[..., Any]:

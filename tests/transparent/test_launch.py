@@ -13,7 +13,16 @@ import pytest
 from keepstep.client.job import status_of
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
-from tests.transparent.harness import Call, Job, Kill, Outcome, assert_equivalent, run_baseline, run_protected
+from tests.transparent.harness import (
+    Call,
+    Job,
+    Kill,
+    Outcome,
+    assert_equivalent,
+    check,
+    run_baseline,
+    run_protected,
+)
 
 
 def keepstep(*words: str | Path) -> str:
@@ -133,3 +142,7 @@ def test_init_in_an_imported_module_gives_model_aware_mode(tmp_path: Path) -> No
 def test_an_error_in_a_wrapped_call_is_attributed_to_the_script(tmp_path: Path, mistake: str) -> None:
     outcome = run(tmp_path, Job("small.py", [mistake], options=["--max-restarts", "0"]), 1)
     assert outcome.ledger("end")[0]["reason"].startswith("the script failed in rank")
+
+
+def test_a_process_group_that_pytorch_initializes_itself_is_protected(tmp_path: Path) -> None:
+    check(tmp_path, Job("mesh_only.py"), [Kill(5)])

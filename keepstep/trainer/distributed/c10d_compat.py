@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
+from keepstep.trainer.runtime.patching import replace_function
+
 
 class BackendView:
     """The result of `_get_backend`. The real backend is replaced at every recovery, so callers must not hold
@@ -53,4 +55,4 @@ def install(group_type: type[Any]) -> None:
         return barrier(group, timeout, wait_all_ranks)
 
     c10d._check_p2p_op_list = check_and_group  # type: ignore[assignment]
-    dist.monitored_barrier = c10d.monitored_barrier = monitored_barrier
+    replace_function(barrier, monitored_barrier)

@@ -19,10 +19,10 @@ from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 import torch
-import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
 from keepstep.errors import UsageError, WireError
+from keepstep.trainer.runtime.patching import replace_function
 from keepstep.trainer.state import serialization
 from keepstep.trainer.state.tensors import storage_key
 
@@ -253,4 +253,4 @@ def patch_broadcast_object_list(setup_log: Callable[[], ReplayLog | None]) -> No
             object_list[:] = [c10d._tensor_to_object(part, part.numel(), None) for part in parts]
 
     broadcast_object_list._keepstep = True  # type: ignore[attr-defined]
-    dist.broadcast_object_list = c10d.broadcast_object_list = broadcast_object_list
+    replace_function(original, broadcast_object_list)

@@ -17,6 +17,7 @@ import torch.distributed.distributed_c10d as c10d
 
 from keepstep.trainer.distributed import c10d_compat
 from keepstep.trainer.distributed.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent.collectives import channels
 
 RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]
@@ -216,4 +217,4 @@ def patch_split_group() -> None:
         )
 
     split_group._creates_groups = True  # type: ignore[attr-defined]
-    dist.split_group = c10d.split_group = split_group
+    replace_function(original, split_group)

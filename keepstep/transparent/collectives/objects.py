@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
+from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent.collectives.groups import LoggedGroup
 
 # The byte after the objects. A warm-up that has no recorded result leaves it at zero.
@@ -50,7 +51,7 @@ def install() -> None:
                 object_list[at] = c10d._tensor_to_object(part, part.numel(), resolved, *more, **options)
 
     broadcast_object_list._adopts_result = True  # type: ignore[attr-defined]
-    dist.broadcast_object_list = c10d.broadcast_object_list = broadcast_object_list
+    replace_function(original, broadcast_object_list)
 
 
 def _exchange(parts: list[torch.Tensor] | None, count: int, group: Any, root: int) -> list[torch.Tensor]:
