@@ -117,7 +117,20 @@ _EPILOG = (
 )
 
 
-class LaunchCommand(TyperCommand):
+class ScriptCommand(TyperCommand):
+    """A command that ends with SCRIPT [ARGS]. The script gets the same `args` as under torchrun."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        rest: list[str] = super().parse_args(ctx, list(args))
+        passed = list(ctx.params.get("args") or ())
+        # torchrun drops one `--` next to the script: the one before it, or else the one after it.
+        before_script = args[: len(args) - len(passed) - 1]
+        if passed[:1] == ["--"] and before_script[-1:] != ["--"] and not ctx.allow_interspersed_args:
+            ctx.params["args"] = tuple(passed[1:])
+        return rest
+
+
+class LaunchCommand(ScriptCommand):
     """A command that accepts every flag of `FLAGS` that lists it.
 
     The command's function finds the flags in `ctx.obj`, as text by key. A flag that was not given is absent.

@@ -43,7 +43,9 @@ def torchrun_command(options: RunOptions) -> list[str]:
         where += ["--virtual-local-rank"]
     return [
         *(sys.executable, "-m", "torch.distributed.run", *where),
-        *("--nproc-per-node", str(options.ranks_per_node), *how, options.script, *options.args),
+        *("--nproc-per-node", str(options.ranks_per_node), *how, options.script),
+        *(["--"] if options.args[:1] == ("--",) else []),  # torchrun drops the first
+        *options.args,
     ]
 
 

@@ -91,7 +91,7 @@ class LaunchedJob:
         command = [
             sys.executable, "-m", "keepstep", "run", "--standalone",
             "--nproc-per-node", str(ranks), "--spares", str(spares), "--log-dir", str(run_dir),
-            *(["--module"] if module else []), str(script), *arguments,
+            *(["--module"] if module else []), "--", str(script), *arguments,
         ]
         # fmt: on
         with starting() as unfinished:

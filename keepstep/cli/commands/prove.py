@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
-from typer.core import TyperCommand
 
+from keepstep.cli.launch_options import ScriptCommand
 from keepstep.cli.output import echo, echo_json, warn_with_details
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_IDENTICAL, EXIT_INCONCLUSIVE
@@ -16,9 +16,10 @@ if TYPE_CHECKING:
     from keepstep.tools.prove.folder import Folder
 
 FAULTS = ("kill", "stop")
+STEPS_AFTER_FAULT = 10
 
 
-class _Command(TyperCommand):
+class _Command(ScriptCommand):
     """Passes arguments after SCRIPT to the script, unless the faults are given there.
 
     For `prove train.py --kill rank=1,step=7`, this command's flags are accepted in any position. Unknown
@@ -58,6 +59,7 @@ def prove(
     ranks: Annotated[int, typer.Option("--ranks", "--nproc-per-node", "--nproc_per_node", min=1, max=4096, metavar="N", help="Number of ranks in each run.")] = 2,
     kill: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Send SIGKILL to rank R in step S, counted from 0; PLACE is the point within the step. Can be repeated.")] = None,
     stop: Annotated[list[str] | None, typer.Option(metavar="rank=R,step=S[,at=PLACE]", help="Like --kill, but send SIGSTOP to simulate a hang.")] = None,
+    compare_steps: Annotated[int | None, typer.Option(min=1, metavar="N", help="Stop each run after N steps, if the script has more. [default: 10 steps after the last fault]", show_default=False)] = None,
     spares: Annotated[int, typer.Option(min=0, max=4096, metavar="N", help="Number of spares in the run with faults.")] = 1,
     ignore: Annotated[list[str] | None, typer.Option(metavar="NAME", help="Reported value to exclude from the comparison, such as throughput. Can be repeated.")] = None,
     limit: Annotated[float | None, typer.Option(min=1.0, metavar="DURATION", help="Time limit for each run. [default: none for the baseline runs; with faults, 10 times the baseline plus 300]", show_default=False)] = None,
@@ -72,7 +74,7 @@ def prove(
     """Verify that a script recovers from faults bit for bit.
 
     Runs the script twice without faults to check that it is deterministic, and then once with faults. Every
-    reported value and every tensor is compared.
+    reported value and every tensor is compared. Each run is stopped 10 steps after the last fault.
     """
     from keepstep.client.views.console import Console
     from keepstep.config.script_check import check_script
@@ -88,13 +90,20 @@ def prove(
     if not script:
         raise UsageError("no script given: keepstep prove [OPTIONS] SCRIPT [ARGS]...")
     check_script(script, "module" if module else "script")
+    faults = read_faults(kill or (), stop or (), ranks)
+    last_fault = max(fault.step for fault in faults)
+    if compare_steps is not None and compare_steps <= last_fault:
+        raise UsageError(
+            f"--compare-steps {compare_steps} would stop before the fault in step {last_fault}: steps count from 0"
+        )
     request = Request(
         script=script,
         module=module,
         args=tuple(args or ()),
         ranks=ranks,
         spares=spares,
-        faults=read_faults(kill or (), stop or (), ranks),
+        faults=faults,
+        max_steps=compare_steps or last_fault + 1 + STEPS_AFTER_FAULT,
         ignored=frozenset(ignore or ()),
         limit_s=limit,
     )

@@ -12,9 +12,11 @@ from typing import Annotated, Any
 import typer
 
 from keepstep.cli.job_options import Join, TokenFile, find_job
+from keepstep.cli.launch_options import ScriptCommand
 from keepstep.cli.output import echo_json
 
 COMMAND: dict[str, Any] = {
+    "cls": ScriptCommand,
     # Arguments after SCRIPT go to the script.
     "context_settings": {"allow_interspersed_args": False},
     "options_metavar": "[OPTIONS]",

@@ -65,9 +65,9 @@ def first_difference(
 ) -> Difference | None:
     """Return the first difference, or None. The order is by step, values before tensors, then by rank.
 
-    `deaths` are those of the `found` run. Raises ValueError if the `expected` run has no final digests.
+    `deaths` are those of the `found` run. Raises ValueError if the `expected` run has no digests.
     """
-    if not expected.finals:
+    if not expected.finals and not expected.past_limit:
         raise ValueError("the baseline run wrote no digest of its state")
     ranks = sorted({*expected.ranks, *found.ranks})
     for step in sorted({*expected.noted_steps, *found.noted_steps}):
@@ -137,9 +137,7 @@ def _tensors(
 
 def same_state(one: RunRecord, other: RunRecord) -> bool:
     """Return whether every rank ends with the same tensors, regardless of the reported values."""
-    return one.finals.keys() == other.finals.keys() and all(
-        one.finals[rank].digest == other.finals[rank].digest for rank in one.finals
-    )
+    return one.last_digests == other.last_digests
 
 
 def usual_cause(difference: Difference, *, state_agrees: bool) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,11 +37,19 @@ class Digests:
 
 
 class RunRecord:
-    """Everything that a run reported, except the values named in `ignored`."""
+    """Everything that a run reported in its first `max_steps` steps, except the values named in `ignored`.
 
-    def __init__(self, run_dir: Path, *, ignored: frozenset[str] = frozenset()) -> None:
+    Attributes:
+        past_limit: The ranks that have committed a later step. If there are any, the record has no `finals`.
+    """
+
+    def __init__(
+        self, run_dir: Path, *, ignored: frozenset[str] = frozenset(), max_steps: float = math.inf
+    ) -> None:
         self._files = ReportFiles(run_dir)
         self._ignored = ignored
+        self._max_steps = max_steps
+        self.past_limit: set[int] = set()
         self.lines: list[Line] = []
         self.values: dict[int, dict[int, Mapping[str, float]]] = {}
         self.digests: dict[int, dict[int, Digests]] = {}
@@ -63,15 +72,27 @@ class RunRecord:
             {step for by_rank in (self.values, self.digests) for steps in by_rank.values() for step in steps}
         )
 
+    @property
+    def last_digests(self) -> dict[int, bytes]:
+        """The combined digest of each rank's last state."""
+        last = self.finals or {rank: steps[max(steps)] for rank, steps in self.digests.items()}
+        return {rank: digests.digest for rank, digests in last.items()}
+
     def poll(self) -> None:
         """Read the lines written since the last call."""
         for entry in self._files.poll():
             self._take(entry)
+        if self.past_limit:
+            self.finals.clear()  # only a run that was fast enough to end before it was stopped has them
 
     def _take(self, entry: ReportEntry) -> None:
         rank, fields = entry.rank, entry.fields
         if fields.get("resumed"):
             return  # only a timestamp
+        if not fields.get("final") and fields["step"] >= self._max_steps:
+            if "tensors" in fields:
+                self.past_limit.add(rank)
+            return
         if "tensors" in fields:
             digests = Digests(_sum(fields["tensors"]), entry.path, entry.offset, entry.size)
             if fields.get("final"):

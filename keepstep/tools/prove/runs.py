@@ -6,6 +6,7 @@ Each is a real `keepstep run` job. The third is skipped if the first two already
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
@@ -46,6 +47,7 @@ class Request:
     faults: Sequence[Fault]
     ignored: frozenset[str]
     limit_s: float | None
+    max_steps: float = math.inf
 
 
 @dataclass(slots=True, kw_only=True)
@@ -53,6 +55,7 @@ class Proof:
     """The result of `keepstep prove`. `identical` is None if it is inconclusive."""
 
     steps: int
+    stopped_early: bool = False
     deterministic: bool = True
     identical: bool | None = None
     first_difference: Difference | None = None
@@ -87,6 +90,7 @@ class Proof:
             "usual_cause": self.cause or None,
             "faults": [injection.as_json() for injection in self.injections],
             "steps": self.steps,
+            "stopped_early": self.stopped_early,
             "incidents": self.incidents,
             "recomputed_steps": self.recomputed_steps,
             "committed_steps_lost": self.committed_steps_lost,
@@ -113,6 +117,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
     ]
     first, second = (run.record for run in baselines)
     proof = Proof(steps=first.steps, injections=[Injection(fault=fault) for fault in request.faults])
+    proof.stopped_early = bool(first.past_limit)
     difference = _compare(first, second)
     if difference is not None:
         proof.deterministic = False
@@ -176,8 +181,8 @@ def _run_baseline(request: Request, run_dir: Path, view: ProveView, number: int)
 def _run(
     request: Request, run_dir: Path, view: ProveView, *, limit_s: float, faults: Sequence[Fault] = ()
 ) -> Run:
-    """Run one job to completion. A baseline run has no `faults` and needs no spares."""
-    record = RunRecord(run_dir, ignored=request.ignored)
+    """Run one job to its end, or until it has passed `max_steps`. A baseline run has no `faults` and needs no spares."""
+    record = RunRecord(run_dir, ignored=request.ignored, max_steps=request.max_steps)
     started_s = time.monotonic()
     with LaunchedJob(
         request.script,
@@ -189,19 +194,29 @@ def _run(
         environment={
             "KEEPSTEP_FINGERPRINT": "steps",
             "KEEPSTEP_FAULTS": json.dumps([str(fault) for fault in faults]),
+            "KEEPSTEP_SHUTDOWN_TIMEOUT": "0",  # SIGKILL, so that signal handlers save nothing for the next run
         },
     ) as job:
 
-        def refresh() -> None:
+        def is_over() -> bool:
+            code = job.exit_code  # read first: a job that has exited writes nothing more
             record.poll()
             view.reached(record.steps)
             for text in job.console_lines():
                 if text.startswith(SHOWN_PREFIXES):
                     view.note(text.removeprefix("keepstep: "))
+            return code is not None or is_far_enough()
+
+        def is_far_enough() -> bool:
+            if len(record.past_limit) < request.ranks:
+                return False
+            return all(incident["state"] != "open" for incident in job.incidents())
 
         ending = ""
         try:
-            code = job.wait_for_exit(timeout_s=limit_s, each_poll=refresh)
+            job.wait_until(is_over, timeout_s=limit_s, what="the job to end", ended_is_failure=False)
+            code = 0 if len(record.past_limit) == request.ranks else job.exit_code or 0
+            job.end()
         except JobFailed as error:
             if not faults:
                 raise Inconclusive(str(error)) from None
@@ -276,4 +291,9 @@ def describe_result(request: Request, proof: Proof) -> list[str]:
         "tensor after every step match the baseline run bit for bit.",
         cost,
         *reasons,
+        *(
+            ["The script has more steps: use --compare-steps N to compare further."]
+            if proof.stopped_early
+            else []
+        ),
     ]

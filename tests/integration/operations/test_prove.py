@@ -38,7 +38,7 @@ if "unseeded" in sys.argv:
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 run.protect(model=model, optimizer=optimizer)
 forgotten = 0
-for step in run.steps(until=8):
+for step in run.steps(until=10**9 if "endless" in sys.argv else 8):
     with step:
         forgotten += "forgetful" in sys.argv
         loss = (model(torch.randn(4)) + forgotten).square().mean()
@@ -48,6 +48,22 @@ for step in run.steps(until=8):
         run.report(loss=loss.item())
         optimizer.step()
         optimizer.zero_grad()
+"""
+
+# What its signal handler saves would make the next run differ.
+ENDLESS = """
+import signal
+import torch
+
+signal.signal(signal.SIGTERM, lambda *_: open("saved", "w").close())
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
+optimizer = torch.optim.AdamW(model.parameters())
+while True:
+    model(torch.randn(4)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
 """
 
 
@@ -89,6 +105,25 @@ def test_deterministic_script_is_proven_identical(tmp_path: Path) -> None:
     assert {"undisturbed-1", "undisturbed-2", "with-faults"} <= {
         p.name for p in (tmp_path / "kept").iterdir()
     }
+
+
+@pytest.mark.integration
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize(
+    ("script", "options", "steps"),
+    [(SMALL, [], 15), (ENDLESS, ["--compare-steps", "9"], 9)],
+    ids=["model-aware", "transparent"],
+)
+def test_endless_script_is_stopped_after_the_last_fault(
+    script: str, options: list[str], steps: int, tmp_path: Path
+) -> None:
+    (tmp_path / "endless.py").write_text(script)
+    code, result, output = prove("--kill", "rank=1,step=4", *options, "endless.py", "endless", cwd=tmp_path)
+    assert (code, result["identical"], result["steps"], result["stopped_early"]) == (0, True, steps, True), (
+        output
+    )
+    assert [incident["resolution"] for incident in result["incidents"]] == ["rebuilt"]
+    assert not (tmp_path / "saved").exists()
 
 
 @pytest.mark.integration
