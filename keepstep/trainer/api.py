@@ -42,7 +42,7 @@ from keepstep.trainer.recovery.promotion import Promotion, fetch_replay_log, sen
 from keepstep.trainer.runtime import devices, mode, output, priority
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP
-from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.error_origin import at_script_line
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
@@ -561,7 +561,7 @@ class Run:
                 raise
             if not self._warned_of_report:
                 self._warned_of_report = True
-                worker.session.log(f"{caller_location()}: ignored: {error}")
+                worker.session.log(at_script_line(f"ignored: {error}"))
 
     def finish(self, work: Callable[[], None]) -> None:
         """Run `work` on rank 0 after the loop, with protection. Call this on every rank.

@@ -41,6 +41,10 @@ COMMUNICATES_IN_UPDATE = (
     "Use an optimizer whose update is local."
 )
 UNCOVERED = "no other rank holds its parameters and optimizer state, and no mirror does: {why}"
+ENDED_EARLY = (
+    "the script has ended on this rank while other ranks still train. If it caught an exception, let that end "
+    "the job. Otherwise give every rank the same number of batches."
+)
 INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
 
 
@@ -168,7 +172,7 @@ class Commits:
             self._progress.final_step, self._progress.final_barriers = steps, 1
             session.groups.set_state(place=Place.CLOSING)
             session.segment.enter(Phase.DONE)
-        self._stop_barriers()
+        self._stop_barriers(ENDED_EARLY)
 
     def _begin_segment(self) -> None:
         session, now_ns = self._session, time.monotonic_ns()
@@ -193,14 +197,14 @@ class Commits:
             self._collectives.commit()
             session.groups.set_state(place=Place.STEP)
             return True
-        self._stop_barriers()
+        self._stop_barriers(MISALIGNED)
         return False
 
-    def _stop_barriers(self) -> None:
+    def _stop_barriers(self, if_misaligned: str) -> None:
         self._uses_barriers = False
         self._mirror.close()
         if self._collectives.misaligned:
-            self._session.unsupported(MISALIGNED)
+            self._session.unsupported(if_misaligned)
         self._collectives.stop_logging()
 
     # ---- the snapshot ---------------------------------------------------------------------------

@@ -119,7 +119,9 @@ class WorkerSocket:
     ) -> tuple[Hello | None, int]:
         """Return the peer's Hello, or None if it is rejected, and its PID as reported by the kernel."""
         data = await asyncio.wait_for(read_frame(reader), HELLO_TIMEOUT_S)
-        hello = None if data is None else decode(data)
+        if data is None:
+            raise ConnectionResetError  # the worker died before it sent anything
+        hello = decode(data)
         if not isinstance(hello, Hello):
             raise WireError("the first message was not a Hello")
         pid, uid = _peer(writer)

@@ -14,7 +14,7 @@ from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.step_hooks import inside_optimizer_step
 from keepstep.trainer.loop.zero_broadcasts import ZeroBroadcasts
 from keepstep.trainer.mirroring.rank_mirror import RankMirror
-from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.error_origin import at_script_line
 from keepstep.trainer.runtime.session import IN_OPTIMIZER, Session
 
 
@@ -61,7 +61,7 @@ class UpdateGuard:
             and inside_optimizer_step()
         ):
             self._communicated = True
-            self._reason = self._reason or f"{caller_location()}: {IN_OPTIMIZER.format(name=name)}"
+            self._reason = self._reason or at_script_line(IN_OPTIMIZER.format(name=name))
         else:
             self._on_misplaced(name, reason)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 import traceback
-from collections.abc import Iterable
 from types import FrameType, TracebackType
 
 import torch
@@ -39,21 +38,16 @@ _TORCH = os.path.dirname(torch.__file__) + os.sep
 _STDLIB = os.path.dirname(os.__file__) + os.sep
 
 
-def script_location(trace: TracebackType | None) -> str:
-    """Return the innermost frame outside Keepstep, PyTorch and the standard library, as file:line."""
-    return _first_script_frame(reversed(list(traceback.walk_tb(trace))))
+def at_script_line(text: str, trace: TracebackType | None = None) -> str:
+    """Prefix `text` with the innermost file:line outside Keepstep, PyTorch and the standard library, if any.
 
-
-def caller_location() -> str:
-    """Like `script_location`, for the current call stack."""
-    return _first_script_frame(traceback.walk_stack(sys._getframe()))
-
-
-def _first_script_frame(frames: Iterable[tuple[FrameType, int]]) -> str:
+    It is looked for in `trace`, or else on the current call stack.
+    """
+    frames = reversed(list(traceback.walk_tb(trace))) if trace else traceback.walk_stack(sys._getframe())
     for frame, line in frames:
         if not _is_keepstep(frame) and not _is_dependency(frame):
-            return f"{frame.f_code.co_filename}:{line}"
-    return "?"
+            return f"{frame.f_code.co_filename}:{line}: {text}"
+    return text
 
 
 def is_internal(error: BaseException) -> bool:

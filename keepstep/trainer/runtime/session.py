@@ -57,7 +57,7 @@ from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
 from keepstep.trainer.runtime.checks import LAST_REJECTED_STEP, Checks
 from keepstep.trainer.runtime.error_classifier import shorten_error
-from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.error_origin import at_script_line
 from keepstep.trainer.runtime.peer_client import PeerDirectory
 from keepstep.trainer.state.registry import Protected
 from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
@@ -231,7 +231,7 @@ class Session:
 
     def disable_protection(self, reason: str) -> None:
         """Turn protection off for the rest of the job, naming the script's current line."""
-        self.checks.disable(f"{caller_location()}: {reason}", self.machine.step_count)
+        self.checks.disable(at_script_line(reason), self.machine.step_count)
 
     def _on_misplaced_collective(self, name: str, reason: str) -> None:
         if not self.checks.disabled and inside_optimizer_step():

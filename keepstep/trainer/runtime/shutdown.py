@@ -18,7 +18,7 @@ from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.runtime import error_classifier, mode
-from keepstep.trainer.runtime.error_origin import is_internal, script_location
+from keepstep.trainer.runtime.error_origin import at_script_line, is_internal
 from keepstep.trainer.runtime.exit_status import install_status_writer
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Released, Session
@@ -146,7 +146,7 @@ class ExitHooks:
             session.exit_now(EXIT_HARDWARE)
 
     def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
-        text = f"{script_location(trace)}: {error}"
+        text = at_script_line(str(error), trace)
         sys.stderr.write(f"{REFUSED}{text}\n")
         sys.stderr.flush()
         sys.stdout.flush()

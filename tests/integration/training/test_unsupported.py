@@ -13,7 +13,7 @@ HEAD = """
 import sys, torch, torch.distributed as dist, keepstep
 from torch import nn
 from keepstep.errors import UsageError
-from keepstep.trainer.runtime.error_origin import script_location
+from keepstep.trainer.runtime.error_origin import at_script_line
 run = keepstep.init(symmetric=True)
 model = nn.Linear(4, 4)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -28,7 +28,7 @@ try:
 {body}
     sys.exit("was not rejected")
 except UsageError as error:
-    print(f"keepstep: refused: {{script_location(error.__traceback__)}}: {{error}}", file=sys.stderr)
+    print(f"keepstep: refused: {{at_script_line(str(error), error.__traceback__)}}", file=sys.stderr)
 """
 PROTECT = "protect()\n"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import keepstep
-from keepstep.trainer.runtime.error_origin import is_internal, script_location
+from keepstep.trainer.runtime.error_origin import at_script_line, is_internal
 
 IMPORTS = "import json, torch; from keepstep.trainer import passthrough as plain; from keepstep.trainer.runtime import checks, devices\n"
 
@@ -30,7 +30,7 @@ def raised_by(line: str, path: str = "/project/train.py") -> Exception:
 @pytest.mark.parametrize("line", ["torch.nn.Linear(2, 2)(torch.ones(3))", "json.loads('')", "1 / 0"])
 def test_script_errors_keep_their_location_whatever_the_path(path: str, line: str) -> None:
     error = raised_by(line, path)
-    assert script_location(error.__traceback__) == f"{path}:2"
+    assert at_script_line("why", error.__traceback__) == f"{path}:2: why"
     assert not is_internal(error)
 
 
