@@ -27,7 +27,7 @@ from keepstep.controller.checkpoint_metrics import checkpoint_metrics
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.core.state.incident import CAUSES, RESOLUTIONS
-from keepstep.ledger.incidents import PHASES
+from keepstep.ledger.incidents import PHASES, resumed_inexactly
 
 if TYPE_CHECKING:
     from keepstep.ledger.store import Ledger
@@ -135,14 +135,14 @@ class JobMetrics:
         protection_state, observe = snapshot["protection"], str(int(snapshot["observe"]))
         protection = GaugeMetricFamily(
             "keepstep_protection",
-            "1 if the job can recover from the failure of any rank, else 0.",
+            "1 if the job can recover from the failure of any rank, else 0. Absent until the script has chosen a mode.",
             labels=["observe"],
         )
-        protection.add_metric([observe], int(protection_state["on"]))
+        off = not protection_state["on"] and not protection_state["starting"]
+        if off or protection_state["on"]:
+            protection.add_metric([observe], int(not off))
         yield protection
-        unprotected = (
-            0 if protection_state["on"] else len(protection_state["ranks"]) or snapshot["world_size"]
-        )
+        unprotected = len(protection_state["ranks"]) or snapshot["world_size"] if off else 0
         yield GaugeMetricFamily(
             "keepstep_unprotected_ranks", "Ranks whose failure would end the job.", unprotected
         )
@@ -315,7 +315,7 @@ def _incident_metrics(incidents: list[Mapping[str, Any]], snapshot: Mapping[str,
         ("keepstep_transfer_bytes", "transfer_bytes", "Bytes of state copied to replacements."),
     ):
         yield CounterMetricFamily(name, text, sum(int(item.get(key) or 0) for item in closed))
-    inexact = sum(item.get("bit_exact") is False and "unverified" not in item for item in closed)
+    inexact = sum(map(resumed_inexactly, closed))
     yield CounterMetricFamily(
         "keepstep_incidents_inexact", "Incidents after which training did not resume bit-exactly.", inexact
     )

@@ -128,7 +128,9 @@ class Documents:
             hint = "The guarantee is computed from the ledger: open the controller's run directory to see it."
             return {"report": None, "hint": hint}
         summaries, histories = read_all([job.ledger], now_s)
-        return {"report": {**report(histories, Terms(), 0.0, math.inf, now_s), "ledgers": summaries}}
+        found = report(histories, Terms(), 0.0, math.inf, now_s)
+        is_open = (self.snapshot().status["incident"] or {}).get("state") == "open"
+        return {"report": {**found, "ledgers": summaries}, "incident_open": is_open}
 
 
 def _version(snapshot: Snapshot) -> Hashable:

@@ -10,9 +10,10 @@ from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
 from keepstep.core.replicas.formatting import counted
+from keepstep.core.state.launch import TRANSPARENT
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
-from keepstep.dashboard.stats import RunStats
-from keepstep.ledger.incidents import PHASES
+from keepstep.dashboard.stats import RunStats, is_starting
+from keepstep.ledger.incidents import PHASES, phase_label
 
 MAX_INCIDENTS = 200
 
@@ -60,10 +61,14 @@ def headline(stats: RunStats) -> list[tuple[str, str, str]]:
         if stats.step_times_s
         else "from start to end, according to the ledger"
     )
+    cost = f"cost {seconds(stats.lost_to_incidents_s)}"
+    if any(incident["state"] == "open" for incident in stats.incidents):
+        cost = f"{cost} so far" if stats.lost_to_incidents_s else "one is open"
+    starting = stats.goodput is None and is_starting(stats.status)
     found = [
-        ("goodput", share, f"of {seconds(stats.span_s)} {of}"),
+        ("goodput", share, "training has not begun" if starting else f"of {seconds(stats.span_s)} {of}"),
         ("steps", "-" if steps is None else f"{steps:,}", whose),
-        ("incidents", str(len(stats.incidents)), f"cost {seconds(stats.lost_to_incidents_s)}"),
+        ("incidents", str(len(stats.incidents)), cost),
     ]
     if stats.step_times_s:
         others = sum(1 for stall in stats.stalls if not stall.incidents)
@@ -77,12 +82,16 @@ def headline(stats: RunStats) -> list[tuple[str, str, str]]:
 def notes(stats: RunStats) -> list[str]:
     """Return caveats about the figures."""
     found = []
-    if not stats.step_times_s:
-        found.append(
-            "The script reported no steps: call run.report(loss=...) to get charts. Goodput excludes "
-            "the time from the first sign of each failure until training resumed."
+    if not stats.step_times_s and not is_starting(stats.status):
+        # Transparent mode reports its steps itself, and an unprotected script has no `run`.
+        can_report = (
+            stats.status.get("protection_mode") != TRANSPARENT and stats.status.get("generation") is not None
         )
-    elif stats.missing_ranks:
+        found.append(
+            f"The script reported no steps{': call run.report(loss=...) to get charts' if can_report else ''}. "
+            "Goodput excludes the time from the first sign of each failure until training resumed."
+        )
+    elif stats.step_times_s and stats.missing_ranks:
         ranks = ", ".join(map(str, stats.missing_ranks[:8])) + (
             " ..." if len(stats.missing_ranks) > 8 else ""
         )
@@ -129,7 +138,9 @@ def incident_card(incident: Mapping[str, Any], stats: RunStats) -> dict[str, Any
     whole, at, bars = sum(length for _, length in phases), 0.0, []
     for name, length in phases:
         if length > 0:
-            bars.append((name, 100 * at / whole, 100 * length / whole, seconds(length)))
+            bars.append(
+                (phase_label(incident, name), 100 * at / whole, 100 * length / whole, seconds(length))
+            )
         at += length
     return {
         "number": incident["number"],

@@ -75,6 +75,11 @@ class RunStats:
         return max(held, key=lambda stall: stall.lasted_s).step if held else None
 
 
+def is_starting(status: Mapping[str, Any]) -> bool:
+    """Return whether the job is alive and has not begun to train."""
+    return status.get("state") in ("setup", "waiting") and not status.get("step")
+
+
 def step_row(step: int, generation: int, time_s: float, loss: float | None) -> tuple[float, ...]:
     """Return one report as a row of `STEP_ROW`."""
     return step, generation, time_s, math.nan if loss is None else loss, loss is not None
@@ -112,6 +117,8 @@ def stats_of_rows(
     started_s = status.get("started_s")
     rows_by_rank = [rows for rows in rows_by_rank if len(rows)]
     if not rows_by_rank:
+        if is_starting(status):
+            return RunStats(status=status, incidents=incidents)
         span_s = 0.0 if started_s is None else (status.get("ended_s") or now_s) - started_s
         stalled_s = _covered_s(_when(one, now_s) for one in incidents if _stops_training(one))
         return RunStats(
@@ -133,6 +140,9 @@ def stats_of_rows(
     first = int(times_s[0] <= median_step_s)  # if so, it is only the skew between the ranks
     step_times = _spreads(point_of[first:], times_s[first:])
     finite = np.isfinite(counted["loss"])
+    # The step that an open incident delays has no report yet.
+    halted = status.get("state") in ("recovering", "waiting")
+    halted_s = max(0.0, now_s - float(edges_s[-1]) - median_step_s) if halted else 0.0
     return RunStats(
         status=status,
         incidents=incidents,
@@ -143,9 +153,9 @@ def stats_of_rows(
         median_step_s=median_step_s,
         stalls=stalls,
         missing_ranks=missing_ranks,
-        span_s=float(edges_s[-1]) - begun_s,
+        span_s=float(edges_s[-1]) - begun_s + halted_s,
         startup_s=None if started_s is None else begun_s - started_s,
-        lost_to_incidents_s=sum(stall.lost_s for stall in stalls if stall.incidents),
+        lost_to_incidents_s=halted_s + sum(stall.lost_s for stall in stalls if stall.incidents),
         lost_otherwise_s=sum(stall.lost_s for stall in stalls if not stall.incidents),
         steps_per_point=width,
     )

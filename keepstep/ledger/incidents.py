@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from keepstep.core.state.incident import RECOVERED, WARM_UP
 from keepstep.ledger.store import Entry, LedgerReader
 
 PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
@@ -62,6 +63,9 @@ class IncidentIndex:
         found["phases_s"] = phases
         if kind == "incident_closed":
             found["state"] = "observed" if found.get("resolution") == "observed" else "closed"
+        recovered = found["state"] == "closed" and found.get("resolution") in RECOVERED
+        if found.get("bit_exact") and not recovered:
+            found["bit_exact"] = False  # the ledger has true while it is open, and so had 0.2.0 after a loss
         if self.on_change is not None and kind in ("incident", "incident_closed"):
             self.on_change("incident.opened" if kind == "incident" else "incident.closed", dict(found))
 
@@ -91,6 +95,17 @@ class IncidentIndex:
 
     def count(self) -> int:
         return len(self._incidents)
+
+
+def resumed_inexactly(incident: Mapping[str, Any]) -> bool:
+    """Return whether training continued after an incident, from a state that is known to differ."""
+    resumed = incident["state"] == "closed" and incident.get("resolution") in (*RECOVERED, "rollback")
+    return resumed and not incident.get("bit_exact", True) and "unverified" not in incident
+
+
+def phase_label(incident: Mapping[str, Any], phase: str) -> str:
+    """Return the name to show for a phase. Survivors cannot connect until a replacement has warmed up."""
+    return "warm-up" if phase == "connect" and (incident.get("evidence") or {}).get(WARM_UP) else phase
 
 
 def read_incidents(run_dir: Path) -> list[dict[str, Any]]:

@@ -24,6 +24,9 @@ def live_status(
     """Return the status of a running job. `started_s` is a Unix time."""
     over = snapshot["exit_code"] is not None
     rank_rows = [_row(item, item["rank"], "playing", over) for item in snapshot["ranks"]]
+    for row in rank_rows:
+        if row["state"] == "playing":
+            row["activity"] = _activity(snapshot, row["worker"])
     spares = [_row(item, None, item.get("readiness") or "starting", over) for item in snapshot["spares"]]
     waiting = snapshot.get("waiting")
     return {
@@ -62,6 +65,14 @@ def live_status(
         "incident": index.newest(),
         "incidents": index.count(),
     }
+
+
+def _activity(snapshot: Mapping[str, Any], worker: int) -> str:
+    """Return what a rank's live worker is doing: "setup", "training", "restoring" or "waiting"."""
+    incident = snapshot.get("incident")
+    if incident is not None and snapshot["state"] != "migrating":
+        return "restoring" if worker in incident["replacements"].values() else "waiting"
+    return "setup" if snapshot["state"] == "setup" else "training"
 
 
 def _unix_time_s(machine_s: float | None) -> int | None:

@@ -13,8 +13,9 @@ from typing import Any
 
 from keepstep.core.process_status import describe_status
 from keepstep.core.replicas.formatting import counted, size
-from keepstep.core.state.incident import RESTORE_FAILURES
+from keepstep.core.state.incident import RECOVERED, RECOVERY_FAILED, RESTORE_FAILURES
 from keepstep.escaping import for_terminal
+from keepstep.ledger.incidents import PHASES, phase_label, resumed_inexactly
 
 AXIS_WIDTH = 48
 MAX_RANK_STATES = 24
@@ -84,6 +85,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "not done": _skipped_action(incident),
         "plan": _recovery_plan(incident),
         "outcome": _outcome(incident),
+        "because": evidence.get(RECOVERY_FAILED),
         "inexact": incident.get("inexact_reason"),
         "unverified": _unverified(incident),
         "restarted": _restarted_in_place(incident),
@@ -107,8 +109,6 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
 
 def timeline(incident: Mapping[str, Any]) -> list[str]:
     """Draw each phase between the first sign of failure and resumption, followed by the slowest ranks."""
-    from keepstep.ledger.incidents import PHASES
-
     phases: Mapping[str, float] = incident.get("phases_s", {})
     names = [*PHASES, *(name for name in phases if name not in PHASES)]
     whole = sum(phases.get(name, 0.0) for name in names)
@@ -119,7 +119,7 @@ def timeline(incident: Mapping[str, Any]) -> list[str]:
     lines, at = ["", head], 0.0
     for name in names:
         value = phases.get(name, 0.0)
-        lines.append(f"  {name:<11} {value:>10.4f}  {_bar(at, value, whole)}".rstrip())
+        lines.append(f"  {phase_label(incident, name):<11} {value:>10.4f}  {_bar(at, value, whole)}".rstrip())
         at += value
     lines.append(f"  {'total':<11} {_seconds(incident.get('total_s')):>10}")
     return lines + _members(incident, phases, whole)
@@ -314,17 +314,22 @@ def _outcome(incident: Mapping[str, Any]) -> str:
         "unresolved": "not resolved",
         "observed": "observed only",
         "after_training": "not recovered: all steps had finished",
-        "unprotected": "not recovered: protection was off",
+        "unprotected": f"not recovered: {'the recovery failed' if _recovery_failed(incident) else 'protection was off'}",
     }
     outcome = words.get(str(incident.get("resolution")), str(incident.get("resolution") or "closed"))
     if "unverified" in incident:
         return f"{outcome}, unverified" if _unverified(incident) else outcome
-    return outcome if incident.get("bit_exact", True) else f"{outcome}, not bit for bit"
+    return f"{outcome}, not bit for bit" if resumed_inexactly(incident) else outcome
+
+
+def _recovery_failed(incident: Mapping[str, Any]) -> bool:
+    """Return whether the job was protected until a failure that ended it."""
+    return incident.get("resolution") == "unprotected" and RECOVERY_FAILED in (incident.get("evidence") or {})
 
 
 def _unverified(incident: Mapping[str, Any]) -> str:
     """Return why a recovery is not known to be exact. That is of no interest if there was no recovery."""
-    recovered = incident["state"] == "open" or incident.get("resolution") in ("rebuilt", "moved", "same_map")
+    recovered = incident["state"] == "open" or incident.get("resolution") in RECOVERED
     return str(incident.get("unverified", "")) if recovered else ""
 
 
@@ -337,9 +342,10 @@ def _suggested_action(incident: Mapping[str, Any]) -> str:
     """Return the suggested action for the on-call engineer. The runbook has the details."""
     if incident["state"] == "open":
         return 'check again in a minute; if it is still open, see docs/operations.md, "Alert: incident open"'
+    if _recovery_failed(incident):
+        return 'fix the cause under "because", then restart the job'
     words = _ACTIONS.get(str(incident.get("resolution")), "")
-    not_inexact = incident.get("bit_exact", True) or "unverified" in incident
-    return words if not_inexact else f'{words}; docs/operations.md, "Alert: inexact"'
+    return f'{words}; docs/operations.md, "Alert: inexact"' if resumed_inexactly(incident) else words
 
 
 def _copied(incident: Mapping[str, Any]) -> str:

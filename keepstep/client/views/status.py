@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.client.views.checkpoints import checkpoint_lines
 from keepstep.client.views.incident import format_outcome, span
 from keepstep.core.replicas.formatting import counted, name_ranks
-from keepstep.ledger.incidents import PHASES
+from keepstep.ledger.incidents import PHASES, phase_label
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 MAX_ROWS = 64  # larger jobs list only unusual rows
 MAX_UNREACHABLE_LINES = 4
 _STATE_STYLES = {
-    "playing": "green",
+    "training": "green",
+    "restoring": "yellow",
     "hot": "magenta",
     "warm": "yellow",
     "starting": "dim",
@@ -73,7 +74,8 @@ def rank_table(status: Mapping[str, Any]) -> RenderableType:
         rows = odd[:MAX_ROWS]
     unplaced = status["generation"] is None  # ranks are not assigned yet, so these are not spares
     for row in rows:
-        state = Text(row["state"], style=_STATE_STYLES.get(row["state"], ""))
+        word = row.get("activity", "training") if row["state"] == "playing" else row["state"]
+        state = Text(word, style=_STATE_STYLES.get(word, ""))
         rank = str(row["rank"]) if row["rank"] is not None else "-" if unplaced else "spare"
         table.add_row(
             rank,
@@ -91,11 +93,20 @@ def protection_line(status: Mapping[str, Any]) -> str:
     if status.get("mode") == "observe":
         return "observe mode: failures are detected and reported, but not recovered"
     protection = status.get("protection")
-    if not protection or protection["on"]:
+    if not protection or protection["on"] or protection.get("starting"):
         return ""
     ranks = ", ".join(map(str, protection["ranks"][:8])) + (", ..." if len(protection["ranks"]) > 8 else "")
     scope = f" for rank {ranks}" if ranks else ""
     return f"protection off{scope}: {protection['reason']}"
+
+
+def starting_line(status: Mapping[str, Any]) -> str:
+    """Return what must happen before a new job is protected, or an empty string once it is past that."""
+    if not (status.get("protection") or {}).get("starting"):
+        return ""
+    if status.get("protection_mode") or status["generation"] is not None:
+        return "starting: protection begins with the first steps"
+    return "starting: waiting for the script to call init_process_group or keepstep.init()"
 
 
 def mode_line(status: Mapping[str, Any]) -> str:
@@ -157,7 +168,7 @@ def summary_lines(status: Mapping[str, Any]) -> list[str]:
     if off := protection_line(status):
         lines.append(off)
     elif status.get("protection"):
-        lines.append("protection on")
+        lines.append(starting_line(status) or "protection on")
     if mode := mode_line(status):
         lines.append(mode)
     lines += checkpoint_lines(status)
@@ -255,8 +266,9 @@ def progress_line(status: Mapping[str, Any] | None) -> str:
         return f"{status['state']}: waiting for {status['waiting_for']}"
     spares = sum(row["rank"] is None for row in status["workers"])
     off = protection_line(status)
-    if off and status["generation"] is None:  # until a mode is chosen, steps and spares are unknown
-        return off
+    # Until a mode is chosen, steps and spares are unknown.
+    if status["generation"] is None and (line := off or starting_line(status)):
+        return line
     line = f"{status['state']}: step {status['step']}, generation {status['generation']}, {counted(spares, 'spare')}"
     return f"{line}; {off}" if off else line
 
@@ -344,7 +356,9 @@ def incident_lines(
     lines = [f"incident {incident['number']}{when}: {incident.get('reason', '')}"]
     if incident["state"] == "open":
         phases = incident.get("phases_s", {})
-        fields = "  ".join(f"{name} {phases[name]:.3f} s" for name in PHASES if phases.get(name))
+        fields = "  ".join(
+            f"{phase_label(incident, name)} {phases[name]:.3f} s" for name in PHASES if phases.get(name)
+        )
         lines += [f"  so far: {fields}"] if fields else []
     else:
         lines.append(f"  {format_outcome(incident)}")

@@ -17,6 +17,7 @@ from keepstep.controller.agents.connection import same_token
 from keepstep.controller.api import backfill, diagnostics, health, migration, net, network, signals
 from keepstep.controller.api.bodies import JsonResponse, parse_json, read_body
 from keepstep.controller.metrics import CONTENT_TYPE
+from keepstep.core.events.lifecycle import API_STOP
 from keepstep.wire.auth import read_token
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def build_app(
 
     async def stop(request: Request) -> Response:
         hard = await _parse_hard_flag(request)
-        controller.request_stop("API", hard=hard)
+        controller.request_stop(API_STOP, hard=hard)
         return JsonResponse({"stopping": True, "hard": hard}, status_code=202)
 
     app = Starlette(

@@ -19,7 +19,7 @@ from typing import Any
 from keepstep.core.accounting.health_warnings import SCHEDULERS, Meaning, meaning_of
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
-from keepstep.core.state.incident import CHECKPOINT, SCRIPT_ERROR
+from keepstep.core.state.incident import CHECKPOINT, SCRIPT_ERROR, WARM_UP
 from keepstep.core.state.migrations import POLICY
 
 HIGH, MEDIUM, LOW = "high", "medium", "low"
@@ -175,7 +175,8 @@ def classify(record: FailureRecord) -> Classification:
         at_most = False  # it is known where training continues
     stalled_s = float(record.incident.get("total_s") or 0.0)
     unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
-    exact = bool(record.incident.get("bit_exact", True) or unverified)
+    nothing_restored = outcome is Outcome.AFTER_TRAINING and "inexact_reason" not in record.incident
+    exact = bool(record.incident.get("bit_exact", True) or unverified or nothing_restored)
     denied = any(one.get("resolved") is False for one in record.corrections)
     kept = outcome in LOSSLESS_OUTCOMES and not lost and again <= MAX_RECOMPUTED and not denied
     resolved = kept and exact
@@ -345,8 +346,10 @@ def _cause_of_end(end: Mapping[str, Any]) -> Finding:
 
 def _repeated_failure(record: FailureRecord) -> Finding | None:
     """Detect identical failures at one step on several slots. SIGKILL is excluded, since it comes from
-    outside.
+    outside. In transparent mode, so are failures of restored workers alone, which Keepstep may have caused.
     """
+    restored = (record.incident.get("evidence") or {}).get(WARM_UP)
+    first_lost = {victim.get("rank"): victim["worker"] for victim in reversed(record.victims)}
     same: dict[tuple[Any, ...], list[int]] = {}
     for victim in record.victims:
         if victim.get("status") != -signal.SIGKILL and victim.get("cause") in ("death", "hardware"):
@@ -354,7 +357,11 @@ def _repeated_failure(record: FailureRecord) -> Finding | None:
             same.setdefault(key, []).append(int(victim["worker"]))
     for (rank, step, *_), workers in same.items():
         places = {record.places.get(worker) for worker in workers}
-        if len(workers) >= SAME_FAILURES and len(places) > 1:
+        if (
+            len(workers) >= SAME_FAILURES
+            and len(places) > 1
+            and (not restored or first_lost[rank] in workers)
+        ):
             text = f"rank {rank} failed {len(workers)} times at step {step}, on {len(places)} slots"
             return Cause.SOFTWARE, HIGH, text
     return None

@@ -67,6 +67,9 @@ class PersistFailed:
     reason: str
 
 
+API_STOP = "API"  # `StopRequested.signal` of a planned stop, through the HTTP API
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StopRequested:
     """The user or a scheduler asked the job to stop.

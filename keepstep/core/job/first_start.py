@@ -17,6 +17,7 @@ from keepstep.core.state.membership import Worker
 from keepstep.exit_codes import EXIT_USAGE
 
 NOTICE_S = 10.0
+STARTING_S = 300.0  # for a script that can choose a mode: imports from a shared file system take minutes
 NOTICE = "until it does, the job runs unprotected, as under torchrun, and spares are not used"
 
 
@@ -30,8 +31,8 @@ def assign_ranks(state: JobState, now_s: float) -> None:
     if len(slots) < config.world_size or members.for_spares(*slots[-1]):
         return
     if not launch.restart_count:
-        expected = config.expects_init or config.transparent  # imports alone can take longer than NOTICE_S
-        launch.notice_at_s = now_s + (config.wait_log_interval_s if expected else NOTICE_S)
+        expected = config.expects_init or config.transparent
+        launch.notice_at_s = now_s + (STARTING_S if expected else NOTICE_S)
     launch.ranks = {members.next_number + rank: rank for rank in range(config.world_size)}
     launch.master_addr = state.nodes[slots[0][0]].peer.rpartition(":")[0].strip("[]")
     body = {"master_addr": launch.master_addr, "restart_count": launch.restart_count}

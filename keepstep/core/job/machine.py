@@ -16,7 +16,7 @@ from keepstep.core.checkpoints.resuming import check_mode
 from keepstep.core.checkpoints.rules import handle_checkpoint_event
 from keepstep.core.checkpoints.signals import stop_if_all_signalled
 from keepstep.core.detection.agents import agent_joined, expire_absent_nodes, node_lost
-from keepstep.core.detection.hangs import STOPPED
+from keepstep.core.detection.hangs import BLOCKED_IN_KERNEL, STOPPED
 from keepstep.core.detection.node_failure import (
     agent_disconnected,
     heartbeat_late,
@@ -385,6 +385,7 @@ class JobMachine:
                 f"is considered failed: {event.reason}",
                 now_s,
                 event.first_evidence_s,
+                None if event.evidence.get("state") in (STOPPED, BLOCKED_IN_KERNEL) else "hang",
             )
             if state.incident is not None:
                 state.incident.evidence[str(event.worker)] = dict(event.evidence)

@@ -91,6 +91,7 @@ def snapshot(state: JobState, most: int | None = None) -> dict[str, Any]:
         "verification": _verification(state),
         "protection": {
             "on": protection_status.on,
+            "starting": job_phase(state) == "setup" and (protection_status.starting or protection_status.on),
             "reason": protection_status.reason,
             "ranks": list(protection_status.ranks),
         },

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
 from keepstep.core.replicas.rules import fingerprint_seen
+from keepstep.core.state.incident import RECOVERY_FAILED
 from keepstep.core.state.job_state import JobState
 
 TORCH = "torch"  # fails if the worker's PyTorch lacks a required feature
@@ -26,9 +27,13 @@ _CONSEQUENCES = {LOOP: "a failure would restart the script", SCRIPT: "a failure 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Protection:
-    """The protection status. If `on` is False, `ranks` lists the unprotected ranks, and empty means all."""
+    """The protection status. If `on` is False, `ranks` lists the unprotected ranks, and empty means all.
+
+    While `starting`, the script is still expected to choose a mode, so `on` being False is no fault.
+    """
 
     on: bool
+    starting: bool = False
     reason: str = ""
     ranks: tuple[int, ...] = ()
 
@@ -39,7 +44,7 @@ def protection(state: JobState) -> Protection:
         return Protection(on=False, reason="observe mode: failures are recorded but not recovered")
     launch = state.members.launch
     if launch.obstacle or (launch.ranks and not launch.init_called and not state.generations):
-        return Protection(on=False, reason=why_no_mode(state))
+        return Protection(on=False, starting=launch.notice_at_s is not None, reason=why_no_mode(state))
     if state.divergence:
         return Protection(on=False, reason=state.divergence)
     if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
@@ -98,12 +103,22 @@ def never_protected(state: JobState, gone: Sequence[int]) -> str | None:
     return next((why for n in gone if (why := state.self_checks.get(n, {}).get(TORCH))), None)
 
 
+def explain_loss(state: JobState, why: str) -> str:
+    """Return why a failure is not recovered. The open incident notes if that is despite protection."""
+    if not protection(state).on and why != state.unrestorable:
+        return f"protection is off ({why})"
+    if state.incident is not None:
+        state.incident.evidence[RECOVERY_FAILED] = why
+    return f"the recovery failed: {why}"
+
+
 def end_unprotected(state: JobState, why: str, now_s: float) -> None:
     """End the job with the dead worker's exit code, as would happen without Keepstep."""
     death = state.incident.reason if state.incident is not None else "a worker was lost"
+    reason = f"{death}; {explain_loss(state, why)}"
     count_lost_steps(state)
     state.close_incident(now_s, "unprotected")
-    state.end(state.last_exit_code or 1, f"{death}; protection is off ({why})", now_s)
+    state.end(state.last_exit_code or 1, reason, now_s)
 
 
 def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:

@@ -23,6 +23,7 @@ from keepstep.core.recovery.protection import (
     SCRIPT,
     count_lost_steps,
     end_unprotected,
+    explain_loss,
     failed_check,
     never_protected,
     unprotected,
@@ -44,6 +45,7 @@ from keepstep.core.scheduling.placement import choose_replacements, colocated_me
 from keepstep.core.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
+from keepstep.core.state.incident import WARM_UP
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.types import Generation
@@ -191,6 +193,8 @@ def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
         ),
     )
     generation = replacement_generation(newest, gone, chosen, store, tuple(state.moves.retired))
+    if state.transparent and vacant and state.incident is not None:
+        state.incident.evidence[WARM_UP] = True
     start_generation(state, generation, _explain(state, newest, generation), now_s)
     for number in colocated:
         state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
@@ -238,7 +242,7 @@ def _give_up(state: JobState, why: str, now_s: float) -> None:
     restarts = state.transparent or state.checkpoints.saved_step > 0
     if restarts and state.incident is not None and may_restart_all(state, now_s):
         count_lost_steps(state)
-        _restart(state, "rollback", f"{state.incident.reason}; protection is off ({why})", now_s)
+        _restart(state, "rollback", f"{state.incident.reason}; {explain_loss(state, why)}", now_s)
     else:
         end_unprotected(state, why, now_s)
 

@@ -6,6 +6,8 @@ user has inspected the job or a machine was suspended, and waiting only costs ti
 
 from __future__ import annotations
 
+import signal
+
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.first_start import before_init, runs_unprotected
@@ -20,9 +22,13 @@ from keepstep.core.scheduling.spare_checks import (
     rank_was_read,
     warmup_failed,
 )
+from keepstep.core.state.incident import Victim
 from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_RESTART_IN_PLACE, EXIT_USAGE
+
+# Signals that a process causes itself.
+_CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
 
 
 def process_lost(
@@ -47,7 +53,11 @@ def process_lost(
     elif before is WorkerStage.ENDING:
         pass  # already declared lost, so its rank is being handled
     elif state.is_member(worker.number):
-        if status is not None and status >= 0 and is_warming_up(state, worker.number):
+        if (
+            status is not None
+            and (status >= 0 or -status in _CRASHES)
+            and is_warming_up(state, worker.number)
+        ):
             warm_up_failed(state, worker, text, now_s)
         elif refusal is not None and status is not None and status >= 0:
             _script_exited(state, worker, status, refusal, now_s)
@@ -146,7 +156,10 @@ def member_lost(
     first_evidence_s: float | None,
     kind: str | None = None,
 ) -> None:
-    """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement."""
+    """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement.
+
+    `kind` identifies a failure that the script may have caused, to notice if it repeats. A death's `text` does too.
+    """
     newest = state.newest
     assert newest is not None
     # A replacement that was lost before its state arrived has no step yet, so use the published one.
@@ -163,23 +176,27 @@ def member_lost(
     state.last_exit_code = exit_code_of(worker.status) or 1
     if state.gather_until_s is None:
         state.gather_until_s = now_s + state.config.gather_s
-    _count_repeated_failure(state, rank, worker, kind or text, cause, reason, now_s)
+    if kind or cause in ("death", "hardware"):
+        _count_repeated_failure(state, victim, kind or text, now_s)
 
 
-def _count_repeated_failure(
-    state: JobState, rank: int, worker: Worker, kind: str, cause: str, reason: str, now_s: float
-) -> None:
-    """End the job if the same failure keeps recurring at the same step, which indicates a script bug."""
-    if cause not in ("death", "hardware"):
-        return
-    key = (rank, worker.step, kind)
+def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: float) -> None:
+    """Give up if the same failure keeps recurring at the same step, which indicates a script bug."""
+    key = (victim.rank, victim.step, kind)
     state.same_failures[key] += 1
-    if (count := state.same_failures[key]) >= state.config.same_failure_limit:
-        why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
-        if state.transparent:
-            state.unrestorable = why
-        else:
-            state.end(state.last_exit_code, f"{reason}: {why}", now_s)
+    if (count := state.same_failures[key]) < state.config.same_failure_limit:
+        return
+    why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
+    if not state.transparent:
+        state.end(state.last_exit_code, f"{victim.reason}: {why}", now_s)
+        return
+    assert state.incident is not None
+    first = next(other for other in state.incident.victims if other.rank == victim.rank)
+    # The script explains it only if it also happened to the worker that Keepstep had not restored.
+    if is_warming_up(state, victim.worker) or (first.cause, first.status) != (victim.cause, victim.status):
+        log = f"logs/worker-{victim.worker}.stderr in the run directory"
+        why = f"rank {victim.rank} could not be replaced: {victim.reason} (see {log})"
+    state.unrestorable = why
 
 
 def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:

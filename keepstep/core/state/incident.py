@@ -85,6 +85,9 @@ WITHOUT_LOSS = ("complaint", "migration")  # causes that leave every rank's work
 RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements could not restore their ranks
 SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
+RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
+WARM_UP = "warm_up"  # key of `evidence`: the connect phase includes a replacement's warm-up
+RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",
@@ -228,7 +231,7 @@ class Incident:
     def close(self, now_s: float, resolution: str | None = None) -> None:
         self.closed_s = now_s
         self.resolution = resolution or self.resolution or "unresolved"
-        if self.resolution == "rollback":
+        if self.resolution not in RECOVERED:
             self.bit_exact = False
 
     def phases_s(self) -> dict[str, float]:

@@ -23,6 +23,7 @@ from keepstep.core.actions import (
     StandBy,
     StartWorker,
 )
+from keepstep.core.events.lifecycle import API_STOP
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
@@ -502,6 +503,6 @@ class JobState:
             reason = f"--require-protection is set, and the job was never protected: {reason}"
         body = {"exit_code": exit_code, "reason": reason, "steps": steps, "by": by}
         self.persist("end", body | ({"signal": signal} if signal else {}))
-        self.log(reason, "info" if exit_code == 0 else "error")
+        self.log(reason, "info" if exit_code == 0 or signal == API_STOP else "error")
         self.over = EndJob(exit_code=exit_code, reason=reason)
         self.actions.append(self.over)

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import { badge, counted, number, outdated } from "./format.js";
 
 const PAGE = 8;
+const ACTIVITY_TONES = { training: "good", restoring: "busy" };
 const SEVERITY_TONES = { warn: "warn", critical: "bad" };
 const URGENCY = { bad: 0, warn: 1, busy: 2 };
 const KEY = [
@@ -75,17 +76,18 @@ function describeWorker(worker, node, move, placed) {
   const slot = node.health?.slots[worker.slot];
   const spare = worker.rank == null;
   const running = worker.state === "playing";
-  let tone = spare && placed && worker.state !== "ended" ? "spare" : running ? "good" : "";
+  const activity = running ? worker.activity ?? "training" : worker.state;
+  let tone = spare && placed && worker.state !== "ended" ? "spare" : ACTIVITY_TONES[activity] ?? "";
   if (worker.state !== "ended") {
     if (move) tone = "busy";
     tone = SEVERITY_TONES[slot?.severity] ?? tone;
     if (worker.state === "dead" || (node.state && node.state !== "connected")) tone = "bad";
   }
   const name = spare ? (placed ? "spare" : "worker") : `rank ${worker.rank}`;
-  const label = spare ? `${worker.state} ${name}` : worker.state === "dead" ? `${worker.rank} dead` : worker.rank;
+  const label = spare ? `${worker.state} ${name}` : ["dead", "restoring"].includes(activity) ? `${worker.rank} ${activity}` : worker.rank;
   // A function, because only the listed workers need it.
   const text = () => [
-    `${name}: ${move ? `migrating (${move.stage})` : running ? "training" : worker.state}`,
+    `${name}: ${move ? `migrating (${move.stage})` : activity}`,
     !spare && worker.step != null && `step ${number(worker.step)}`,
     `worker ${worker.worker} in slot ${worker.slot ?? "?"} of ${node.node}`,
     worker.pid && `PID ${worker.pid}`,

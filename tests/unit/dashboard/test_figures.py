@@ -11,6 +11,7 @@ from keepstep.client.step_reports import read_reports
 from keepstep.dashboard.charts import charts, goodput_by_step
 from keepstep.dashboard.figures import MAX_INCIDENTS, figures
 from keepstep.dashboard.stats import RunStats, Stall, compute_stats
+from tests.unit.dashboard.runs import running_status
 from tests.unit.tools.test_report import STATUS, incident, trained
 
 
@@ -45,6 +46,21 @@ def test_incident_in_the_last_merged_point_stays_inside_the_chart() -> None:
 def test_first_steps_have_whole_ticks_and_goodput_ends_at_100() -> None:
     times, goodput = charts(RunStats(status=STATUS, incidents=[], step_times_s={1: 1.0, 2: 1.0}, span_s=2.0))
     assert [tick.text for tick in times.x_ticks] == ["1", "2"] and goodput.y_ticks[-1].text == "100"
+
+
+def test_a_job_in_setup_has_no_goodput_and_gets_no_advice(tmp_path: Path) -> None:
+    status = running_status(state="setup", step=0, protection_mode="transparent")
+    document = figures(compute_stats(status, [], read_reports(tmp_path), 102.0))
+    assert document["headline"][0] == ("goodput", "-", "training has not begun")
+    assert document["shares"] == document["notes"] == []
+
+
+def test_an_open_incident_lowers_goodput_while_it_lasts(tmp_path: Path) -> None:
+    trained(tmp_path, {})
+    open_one = incident(1, 119.5, 0.0) | {"state": "open", "closed_s": None}
+    stats = compute_stats(running_status(state="recovering"), [open_one], read_reports(tmp_path), 140.0)
+    assert stats.goodput == pytest.approx(0.5, abs=0.05)
+    assert figures(stats)["headline"][2][2].endswith(" s so far")
 
 
 def test_document_is_json_with_the_newest_incidents_first() -> None:

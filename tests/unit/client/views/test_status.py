@@ -43,7 +43,7 @@ def test_nodes_are_listed_with_labels_ranks_and_spares() -> None:
     assert sorted(rank for node in shown["nodes"] for rank in node["ranks"]) == [0, 1]
     assert sum(node["spares"] for node in shown["nodes"]) == shown["spares"]["hot"] == 1
     text = render(shown)
-    assert "rack=r1" in text and "spares: 1 hot" in text and "protection on" in text
+    assert "rack=r1" in text and "spares: 1 hot" in text and "starting: " in text
     assert all(str(4000 + worker["worker"]) in text for worker in shown["workers"])
 
 
@@ -69,7 +69,7 @@ def test_no_worker_is_a_spare_before_ranks_are_assigned() -> None:
     job.send(AgentJoined(node="a", slots=3))
     shown = live_status(job.machine.snapshot(), IncidentIndex(), mode="run", started_s=0.0)
     text = render(shown)
-    assert text.count("starting") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
+    assert text.count("starting ") == 3 and "spare" not in text and "2 of 2 workers to reach" in text
 
 
 def test_protection_off_and_missing_backups_are_shown() -> None:

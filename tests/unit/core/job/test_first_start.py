@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from keepstep.client.views.status import progress_line, summary_lines
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, StartWorker
 from keepstep.core.events import AgentJoined, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.ledger.incidents import IncidentIndex
+from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
 
 
@@ -35,6 +38,20 @@ def test_spares_waiting_before_init_never_displace_running_ranks() -> None:
     job.die(0, status=0)
     [end] = of(EndJob, job.die(1, status=0))
     assert end.exit_code == 0 and not of(Announce, job.past) and len(of(StartWorker, job.past)) == 4
+
+
+def test_slow_imports_are_shown_as_starting_until_the_notice() -> None:
+    job = Job(JobMachine(JobConfig(world_size=2, transparent=True, expects_init=False)))
+    job.send(AgentJoined(node="here", slots=2))
+
+    def shown() -> list[str]:
+        status = live_status(job.machine.snapshot(), IncidentIndex(), mode="run", started_s=0.0)
+        return [progress_line(status).partition(":")[0], summary_lines(status)[0].partition(":")[0]]
+
+    job.advance_time(200)
+    assert shown() == ["starting", "starting"] and "unprotected" not in job.log_text()
+    job.advance_time(200)
+    assert shown() == ["protection off", "protection off"] and "runs unprotected" in job.log_text()
 
 
 def test_a_killed_unprotected_rank_fails_the_job() -> None:

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import signal
+
 import pytest
 
+from keepstep.client.views.incident import format_incident
 from keepstep.core.actions import EndJob, KillWorker
 from keepstep.core.events import RestoreFailed, ScriptFailed, StateReceived, WorkerSuspected
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_WARMUP_FAILED
+from keepstep.ledger.incidents import IncidentIndex
+from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
     after_controller_restart,
@@ -112,6 +117,63 @@ def test_a_warm_up_is_tried_three_times(status: int) -> None:
         wait_for_ranks(job)
     [end] = of(EndJob, job.past)
     assert end.exit_code == 137 and "during its warm-up" in end.reason
+
+
+@pytest.mark.parametrize("number", [signal.SIGSEGV, signal.SIGKILL, signal.SIGBUS])
+@pytest.mark.parametrize("restored", [False, True])
+def test_crashes_of_replacements_alone_are_not_blamed_on_the_script(number: int, restored: bool) -> None:
+    job = training()
+    job.die(job.generation.ranks[1], status=-signal.SIGTERM)
+    for _ in range(3):
+        job.advance_time(0.1)
+        wait_for_ranks(job)
+        if restored:
+            job.send(received(job, 1))
+        job.die(job.generation.ranks[1], status=-number)
+    job.advance_time(0.1)
+    [end] = of(EndJob, job.past)
+    assert number.name in end.reason and ".stderr" in end.reason and "likely cause" not in end.reason
+
+
+@pytest.mark.parametrize(("process_state", "blamed"), [("S", True), ("D", False)])
+def test_a_hang_that_repeats_is_blamed_on_the_script(process_state: str, blamed: bool) -> None:
+    job = training()
+    for attempt in range(3):
+        assert not of(EndJob, job.past)
+        worker = job.generation.ranks[1]
+        job.send(
+            WorkerSuspected(worker=worker, reason=f"idle for {attempt} s", evidence={"state": process_state})
+        )
+        job.die(worker)
+        job.advance_time(0.1)
+        wait_for_ranks(job)
+        if not of(EndJob, job.past):
+            job.send(received(job, 1))
+    assert ["the script is the likely cause" in end.reason for end in of(EndJob, job.past)] == [True] * blamed
+
+
+def test_a_failed_recovery_of_a_protected_job_is_neither_exact_nor_called_unprotected() -> None:
+    job = training()
+    job.machine.state.verification.drills_passed = 1
+    kill_rank(job, 1)
+    job.send(RestoreFailed(worker=2, rank=1, reason="it has no snapshot"))
+    [incident] = job.persisted("incident_closed")
+    assert incident["bit_exact"] is False and "unverified" not in incident
+    shown = format_incident({**incident, "state": "closed"})
+    assert "not recovered: the recovery failed\n" in shown and "because     worker 2 cannot restore" in shown
+    assert "warm-up" in shown and "; the recovery failed: worker 2" in of(EndJob, job.past)[0].reason
+
+
+def test_ranks_are_not_shown_as_training_during_a_recovery() -> None:
+    job = training()
+
+    def activities() -> list[str]:
+        status = live_status(job.machine.snapshot(), IncidentIndex(), mode="run", started_s=0.0)
+        return [row["activity"] for row in status["workers"] if row["rank"] is not None]
+
+    assert activities() == ["training", "training"]
+    kill_rank(job, 1)
+    assert activities() == ["waiting", "restoring"]
 
 
 def test_an_error_after_the_state_has_arrived_is_the_scripts() -> None:
