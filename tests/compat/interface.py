@@ -12,9 +12,11 @@ import json
 import os
 import pkgutil
 import re
+import shutil
 import socket
 import subprocess
 import sys
+import tarfile
 import time
 import tomllib
 from collections.abc import Iterator
@@ -30,6 +32,7 @@ from keepstep.cli import main
 from keepstep.config.settings import SETTINGS
 from keepstep.controller.api.app import build_app
 from keepstep.ledger.rundir import RunDirectory
+from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.tools.demo.runs import Outcome
 from keepstep.tools.prove.compare import Difference
 from keepstep.tools.prove.runs import Proof
@@ -52,6 +55,11 @@ FINISHED_COMMANDS = (
     "replicas --run run",
     "guarantee report run/ledger.sqlite",
 )
+TRANSPARENT_COMMANDS = (
+    "status transparent-ddp/run",
+    "incidents --run transparent-ddp/run",
+    "guarantee report transparent-ddp/run/ledger.sqlite",
+)
 FILE_COMMANDS = (
     "policy test signals.jsonl --policy policy.toml",
     "simulate trace.csv --gpus 16 --seed 1",
@@ -60,6 +68,16 @@ FILE_COMMANDS = (
 )
 LIVE_COMMANDS = ("status run", "health --run run", "fill list --run run")
 LIVE_ROUTES = ("job", "status", "incidents", "incidents/1", "replicas", "clock")
+
+
+def unpack(release: str, folder: Path) -> Path:
+    """Copy a recorded release to `folder`, and extract its run directories and checkpoints there."""
+    shutil.copytree(Path(__file__).parent / release, folder)
+    for path in folder.glob("*.tar.gz"):
+        with tarfile.open(path) as archive:
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(folder)
+    return folder
 
 
 def cli(line: str) -> str:
@@ -91,6 +109,15 @@ def json_keys(section: str, commands: tuple[str, ...]) -> Iterator[str]:
             text = cli(f"{line} --json")
         for document in text.splitlines() if line.startswith("policy") else [text]:
             yield from keys(f"{section} {line}: ", json.loads(document))
+
+
+def topologies() -> Iterator[str]:
+    """Yield what the topology files in the working directory declare."""
+    for path in Path().glob("topology.*"):
+        topology = read_topology(path)
+        for name, switches in (*topology.neighbours.items(), *topology.hosts.items()):
+            yield f"topology {path}: {name} is linked to {' '.join(sorted(switches))}"
+        yield from (f"topology {path}: {name} has {address}" for address, name in topology.addresses.items())
 
 
 def _command(name: str, command: Any) -> Iterator[str]:
@@ -203,5 +230,7 @@ if __name__ == "__main__":
         *live(),
         *json_keys("finished", FINISHED_COMMANDS),
         *json_keys("files", FILE_COMMANDS),
+        *json_keys("transparent", TRANSPARENT_COMMANDS),
+        *topologies(),
     }
     Path("interface.txt").write_text("".join(f"{item}\n" for item in sorted(items)))

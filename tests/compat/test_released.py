@@ -1,10 +1,9 @@
-"""What release 0.1.0 (commit 74ea4d5) offered still works. Additions pass and removals fail."""
+"""What releases 0.1.0 (commit 74ea4d5) and 0.2.0 (67ed780) offered still works. Only removals fail."""
 
 from __future__ import annotations
 
 import json
 import secrets
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -19,21 +18,17 @@ from keepstep.controller import verify_ledger
 from tests.compat import interface
 from tests.compat.interface import cli
 
-RELEASE = Path(__file__).parent / "v0_1_0"
+RELEASES = ("v0_1_0", "v0_2_0")
+since_0_2_0 = pytest.mark.parametrize("_in_a_copy", RELEASES[1:], indirect=True)
 
 
-@pytest.fixture(autouse=True)
-def _in_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(shutil.copytree(RELEASE, tmp_path / "job"))
-    with tarfile.open("runs.tar.gz") as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)
-        archive.extractall()
+@pytest.fixture(autouse=True, params=RELEASES)
+def _in_a_copy(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(interface.unpack(request.param, tmp_path / "job"))
 
 
 def assert_nothing_removed(section: str, current: Iterable[str]) -> None:
-    released = {
-        line for line in (RELEASE / "interface.txt").read_text().splitlines() if line.startswith(section)
-    }
+    released = {line for line in Path("interface.txt").read_text().splitlines() if line.startswith(section)}
     assert released
     removed = sorted(released - set(current))
     assert not removed, "\n".join(removed)
@@ -62,6 +57,22 @@ def test_released_run_directory_opens() -> None:
     cli("incidents bundle 1 --run run --out bundle.tar.gz")
     with tarfile.open("bundle.tar.gz") as bundle:
         assert any(name.endswith("collectives.json") for name in bundle.getnames())
+
+
+@since_0_2_0
+def test_released_transparent_run_directories_open() -> None:
+    assert_nothing_removed("transparent", interface.json_keys("transparent", interface.TRANSPARENT_COMMANDS))
+    [incident] = json.loads(cli("incidents --run transparent-ddp/run --json"))
+    assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0)
+    for run in ("transparent-ddp/run", "transparent-fsdp/run"):
+        assert json.loads(cli(f"status {run} --json"))["checkpoints"]["newest"]["step"] == 70
+        cli(f"guarantee verify {run}/ledger.sqlite")
+        cli(f"report {run} --html report.html")
+
+
+@since_0_2_0
+def test_released_topology_files_declare_the_same_network() -> None:
+    assert_nothing_removed("topology", interface.topologies())
 
 
 def test_released_ledger_verifies() -> None:

@@ -14,7 +14,9 @@ from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.checkpointing.signing import UntrustedError
 
 HEADER, RECORD, VALUES = "header", "record", "values"  # names of blobs
-FORMAT = 1  # of the header, the record and the pages of a snapshot
+# The version of the header, the record and the pages of a snapshot. Raise it once in each release that writes
+# something that the previous release cannot read. Earlier formats stay readable: see tests/compat.
+FORMAT = 2
 
 _SIGNATURE_BYTES = 32
 _MAGIC = b"KSC"
@@ -64,8 +66,11 @@ def authenticate(data: bytes, key: bytes) -> Header:
     signature, signed = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
     if not hmac.compare_digest(signature, hmac.digest(key, signed, "sha256")):
         raise UntrustedError("its snapshots were signed with another key, or were altered")
-    prefix = _MAGIC + bytes([FORMAT])
-    if not signed.startswith(prefix):
-        raise UntrustedError("its snapshots are in the format of another version of Keepstep")
-    fields: Mapping[str, Any] = json.loads(signed.removeprefix(prefix))
+    if not signed.startswith(_MAGIC) or not (body := signed.removeprefix(_MAGIC)):
+        raise UntrustedError("its snapshots have no header")
+    if body[0] > FORMAT:
+        raise UntrustedError(
+            f"its snapshots have format {body[0]}, but this Keepstep reads formats up to {FORMAT}: upgrade Keepstep"
+        )
+    fields: Mapping[str, Any] = json.loads(body[1:])
     return Header(**{**fields, "identity": ScriptIdentity(**fields["identity"])})

@@ -131,7 +131,8 @@ class Observer:
             if self._configuration.get(name, digest) != digest:
                 yield Change(f"{name}, which the arguments name, has changed", ARGUMENTS)
         for name, version in saved.libraries.items():
-            if self._libraries.get(name, version) != version:
+            # The header's format decides which releases of Keepstep can read a snapshot.
+            if name != "keepstep" and self._libraries.get(name, version) != version:
                 yield Change(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
 
     def _read_configuration(self) -> dict[str, str]:

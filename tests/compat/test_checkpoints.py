@@ -1,0 +1,90 @@
+"""Checkpoints that release 0.2.0 (commit 67ed780) wrote resume to the result of a run under torchrun."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import platform
+import shutil
+import sys
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+
+from keepstep.checkpoint.manifest import TRANSPARENT
+from keepstep.checkpoint.reader import PartReader
+from keepstep.transparent.checkpointing import header as headers
+from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, Observer
+from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, UntrustedError, signing_key
+from keepstep.transparent.launch import Invocation
+from tests.compat import checkpoints
+from tests.compat.interface import cli, unpack
+from tests.support.needs import needs
+
+SAVED_STEP, KILLED_STEP = 70, 84
+# A snapshot holds bytecode and torch's objects, and the baseline holds torch's rounding.
+as_recorded = needs(
+    "stored-checkpoints",
+    (platform.machine(), sys.version_info[:2]) == ("x86_64", (3, 11))
+    and metadata.version("torch").startswith("2.13.0"),
+    "the checkpoints were recorded on x86_64 with Python 3.11 and torch 2.13.0",
+)
+
+
+@pytest.fixture
+def release(tmp_path: Path) -> Path:
+    return unpack("v0_2_0", tmp_path / "release")
+
+
+@pytest.fixture
+def stored_header(release: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[bytes, bytes]:
+    """Return the signed header of a transparent checkpoint, and its key."""
+    monkeypatch.setenv(SECRET_VARIABLE, checkpoints.ENVIRONMENT[SECRET_VARIABLE])
+    [path] = release.glob("transparent-ddp/checkpoints/step-*")
+    return PartReader(path, 0, world_size=2, mode=TRANSPARENT).blob(headers.HEADER), signing_key(path.parent)
+
+
+@as_recorded
+@pytest.mark.integration
+@pytest.mark.timeout(checkpoints.TIMEOUT_S + 20)
+@pytest.mark.parametrize("name", checkpoints.JOBS)
+def test_stored_checkpoint_resumes_and_survives_a_kill(
+    name: str, release: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(DESPITE_VARIABLE, "versions")  # of NumPy and the like, or Python's patch level
+    folder, job = release / name, checkpoints.JOBS[name]
+    shutil.copy(release / job.command[0], folder)
+    shutil.rmtree(folder / "run", ignore_errors=True)
+    options, fault = ("--spares", "1", "--preload", "torch"), f"rank=1,step={KILLED_STEP},at=gate"
+    code, console = checkpoints.run(folder, job, options, [fault])
+    assert code == 0, console
+    for rank in (0, 1):
+        baseline = (folder / f"baseline{rank}.txt").read_text().splitlines()
+        logged = (folder / f"steps{rank}.txt").read_text().splitlines()
+        if name == "model-aware":  # a survivor also logs the step that the kill interrupts
+            logged = list({line.split()[0]: line for line in logged}.values())
+        first = baseline.index(logged[0])
+        # A transparent job continues inside the optimizer.step() of the last saved step.
+        assert first == SAVED_STEP - name.startswith("transparent"), console
+        assert logged == baseline[first:], console
+    [incident] = json.loads(cli(f"incidents --run {folder / 'run'} --json"))
+    assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0), console
+
+
+def test_another_version_of_keepstep_is_not_a_change(
+    stored_header: tuple[bytes, bytes], release: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    saved = headers.authenticate(*stored_header).identity
+    observer = Observer(Invocation((sys.executable, "-u", "unmodified.py", "ddp"), {}, str(release)))
+    observer.note_modules(lambda module: False)
+    assert saved.libraries["keepstep"] != observer.identity().libraries["keepstep"]
+    assert not [change for change in observer.changes(saved) if change.text.startswith("keepstep")]
+
+
+def test_newer_snapshot_format_asks_for_an_upgrade(stored_header: tuple[bytes, bytes]) -> None:
+    blob, key = stored_header
+    signed = blob[32:35] + bytes([headers.FORMAT + 1]) + b"unknown to this release"
+    with pytest.raises(UntrustedError, match=f"format {headers.FORMAT + 1}.*upgrade Keepstep"):
+        headers.authenticate(hmac.digest(key, signed, "sha256") + signed, key)
