@@ -25,11 +25,13 @@ from keepstep.core.events import (
     MigrationSourceReady,
     ScriptFailed,
     SignalSeen,
+    StateReceived,
     StopRequested,
     UsageRejected,
     WorkerIdle,
 )
 from keepstep.core.state.migrations import POLICY
+from tests.unit.core import transparent_job
 from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, report_failure, report_plan, training
 from tests.unit.core.scheduling.test_migration import prepare, ready, vote
@@ -140,6 +142,17 @@ def test_repeated_failure_on_several_slots_blames_the_script_unless_sigkill() ->
     segfault, killed = only(same_failure(-11)), only(same_failure(-9))
     assert (segfault.cause, segfault.confidence) == (Cause.SOFTWARE, "high") and not segfault.supported
     assert killed.supported and killed.outcome is Outcome.LOST and not killed.resolved
+
+
+def test_crashes_of_restored_workers_alone_stay_supported() -> None:
+    job = transparent_job.training(spares=3)
+    for status in (-9, -11, -11, -11):
+        job.die(job.generation.ranks[1], status)
+        job.advance_time(0.5)
+        transparent_job.wait_for_ranks(job)
+        worker, number = job.generation.ranks[1], job.generation.number
+        job.send(StateReceived(worker=worker, generation=number, transfer_s=0.0, bytes=1, sources=()))
+    assert only(job).outcome is Outcome.LOST and only(job).supported
 
 
 def test_repeated_failure_on_one_slot_stays_supported() -> None:
