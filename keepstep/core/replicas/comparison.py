@@ -112,6 +112,51 @@ def compare(tables: Mapping[int, Table]) -> Comparison:
 
 
 @dataclass(frozen=True, slots=True)
+class SourceChoice:
+    """The sources of a copy.
+
+    Attributes:
+        sources: Members with equal tables.
+        unverified: Names that differ between the candidates, and in which `sources` may differ from the lost rank.
+    """
+
+    sources: tuple[int, ...]
+    unverified: tuple[str, ...]
+
+
+def choose_sources(
+    tables: Mapping[int, Table],
+    comparison: Comparison,
+    samples: Mapping[int, Mapping[str, int]],
+    lost: Mapping[str, int],
+) -> SourceChoice:
+    """Choose among holders whose state differs by design, such as experts that have begun to diverge.
+
+    Args:
+        comparison: The result of `compare` for `tables`.
+        samples: For each holder, checksums of a slice of its tensors.
+        lost: The same for the lost rank, taken at the same step. Empty if its record is lost.
+    """
+    misses = {
+        member: sum(lost.get(name, value) != value for name, value in samples[member].items())
+        for member in comparison.agreeing
+    }
+    closest = [member for member, count in misses.items() if count == min(misses.values())]
+    is_identified = not misses[closest[0]] and len(closest) < len(misses)
+
+    def is_shared(name: str) -> bool:
+        # Equal slices can be a coincidence, such as rows that nobody has trained. They are not if the state is
+        # held in groups: then each holder has a partner, except the one whose partner was the lost rank.
+        groups = _partition(tables, comparison.agreeing, [name])
+        return all(set(closest) <= set(group) if closest[0] in group else len(group) > 1 for group in groups)
+
+    return SourceChoice(
+        tuple(member for member in closest if tables[member] == tables[closest[0]]),
+        tuple(name for name in comparison.by_design if not (is_identified and is_shared(name))),
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class ReplicaSet:
     """Ranks that can rebuild each other.
 

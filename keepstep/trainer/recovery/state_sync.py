@@ -20,7 +20,7 @@ from keepstep.errors import ProtectionError
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.rank_state.fetch import fetch_record
 from keepstep.trainer.rank_state.gradients import fit_gradients, gradients_of
-from keepstep.trainer.rank_state.recorder import Recorder
+from keepstep.trainer.rank_state.recorder import Recorder, decode_record
 from keepstep.trainer.recovery import device_transfer
 from keepstep.trainer.recovery.manifests import build_manifest
 from keepstep.trainer.recovery.recovery import TransferResult
@@ -164,7 +164,13 @@ class StateExchange:
         token = session.identity.token
         own = session.protected.tensors()  # overlaps with the sources building their manifests
         limit_s = timeout_s(session, "offer")
-        sources = self.replicas.choose_sources(store, action.sources[:MAX_SOURCES], lineage.step, limit_s)
+        sources = self.replicas.choose_sources(
+            store,
+            action.sources[:MAX_SOURCES],
+            lineage.step,
+            limit_s,
+            lambda: self._fetch_annex(lineage.digest),
+        )
         addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
         if not addresses:
             raise ProtectionError("the recovery plan has no source")
@@ -186,6 +192,11 @@ class StateExchange:
         )  # attribute a later failure to this step, not step 0
         store.set(f"copied/{session.worker}", b"1")
         return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
+
+    def _fetch_annex(self, lineage: str) -> bytes:
+        assert self._session.rank is not None
+        data = fetch_record(self._session, self._session.rank, lineage).data
+        return b"" if data is None else decode_record(data)["annex"]
 
     def _load_rank_state(self, manifest: Manifest, lineage: str) -> bool:
         """Load the non-tensor values and the state record. Return False if no matching record exists."""

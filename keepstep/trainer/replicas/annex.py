@@ -7,6 +7,7 @@ restores small state that differed from the replica's, and detects larger state 
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Collection
 from typing import Any
 
@@ -175,6 +176,19 @@ class Annex:
     def covered(self, own: bytes) -> set[str]:
         """Return the names whose values a snapshot holds in full."""
         return {*serialization.from_bytes(own)[1], *self._samples.whole} if own else set()
+
+    def slices(self, snapshot: bytes | None = None) -> dict[str, int]:
+        """Return checksums of the tensors of which a snapshot has only a slice. None stands for the present."""
+        if snapshot == b"":
+            return {}
+        sampled = self._samples.take() if snapshot is None else serialization.from_bytes(snapshot)[2]
+        parts = Samples.split(sampled)
+        return {name: zlib.crc32(data) for name, data in parts.items() if name not in self._samples.whole}
+
+    @staticmethod
+    def precedes_update(snapshot: bytes) -> bool:
+        """Return whether a snapshot was taken at the commit barrier, and not between two steps."""
+        return bool(snapshot and serialization.from_bytes(snapshot)[0])
 
     def inherit(self, own: bytes) -> None:
         """Take over what the lost rank had learned, from its last snapshot."""

@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import zlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from keepstep.core.events import ReplicaChecked, SourcesDiverged
-from keepstep.core.replicas.comparison import Entry, Kind, compare, decode_all, encode, list_names
+from keepstep.core.replicas.comparison import (
+    Entry,
+    Kind,
+    choose_sources,
+    compare,
+    decode_all,
+    encode,
+    list_names,
+)
 from keepstep.core.replicas.formatting import numbers
 from keepstep.errors import ProtectionError
 from keepstep.trainer.replicas.annex import Annex
@@ -205,8 +214,17 @@ class ReplicaChecker:
         if not alone:
             table: dict[str, Entry] = {}
             self._guarded(lambda: table.update(self._table()))
+            slices: list[dict[str, int]] = [{}, {}]  # now, and before the last update
+            self._guarded(lambda: self._read_slices(slices))
+            store.set(f"slices/{self._session.worker}", json.dumps(slices, sort_keys=True).encode())
             store.set(f"checksums/{self._session.worker}", encode(table))
         return self.source_data()
+
+    def _read_slices(self, slices: list[dict[str, int]]) -> None:
+        """Fill in the slices of the tensors that a copy provides. The others come from the lost rank's record."""
+        recorded = self.excluded.union(self._recorder.recorded_buffers, self._protected.diverged.names)
+        for found, snapshot in zip(slices, (None, self.source_data()["base"]), strict=True):
+            found.update(item for item in self._annex.slices(snapshot).items() if item[0] not in recorded)
 
     def source_data(self) -> dict[str, Any]:
         """Return what `after_copy` needs to know about this worker as the source."""
@@ -214,17 +232,31 @@ class ReplicaChecker:
         return {"base": base, "diverged": sorted(self._protected.diverged.known - self.excluded)}
 
     def choose_sources(
-        self, store: AgentStore, sources: Sequence[int], step: int, timeout_s: float
+        self,
+        store: AgentStore,
+        sources: Sequence[int],
+        step: int,
+        timeout_s: float,
+        fetch_annex: Callable[[], bytes],
     ) -> list[int]:
-        """Compare the sources of a copy and return those to copy from."""
+        """Compare the sources of a copy and return those to copy from.
+
+        Args:
+            fetch_annex: Returns the lost rank's last annex, or b"". It is only called if the sources differ.
+        """
         self._unverified = set()
         if len(sources) < 2:
             return list(sources)
         encoded = {source: store.get_within(f"checksums/{source}", timeout_s) for source in sources}
-        if len(set(encoded.values())) == 1:
+        # Tables leave out state that is known to differ but is too large for a record. Its slices still tell.
+        slices = {source: store.get_within(f"slices/{source}", timeout_s) for source in sources}
+        if len(set(encoded.values())) == len(set(slices.values())) == 1:
             return list(sources)
-        result = compare(decode_all(encoded))
-        self._unverified = set(result.by_design)
+        tables, annex = decode_all(encoded), fetch_annex()
+        result, moment = compare(tables), int(self._annex.precedes_update(annex))
+        samples = {source: json.loads(data)[moment] for source, data in slices.items()}
+        choice = choose_sources(tables, result, samples, self._annex.slices(annex))
+        self._unverified = set(choice.unverified)
         if result.corrupted:
             self._warn(f"the replicas to copy from differ in {list_names(result.corrupted)}", once=True)
             self._session.link.send(
@@ -236,7 +268,7 @@ class ReplicaChecker:
                     outvoted=result.outvoted,
                 )
             )
-        return [source for source in result.agreeing if encoded[source] == encoded[result.agreeing[0]]]
+        return list(choice.sources)
 
     def after_load(self) -> None:
         """Call after the state was loaded from a checkpoint."""

@@ -28,6 +28,14 @@ def test_state_that_differs_by_design_is_restored_exactly(case, ranks, reference
     assert f"in {ranks // 2} shard" in job.output and "error: state" not in job.output
 
 
+def test_expert_that_diverged_since_the_last_comparison_comes_from_its_partner(references, tmp_path):
+    arguments = [DIVERGING, "late-experts"]
+    faults = ["rank=1,step=10,at=backward", "rank=3,step=20,at=forward"]
+    job = run_job(tmp_path / "run", arguments, ranks=4, spares=1, faults=faults, options=NEVER)
+    assert_identical(reference(references, arguments, 4), job)
+    assert [one["bit_exact"] for one in job.ledger("incident_closed")] == [True, True], job.output
+
+
 def test_state_that_differs_by_design_survives_a_migration(references, tmp_path):
     arguments = (DIVERGING, "small", "--steps", "150")
     with paused_job(tmp_path, arguments, ranks=2, faults=("rank=0,step=145,at=backward",)) as job:

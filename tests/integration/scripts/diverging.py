@@ -14,7 +14,7 @@ from torch.nn.parallel import DistributedDataParallel
 import keepstep
 
 parser = argparse.ArgumentParser()
-parser.add_argument("case", choices=["small", "large", "experts", "corrupt"])
+parser.add_argument("case", choices=["small", "large", "experts", "late-experts", "corrupt"])
 parser.add_argument("--steps", type=int, default=30)
 parser.add_argument("--step-s", type=float, default=0.0)
 parser.add_argument("--permit", type=Path)
@@ -36,6 +36,10 @@ if args.case == "experts":
     # Every rank has head.0.weight and head.1.weight. Two ranks share each expert; the adapter is private.
     registered["head"] = head = nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8)).to(run.device)
     group, _ = dist.new_subgroups(2)
+if args.case == "late-experts":
+    # The experts start as copies and are held still at first. The even ranks share one, the odd ranks another.
+    registered["head"] = head = nn.Sequential(nn.Linear(8, 8)).to(run.device)
+    group, _ = dist.new_subgroups_by_enumeration([[0, 2], [1, 3]])
 optimizer = torch.optim.AdamW([*model.parameters(), *head.parameters()], lr=0.01)
 torch.manual_seed(1 + run.rank)
 run.protect(model=model, optimizer=optimizer, **registered)
@@ -50,6 +54,8 @@ for step in run.steps(until=args.steps):
         loss.backward()
         for parameter in head[:1].parameters():
             dist.all_reduce(parameter.grad, group=group)
+        if args.case == "late-experts" and step.number < 5:
+            head.zero_grad()
         if step.number >= 5:
             log["loss"] += loss.item()
         history = registered.get("history", [])
