@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,11 +30,18 @@ class HostMemory:
         return min(max(int(self.total_bytes * HEADROOM_SHARE), MIN_HEADROOM_BYTES), MAX_HEADROOM_BYTES)
 
 
+def room_for_copies_bytes() -> int:
+    """Return how much every rank on this node can copy to host memory at once. Unknown limits allow anything."""
+    memory = read_host_memory()
+    if not memory.total_bytes:
+        return sys.maxsize
+    ranks = max(1, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
+    return (memory.available_bytes - memory.headroom_bytes) // ranks
+
+
 def has_room_for_copies(size_bytes: int) -> bool:
     """Return whether all ranks on this node can copy this much to host memory at once."""
-    memory = read_host_memory()
-    needed_bytes = size_bytes * int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    return not memory.total_bytes or needed_bytes <= memory.available_bytes - memory.headroom_bytes
+    return size_bytes <= room_for_copies_bytes()
 
 
 def read_host_memory(root: Path = Path("/")) -> HostMemory:

@@ -17,11 +17,12 @@ class Decays(Script):
 
 
 class NudgesOneElement(Script):
-    """Neither the version counter nor the sample shows this write."""
+    """Neither the version counter nor the sample shows this write, and it is not intercepted."""
 
     def after(self, step):
         super().after(step)
-        self.model[0].weight.data[0, 1] += 0.5
+        element = self.model[0].weight.data[0, 1]
+        torch.add(element, 0.5, out=element)
 
 
 class SwapsOnce(Script):
@@ -33,6 +34,17 @@ class SwapsOnce(Script):
             self.backup = [parameter.detach().clone() for parameter in self.model.parameters()]
             for parameter in self.model.parameters():
                 parameter.data.add_(1.0)
+
+
+class ResetsOnce(Script):
+    """Shrinks its weights and clears its momentum, for the first time, before its next collective."""
+
+    def after(self, step):
+        super().after(step)
+        if step == 2:
+            for parameter, state in self.optimizers[0].state.items():
+                parameter.data.mul_(0.5).add_(state["exp_avg"])
+                state["exp_avg"].zero_()
 
 
 class LoadsOnce(Script):
@@ -170,6 +182,7 @@ EXACT = [
     Decays,
     NudgesOneElement,
     SwapsOnce,
+    ResetsOnce,
     LoadsOnce,
     KeepsAverage,
     HoldsBatches,

@@ -26,7 +26,8 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
         Kill(3, ranks=(1,), at="swapped"),  # the first swap, which nothing has announced
         Kill(9, ranks=(0,)),
         Kill(12, ranks=(0,), at="swapped"),
-        Kill(18, ranks=(1,), at="loaded"),
+        Kill(17, ranks=(1,), at="reset"),
+        Kill(20, ranks=(1,), at="loaded"),
     ]
     assert INEXACT not in check(tmp_path, Job("weight_writes.py"), kills).console
 

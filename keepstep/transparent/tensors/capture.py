@@ -200,4 +200,6 @@ class Capturer:
         own = self._peers.own
         if own is not None and len(own["ranks"]) == 1:
             found.append(findings.alone(own["split_by"]))
+        elif names := self._holdings.uncopied():
+            found.append(findings.uncopied(names))
         return (*found, *self._differences)

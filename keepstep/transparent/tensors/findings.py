@@ -48,6 +48,15 @@ def unshared(entries: Sequence[Entry], rank: int) -> NoReplica:
     )
 
 
+def uncopied(names: Sequence[str]) -> NoReplica:
+    return NoReplica(
+        list_names(names),
+        "the script writes or reuses this between updates, and there is no free memory for the copy that a "
+        "replacement would need",
+        "Give the job more host memory, or raise its container's memory limit.",
+    )
+
+
 def unsupported(path: str, type_name: str) -> Problem:
     return Problem(
         f"optimizer {path}",

@@ -116,6 +116,7 @@ class _Gradient:
         stepped: Whether the update was its parameter's.
         missing: Zeros stand in for it.
         overwritten: The script has read it after autograd had added to it.
+        refused: The script has read it, and there was no memory for a copy.
         reference: Set until its first use. `torch.utils.swap_tensors` rejects tensors with weak references.
     """
 
@@ -125,6 +126,7 @@ class _Gradient:
     stepped: bool
     missing: bool
     overwritten: bool = False
+    refused: bool = False
     version: int = 0
     copy: Tensor | None = None
     reference: weakref.ref[Tensor] | None = None
@@ -183,6 +185,10 @@ class Gradients:
 
     def forget_parameters(self) -> None:
         self._parameters = {}
+
+    def uncopied(self) -> list[str]:
+        """Return the names of the gradients that the script has used again, and that found no room for a copy."""
+        return [name for name, kept in self._kept.items() if kept.refused]
 
     def take_misused(self) -> list[str]:
         """Return the names of the missing gradients that this replacement has used."""
@@ -290,6 +296,7 @@ class Gradients:
             kept.overwritten = _version(gradient) != kept.version
             if not (kept.overwritten or kept.missing):
                 kept.copy = _copy(gradient)
+                kept.refused = kept.copy is None and _dense(gradient) is not None
                 self._on_copied()
 
     # ---- as a source ----------------------------------------------------------------------------
@@ -358,7 +365,4 @@ class Gradients:
 
 def _copy(gradient: Tensor) -> Tensor | None:
     dense = _dense(gradient)
-    if dense is None:
-        return None
-    data = as_bytes(dense.detach())
-    return memory.allocate_copy(data).copy_(data)
+    return None if dense is None else memory.copy_of(as_bytes(dense.detach()))

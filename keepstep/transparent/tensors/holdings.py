@@ -12,6 +12,7 @@ from torch import Tensor
 
 from keepstep.trainer.rank_state import rng
 from keepstep.trainer.state import serialization
+from keepstep.transparent.tensors import interception
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.layout import Layout, Values
 from keepstep.transparent.tensors.memory import DeviceOrder
@@ -19,7 +20,8 @@ from keepstep.transparent.tensors.retention import Retention
 from keepstep.transparent.tensors.slots import Slots
 from keepstep.transparent.tensors.trees import Encoder, UnsupportedValueError
 
-GRADIENT, HELD = "gradient:", "content:"  # prefixes of the names of pieces that are not regions
+# Prefixes of the names of pieces that are not regions as the update left them.
+GRADIENT, HELD, OVERWRITTEN = "gradient:", "content:", "overwritten:"
 
 
 @dataclass(slots=True)
@@ -98,6 +100,7 @@ class Holdings:
     Attributes:
         lock: Guards all parts.
         update: None during an update and before the first one.
+        before_write: Called with the key of a retained region before the script first writes it.
     """
 
     def __init__(self) -> None:
@@ -107,6 +110,8 @@ class Holdings:
         self.gradients = Gradients(self.lock, self.order.mark)
         self.slots = Slots()
         self.update: Update | None = None
+        self.before_write: Callable[[int], None] = lambda key: None
+        self._guarded: Collection[int] = ()
 
     def retain(
         self, update: Update, layout: Layout, stepped: Collection[int], missing: Collection[str] = ()
@@ -116,9 +121,23 @@ class Holdings:
         self.gradients.retain(layout.parameters, stepped, missing)
         self.order.mark()
         self.update = update
+        self.unguard()
+        self._guarded = list(layout.by_key)
+        interception.guard(self._guarded, self.before_write)
+
+    def unguard(self) -> None:
+        """Stop intercepting writes."""
+        interception.unguard(self._guarded)
+        self._guarded = ()
+
+    def uncopied(self) -> list[str]:
+        """Return the names of what a replacement could not get, because there was no memory for a copy."""
+        gradients = [f"the gradient of {name}" for name in self.gradients.uncopied()]
+        return [*self.retention.uncopied, *self.slots.uncopied, *gradients]
 
     def release(self) -> None:
         """Stop being a source, and free all copies."""
+        self.unguard()
         self.gradients.release()
         self.retention, self.slots, self.update = Retention(), Slots(), None
 
@@ -129,12 +148,18 @@ class Holdings:
             self.retention.spill()
             self.gradients.forget_parameters()
 
-    def offering(self) -> Offering | None:
-        """Return what can be served now. Hold the lock."""
+    def offering(self, *, with_overwritten: bool = False) -> Offering | None:
+        """Return what can be served now. Hold the lock.
+
+        Args:
+            with_overwritten: Add the present bytes of regions that are lost, for an inexact recovery.
+        """
         update, retention, layout = self.update, self.retention, self.retention.layout
         if update is None:
             return None
         pieces, live = retention.pieces()
+        if with_overwritten:
+            pieces |= {OVERWRITTEN + name: data for name, data in retention.overwritten(pieces).items()}
         dtypes, gradients, overwritten, gradients_valid = self.gradients.pieces()
         pieces |= {GRADIENT + name: data for name, data in gradients.items()}
         pieces |= {HELD + name: data for name, data in self.slots.pieces().items()}

@@ -102,6 +102,7 @@ class Layout:
         self._distributed: list[tuple[Any, Tensor, Region]] = []
         for (ordinal, position), tree in values.trees.items():
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
+        self.by_key = {region.storage._cdata: region for region in self.regions}  # see `interception`
         self.names = [region.name for region in self.regions]
         self.views = [region.data for region in self.regions]
         self._storages = [region.storage for region in self.regions]

@@ -9,13 +9,16 @@ import contextlib
 import ctypes
 import functools
 import hashlib
+import math
 import struct
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, UntypedStorage
 
+from keepstep.inputs.host_memory import room_for_copies_bytes
 from keepstep.trainer.replicas.checksums import checksums
 from keepstep.trainer.state.tensor_bytes import device_bytes
 from keepstep.trainer.state.tensors import dtype_named
@@ -26,6 +29,8 @@ SAMPLE_BYTES = 24
 _WHOLE_BYTES = 64  # the sample of a smaller tensor is the tensor
 _CHUNKS_PER_CALL = 1024  # bounds the scratch memory of a checksum
 _DEVICE_RESERVE = 0.1  # share of a GPU's memory that copies leave free
+_ALWAYS_GRANTED_BYTES = 64 << 10  # a copy of this size is made however little host memory is free
+_READING_LASTS_S = 1.0
 
 _Memory = ctypes.c_ubyte * (1 << 46)  # one type for all sizes, because creating a ctypes type is slow
 
@@ -61,16 +66,45 @@ def fits(storage: UntypedStorage, size_bytes: int, device_type: str) -> bool:
     return storage.nbytes() == size_bytes and storage.device.type == device_type
 
 
-def allocate_copy(data: Tensor) -> Tensor:
-    """Return room for a copy: on the same device, unless that is a GPU that is nearly full."""
+class _HostRoom:
+    """Grants host memory for copies. Reading the limits takes too long to do it for each tensor at each step."""
+
+    def __init__(self) -> None:
+        self._read_s = -math.inf
+        self._room_bytes = 0
+        self._has_granted = False  # since the reading; those copies may have been freed again
+
+    def take(self, size_bytes: int) -> bool:
+        now_s = time.monotonic()
+        if now_s - self._read_s > _READING_LASTS_S or (size_bytes > self._room_bytes and self._has_granted):
+            self._read_s, self._room_bytes, self._has_granted = now_s, room_for_copies_bytes(), False
+        if size_bytes > self._room_bytes:
+            return False
+        self._room_bytes -= size_bytes
+        self._has_granted = True
+        return True
+
+
+_host_room = _HostRoom()
+
+
+def copy_to_host(data: Tensor) -> Tensor | None:
+    """Return a copy in host memory, or None if that would bring the node or its container close to the limit."""
+    if data.nbytes > _ALWAYS_GRANTED_BYTES and not _host_room.take(data.nbytes):
+        return None
+    return data.to("cpu", copy=True)
+
+
+def copy_of(data: Tensor) -> Tensor | None:
+    """Return a copy on the same device. For a GPU that is nearly full, and for the CPU, see `copy_to_host`."""
     if data.is_cuda and data.nbytes > CHUNK_BYTES:
         free_bytes, total_bytes = torch.cuda.mem_get_info(data.device)
         if free_bytes - data.nbytes < _DEVICE_RESERVE * total_bytes:
-            return torch.empty_like(data, device="cpu")
+            return copy_to_host(data)
     try:
-        return torch.empty_like(data)
+        return copy_to_host(data) if data.is_cpu else data.clone()
     except torch.OutOfMemoryError:
-        return torch.empty_like(data, device="cpu")
+        return copy_to_host(data)
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:

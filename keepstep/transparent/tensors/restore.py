@@ -18,7 +18,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import Gradients
-from keepstep.transparent.tensors.holdings import GRADIENT, HELD, Update, is_same_state
+from keepstep.transparent.tensors.holdings import GRADIENT, HELD, OVERWRITTEN, Update, is_same_state
 from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.slots import Entry, Slots
@@ -195,13 +195,21 @@ class Restore:
         }
         missing = [name for name in values["gradients"] if name not in usable and name not in in_snapshot]
         regions = self._regions(values["regions"], offered)
-        targets = regions | {GRADIENT + name: placed[name] for name in usable}
+        overwritten = [name for name in regions if name not in offered]
+        targets = {name if name in offered else OVERWRITTEN + name: data for name, data in regions.items()}
+        targets |= {GRADIENT + name: placed[name] for name in usable}
         size_bytes = connection.download(key, manifest, targets | self._contents(manifest))
         self._check_contents("the replica's script has overwritten {} since the last update")
         expected = {name: value for name, value in values["samples"].items() if name in regions}
-        torn = memory.sample([regions[name] for name in expected]).values != list(expected.values())
+        checked = {name: value for name, value in expected.items() if name in offered}
+        torn = memory.sample([regions[name] for name in checked]).values != list(checked.values())
         update = Update(values["digests"], values["generators"], encoded=values["optimizers"])
         copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
+        if overwritten:
+            copied.inexact.append(
+                f"the replica's script had overwritten {list_names(overwritten)} since the last update, and no "
+                "copy was made in time. Write with a method such as copy_(), and leave host memory for a copy"
+            )
         if unfilled := sorted(self.binder.storages.keys() - regions.keys()):
             if any(f"/{Role.PARAMETER.value}/" in name for name in unfilled):
                 raise RestoreError(f"the replica no longer has {list_names(unfilled)}")
@@ -247,7 +255,7 @@ class Restore:
 
     def _regions(self, names: Sequence[str], offered: set[str]) -> dict[str, Tensor]:
         wanted = [name for name in names if name in self.binder.storages]
-        if lost := [name for name in wanted if name not in offered]:
+        if lost := [name for name in wanted if offered.isdisjoint((name, OVERWRITTEN + name))]:
             raise RestoreError(
                 f"the replica's script has overwritten {list_names(lost)} since the last update"
             )

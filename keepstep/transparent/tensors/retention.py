@@ -1,19 +1,19 @@
 """Keep the optimizers' tensors available as they were right after the last update.
 
 Most scripts do not write them between updates, so the live memory is served, under a cheap guard: version
-counters and a sample. Copies are kept of small models, and of the tensors that the script has been seen to write.
+counters and a sample. A tensor is saved right before the script first writes it, until the next update. Only
+small models, and tensors whose writes recur or cannot be intercepted, are copied after every update.
 """
 
 from __future__ import annotations
 
 import gc
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.trainer.replicas.checksums import as_bytes
 from keepstep.trainer.state.tensors import in_memory_order
 from keepstep.transparent.tensors import memory
@@ -24,13 +24,17 @@ ALWAYS_COPIED_BYTES = 4 << 20  # copying this much at every step costs under a m
 _PROBE_BYTES = 512 << 10  # compared in full at each step, in rotation
 _FULL_CHECK_STEPS = 2  # after an optimizer's first commit point
 _MAX_FULL_CHECKS = 8
+# Saving a tensor costs as much as this many copies into a standing buffer, which for a GPU is on the device.
+_SAVE_COST_STEPS = {True: 2, False: 32}  # by `is_cpu`
+_MAX_SAVES_IN_A_ROW = 3  # that are closer together than that
 
 
 class Retention:
     """The regions after the last update. The caller serializes all calls.
 
     Attributes:
-        volatile: Names of the regions that the script writes between updates.
+        volatile: Names of the regions that are copied after every update, because the script writes them.
+        uncopied: Names of those of them for which there was no memory after the last update.
         layout: None during an update, and after `spill`.
         names: Of all regions after the last update.
     """
@@ -41,8 +45,16 @@ class Retention:
         self.names: list[str] = []
         self._versions: list[int] = []
         self._samples = memory.sample(())
-        self._copies: dict[str, Tensor] = {}
-        self._buffers: dict[str, Tensor] = {}  # the copies that are made at every step
+        self.uncopied: list[str] = []
+        self._copies: dict[str, Tensor] = {}  # made after the update, or by `spill`
+        self._buffers: dict[str, Tensor] = {}  # the memory of the former, which is reused
+        self._saved: dict[
+            Region, Tensor
+        ] = {}  # before an intercepted write; an unseen one may have come first
+        self._saves: dict[
+            str, tuple[int, int]
+        ] = {}  # by name: the update of the last one, and how many in a row
+        self._updates = 0
         self._plan: tuple[Layout, int, list[Region]] | None = None
         self._sums: dict[Region, int] = {}
         self._full_checks_due, self._full_checks_left = 0, _MAX_FULL_CHECKS
@@ -55,7 +67,7 @@ class Retention:
 
     def release(self, *, keep_layout: bool) -> None:
         """Drop what only the previous update needed."""
-        self.layout, self._copies, self._sums, self._probe = None, {}, {}, None
+        self.layout, self._copies, self._saved, self._sums, self._probe = None, {}, {}, {}, None
         if not keep_layout:
             self._plan = None
 
@@ -63,7 +75,8 @@ class Retention:
         """Call right after an update."""
         self.layout, self.names, self._versions = layout, layout.names, layout.versions()
         copied = self._regions_to_copy(layout)
-        self._copies = dict(self._buffers)
+        self._copies, self._saved = dict(self._buffers), {}
+        self._updates += 1
         memory.copy_all(list(self._buffers.values()), [region.data for region in copied])
         self._samples = memory.sample(layout.views)
         self._sums, self._probe = {}, None
@@ -77,7 +90,7 @@ class Retention:
         self._start_probe(layout)
 
     def _regions_to_copy(self, layout: Layout) -> list[Region]:
-        if self._plan is not None and self._plan[:2] == (layout, len(self.volatile)):
+        if self._plan is not None and self._plan[:2] == (layout, len(self.volatile)) and not self.uncopied:
             return self._plan[2]
         room, chosen = ALWAYS_COPIED_BYTES, set()
         for role in (Role.GROUP, Role.ATTRIBUTE, Role.PARAMETER, Role.STATE):
@@ -85,14 +98,18 @@ class Retention:
             if size <= room:
                 room -= size
                 chosen.add(role)
-        copied = [one for one in layout.regions if one.role in chosen or one.name in self.volatile]
+        wanted = [one for one in layout.regions if one.role in chosen or one.name in self.volatile]
         old, self._buffers = self._buffers, {}
-        for region in copied:
+        for region in wanted:
             buffer = old.pop(region.name, None)
-            reusable = buffer is not None and buffer.shape == region.data.shape
-            self._buffers[region.name] = (
-                buffer if buffer is not None and reusable else memory.allocate_copy(region.data)
-            )
+            if buffer is None or buffer.shape != region.data.shape:
+                buffer = memory.copy_of(region.data)
+            if buffer is not None:
+                self._buffers[region.name] = buffer
+        copied = [one for one in wanted if one.name in self._buffers]
+        self.uncopied = [
+            one.name for one in wanted if one.name in self.volatile and one.name not in self._buffers
+        ]
         self._plan = (layout, len(self.volatile), copied)
         return copied
 
@@ -139,10 +156,8 @@ class Retention:
             written.update(
                 one for one, old, new in zip(layout.regions, before, now, strict=True) if old != new
             )
-        # What was copied just in time, as in load_state_dict(), will be again.
-        self.volatile.update(
-            one.name for one in written if one.name not in self._copies.keys() - self._buffers.keys()
-        )
+        saved = self._valid_saves()  # they will be saved in time again
+        self.volatile.update(one.name for one in written.union(self._saved) if one not in saved)
         sums = memory.sums_of([region.data for region in self._sums])
         sparse = {one for (one, old), new in zip(self._sums.items(), sums, strict=True) if old != new}
         if self._probe is not None:
@@ -151,7 +166,7 @@ class Retention:
             )
             sparse.update([self._probe[0]] * differs)
         self._sums, self._probe = {}, None
-        if any(region.name not in self._copies for region in sparse - written):
+        if any(region.name not in self._copies for region in sparse - written - saved.keys()):
             self.distrust()
 
     def distrust(self) -> None:
@@ -170,24 +185,40 @@ class Retention:
         expected = dict(zip(layout.regions, self._samples.values, strict=True))
         now = memory.sample([region.data for region in whole]).values
         same = {region for region, value in zip(whole, now, strict=True) if value == expected[region]}
-        return same - layout.written_since(self._versions)
+        return same - layout.written_since(self._versions) - self._saved.keys()
 
-    def preserve(self, storages: Iterable[int] | None) -> None:
-        """Copy regions to the host before the script writes them. `storages` are ids; None means all."""
-        layout = self.layout
-        if layout is None:
+    def save(self, key: int) -> None:
+        """Copy a region to the host, because the script is about to write it. `key` is from `interception`."""
+        region = None if self.layout is None else self.layout.by_key.get(key)
+        if region is None or region.name in self._copies or region.storage.nbytes() != region.data.numel():
             return
-        found = layout.regions if storages is None else filter(None, map(layout.by_storage.get, storages))
-        regions = self.intact({one for one in found if one.name not in self._copies})
-        if regions and has_room_for_copies(sum(region.data.numel() for region in regions)):
-            self._copies |= {region.name: region.data.to("cpu", copy=True) for region in regions}
+        if region.data.is_cuda and torch.cuda.is_current_stream_capturing():
+            return  # the write is only recorded, and a copy would break the recording
+        if (copy := memory.copy_to_host(region.data)) is not None:
+            self._saved[region] = copy
+        update, count = self._saves.get(region.name, (0, 0))
+        count = count + 1 if self._updates - update <= _SAVE_COST_STEPS[region.data.is_cpu] else 1
+        self._saves[region.name] = (self._updates, count)
+        if count >= _MAX_SAVES_IN_A_ROW:
+            self.volatile.add(region.name)
+
+    def _valid_saves(self) -> dict[Region, Tensor]:
+        """Return the saved copies that have the samples from right after the update."""
+        if self.layout is None or not self._saved:
+            return {}
+        expected = dict(zip(self.layout.regions, self._samples.values, strict=True))
+        found = zip(self._saved.items(), memory.sample(list(self._saved.values())).values, strict=True)
+        return {region: copy for (region, copy), value in found if value == expected[region]}
 
     def spill(self) -> None:
         """Keep only copies on the host, and no reference to the script's tensors."""
-        self.preserve(None)
-        copies = {name: copy.cpu() for name, copy in self._copies.items()}
+        if self.layout is None:
+            return
+        found = self._copies | {one.name: copy for one, copy in self._valid_saves().items()}
+        copies = {name: one if one.is_cpu else memory.copy_to_host(one) for name, one in found.items()}
+        copies |= {one.name: memory.copy_to_host(one.data) for one in self.intact(self._live(self.layout))}
         self.release(keep_layout=False)
-        self._copies, self._buffers = copies, {}
+        self._copies, self._buffers = {name: one for name, one in copies.items() if one is not None}, {}
 
     def pieces(self) -> tuple[dict[str, Tensor], list[Region]]:
         """Return the bytes of the regions that are still available, and the regions that are served live."""
@@ -196,13 +227,22 @@ class Retention:
             return dict(self._copies), []
         live = self._live(layout)
         intact = self.intact(live)
-        found = dict(self._copies) | {region.name: region.data for region in intact}
-        if written := [region for region in live if region not in intact]:
+        found = self._copies | {region.name: copy for region, copy in self._valid_saves().items()}
+        found |= {region.name: region.data for region in intact}
+        if written := [region for region in live if region.name not in found]:
             found |= self._search(layout, written)
         return found, list(intact)
 
+    def overwritten(self, available: Collection[str]) -> dict[str, Tensor]:
+        """Return the present bytes of the regions that are not among the `available` pieces."""
+        return {
+            region.name: region.data
+            for region in (() if self.layout is None else self.layout.regions)
+            if region.name not in available and region.storage.nbytes() == region.data.numel()
+        }
+
     def expected_samples(self) -> dict[str, Any]:
-        """Return the samples of the regions that have no copy, against which a replacement checks its own."""
+        """Return the samples of the regions without a trusted copy, against which a replacement checks its own."""
         if self.layout is None:
             return {}
         pairs = zip(self.layout.regions, self._samples.values, strict=True)

@@ -77,6 +77,7 @@ class Slots:
     def __init__(self) -> None:
         self.next_slot = 0
         self.held: dict[Entry, Held] = {}
+        self.uncopied: list[str] = []  # labels of the changing storages for which `hold` found no memory
         self._touched: set[Entry] = set()  # since the last `hold`
         self._strongly_held: set[Entry] = set()
         self._with_content: set[Entry] = set()
@@ -291,7 +292,7 @@ class Slots:
     def hold(self) -> None:
         """Keep the fingerprinted storages available as they are now. Call before the script continues."""
         touched, self._touched = self._touched, set()
-        targets, sources = [], []
+        targets, sources, self.uncopied = [], [], []
         for entry in (
             self._strongly_held - touched
         ):  # the script has dropped it, or the heap presumes it constant
@@ -309,10 +310,14 @@ class Slots:
             if entry.age > _YOUNG_CAPTURES and not entry.flags & Flag.CHANGING:
                 continue
             data, buffer = held.data, known.data if known is not None and known.copied else None
-            held.data, held.copied = memory.allocate_copy(data) if buffer is None else buffer, True
-            if known is None or buffer is None or known.fingerprint != entry.fingerprint:
-                targets.append(held.data)
+            if known is None or buffer is None:
+                if (buffer := memory.copy_of(data)) is None:
+                    self.uncopied += [entry.label] * bool(entry.flags & Flag.CHANGING)
+                    continue
+            elif known.fingerprint != entry.fingerprint:
+                targets.append(buffer)
                 sources.append(data)
+            held.data, held.copied = buffer, True
         memory.copy_all(targets, sources)
 
     def _live(self) -> list[tuple[Entry, Held, Tensor]]:

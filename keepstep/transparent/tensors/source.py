@@ -66,8 +66,8 @@ class Source:
         with self._lock, self._holdings.order.reading():
             return self._export()[1:]
 
-    def _export(self) -> tuple[Offering, Manifest, list[Buffer]]:
-        offering, machine = self._holdings.offering(), self._session.machine
+    def _export(self, *, with_overwritten: bool = False) -> tuple[Offering, Manifest, list[Buffer]]:
+        offering, machine = self._holdings.offering(with_overwritten=with_overwritten), self._session.machine
         if offering is None:
             raise ProtectionError("asked to serve tensors before the first update")
         self._serial += 1
@@ -92,7 +92,8 @@ class Source:
         assert self._server is not None
         self.withdraw()
         with self._holdings.order.reading():
-            offering, manifest, buffers = self._export()
+            # Only a target of a recovery compares its tensors with this worker's at the next commit point.
+            offering, manifest, buffers = self._export(with_overwritten=True)
         self._server.offer(key, manifest, buffers)
         self._offered = (key, offering)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 import torch
-from torch import Tensor, UntypedStorage, nn
+from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
@@ -25,7 +25,7 @@ from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transfer import Manifest, TransferCancelledError, TransferError
 from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.tensors import memory, optimizers, pages
+from keepstep.transparent.tensors import interception, memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
@@ -53,19 +53,10 @@ _states: weakref.WeakSet[TensorState] = weakref.WeakSet()
 
 @functools.cache
 def install() -> None:
-    """Start tracking optimizers, wrappers, loaded weights and freed memory. Call before the script builds anything."""
+    """Start tracking optimizers, wrappers, in-place writes and freed memory. Call before the script builds anything."""
     optimizers.track_optimizers()
     register_watched_classes()
-    original = nn.Module.load_state_dict
-
-    @functools.wraps(original)
-    def load_state_dict(self: nn.Module, *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling():
-            for state in _states:
-                state.preserve(self)
-        return original(self, *args, **kwargs)
-
-    nn.Module.load_state_dict = load_state_dict  # type: ignore[method-assign]
+    interception.install()
     for module in (torch.cuda, torch.accelerator):
         module.empty_cache = _freeing_first(module.empty_cache)  # type: ignore[attr-defined]
 
@@ -109,6 +100,7 @@ class TensorState:
         self._commit_points = optimizers.CommitPoints()
         self._commit_points.on_freed = self.free_device_memory
         self._holdings = Holdings()
+        self._holdings.before_write = self._before_write
         self._source = Source(session, self._holdings)
         self.peers = Peers(session)
         self._capturer = Capturer(self._holdings, self._commit_points, self.peers)
@@ -202,6 +194,7 @@ class TensorState:
         with holdings.lock:
             self._source.close_step()
             holdings.update = self._capture = self._update = self._unverified = None
+            holdings.unguard()
             holdings.gradients.release()
             holdings.retention.release(keep_layout=self._capturer.release())
             if capture is not None and capture.digests:
@@ -234,14 +227,11 @@ class TensorState:
             self._capture = self._update = self._restore = self._capturer.layout = None
 
     @_never_raises
-    def preserve(self, module: nn.Module) -> None:
-        """Copy a module's trained parameters, which the script is about to overwrite."""
+    def _before_write(self, key: int) -> None:
+        """Save a region that the script is about to write. Any thread."""
         with self._holdings.lock:
             if self._holdings.update is not None and not self._session.groups.observing:
-                parts = map(local_of, module.parameters())
-                self._holdings.retention.preserve(
-                    [id(one.untyped_storage()) for one in parts if has_storage(one)]
-                )
+                self._holdings.retention.save(key)
 
     @_never_raises
     def free_device_memory(self) -> None:

@@ -7,7 +7,7 @@ import torch.distributed as dist
 from marks import mark
 from torch import nn
 
-STEPS, WIDTH, EVALUATION_STEPS = 22, 1030, (6, 14)
+STEPS, WIDTH, EVALUATION_STEPS = 23, 1030, (6, 14)
 
 dist.init_process_group("gloo")
 rank = dist.get_rank()
@@ -50,6 +50,16 @@ for step in range(STEPS):
     net[3].weight.data.clamp_(-0.03, 0.03)
     for averaged, parameter in zip(average.parameters(), net.parameters(), strict=True):
         averaged.data.lerp_(parameter.detach(), 0.1)
+    if step == 18:  # as after a loss spike
+        lines.append(optimizer.state[net[0].weight]["exp_avg"].norm().item())
+        for state in optimizer.state.values():
+            state["exp_avg"].zero_()
+        torch._foreach_mul_([state["exp_avg_sq"] for state in optimizer.state.values()], 0.5)
+        lines.append(validation_loss())
+        net[0].reset_parameters()
+        dist.broadcast(net[0].weight.data, 0)
+        dist.broadcast(net[0].bias.data, 0)
+        mark("reset")
     lines.append((step, loss.item(), norm, evaluate_average() if step in EVALUATION_STEPS else None))
 
 net.load_state_dict(

@@ -109,7 +109,7 @@ class NudgesOnce(Script):
     def after(self, step):
         super().after(step)
         if step == 3:
-            self.model[0].weight.data[0, 1] += 0.5
+            self.model[0].weight.detach().numpy()[0, 1] += 0.5
 
 
 def test_parked_tensors_are_those_right_after_the_update():

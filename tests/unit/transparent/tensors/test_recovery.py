@@ -67,21 +67,12 @@ def test_write_during_the_transfer_leads_to_a_new_offer():
     job.assert_continues(replacement)
 
 
-def test_first_overwrite_without_a_backup_is_an_error():
-    job = Job(Script, LARGE)
-    job.train(3)
-    for rank in job.ranks:
-        rank.script.model[0].weight.data.mul_(0.5)
-    with pytest.raises(RestoreError, match="has overwritten optimizer0/params/0"):
-        job.replace()
-
-
 def test_write_that_the_guard_misses_is_reported_and_repaired():
     class NudgesLate(Script):
         def after(self, step):
             super().after(step)
             if step == 3:
-                self.model[0].weight.data[0, 1] += 0.5
+                self.model[0].weight.detach().numpy()[0, 1] += 0.5
 
     job = Job(NudgesLate, LARGE)
     job.train(4)

@@ -1,0 +1,120 @@
+"""Reports the first in-place write to a guarded storage, before it happens.
+
+A survivor cannot know whether its replica will fail later in the segment, so it must copy a tensor before it
+overwrites it. Writes are seen through any alias of the storage: `.data`, a view, or an entry of a `state_dict`.
+Writes through `out=`, NumPy and compiled code are not seen.
+"""
+
+from __future__ import annotations
+
+import atexit
+import functools
+import os
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+from torch.jit._builtins import _find_builtin, _register_builtin
+
+from keepstep.transparent.sandbox.patches import Patches
+
+_OPERATORS = "setitem iadd isub imul itruediv ifloordiv imod ipow iand ior ixor ilshift irshift"
+# These change how a tensor views its storage, or its flags, and leave the bytes alone.
+_METADATA = """
+    as_strided_ detach_ rename_ requires_grad_ resize_ resize_as_ resize_as_sparse_ set_ share_memory_
+    sparse_resize_ sparse_resize_and_clear_ squeeze_ swapaxes_ swapdims_ t_ transpose_ unsqueeze_
+"""
+
+_guarded: dict[int, Callable[[int], None]] = {}  # by `UntypedStorage._cdata`
+
+
+def guard(keys: Iterable[int], before_write: Callable[[int], None]) -> None:
+    """Call `before_write(key)` once for each of these storages, on the thread that is about to write it."""
+    _guarded.update(dict.fromkeys(keys, before_write))
+
+
+def unguard(keys: Iterable[int]) -> None:
+    for key in keys:
+        _guarded.pop(key, None)
+
+
+def _announce(tensor: Any) -> None:
+    try:
+        key = torch._C._storage_id(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)
+    except (RuntimeError, TypeError):  # it has no storage, or the call is about to be rejected
+        return
+    if (before_write := _guarded.pop(key, None)) is not None:
+        before_write(key)
+
+
+class _WritingMethod:
+    """Stands for an in-place method of `Tensor`, and announces the write when the method is looked up.
+
+    The lookup returns PyTorch's own method. So tracebacks are unchanged, and so are the tables in which tensor
+    subclasses find `Tensor.copy_` and the others by identity.
+    """
+
+    __slots__ = ("_bind", "_guarded", "original")
+
+    def __init__(self, original: Any) -> None:
+        self.original, self._bind = original, original.__get__
+        self._guarded = _guarded  # a script's `__del__` may run after this module's globals are gone
+
+    def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
+        if tensor is None:
+            return self.original
+        if self._guarded:
+            _announce(tensor)
+        return self._bind(tensor, owner)
+
+
+def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a `torch._foreach_*_` function, which writes the tensors of its first argument."""
+    guarded, is_compiling = _guarded, torch.compiler.is_dynamo_compiling
+
+    @functools.wraps(original)
+    def foreach(*args: Any, **kwargs: Any) -> Any:
+        if not is_compiling() and guarded and args and isinstance(args[0], (list, tuple)):
+            for tensor in args[0]:
+                _announce(tensor)
+        return original(*args, **kwargs)
+
+    foreach.__qualname__ = original.__name__
+    if (operator := _find_builtin(original)) is not None:
+        _register_builtin(foreach, operator)
+    _never_compile(foreach)
+    return foreach
+
+
+def _never_compile(function: Callable[..., Any]) -> None:
+    """Keep `torch.compile` from taking over a function, and its callees, when eager code calls it."""
+    frames: Any = torch._C._dynamo.eval_frame
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+
+
+def _show_originals(module: Any) -> None:
+    """Correct Dynamo's copy of the attributes of `Tensor`."""
+    attributes = getattr(module, "all_tensor_attrs", {})
+    for name, value in list(attributes.items()):
+        if isinstance(value, _WritingMethod):
+            attributes[name] = value.original
+
+
+@functools.cache
+def install() -> None:
+    """Intercept the in-place methods of all tensors, and the in-place `torch._foreach_*` functions."""
+    names = {name for name in dir(Tensor) if name.endswith("_") and not name.startswith("_")}
+    names |= {f"__{name}__" for name in _OPERATORS.split()}
+    for name in names.difference(_METADATA.split()):
+        if hasattr(original := getattr(Tensor, name, None), "__get__"):
+            setattr(Tensor, name, _WritingMethod(original))
+    _never_compile(_WritingMethod.__get__)
+    for name in dir(torch):
+        if name.startswith("_foreach_") and name.endswith("_"):
+            setattr(torch, name, _announcing(getattr(torch, name)))
+    Patches().on_import({"torch._dynamo.variables.tensor": _show_originals})
+    os.register_at_fork(after_in_child=_guarded.clear)
+    atexit.register(_guarded.clear)
