@@ -14,6 +14,7 @@ from typing import Any
 
 HEADER, NODES, DATA, ORIGINS = b"H", b"N", b"D", b"O"
 _FORMAT = 2  # later formats depend on reference counts, so equal values would not give equal bytes
+_INTERNED_TAG = ord("t")  # in format 3
 _MAX_QUIET_NODES, _MAX_QUIET_BYTES = 64, 8 << 10
 
 
@@ -24,6 +25,11 @@ def pack(value: Any) -> bytes:
 
 def unpack(data: bytes | memoryview) -> Any:
     return marshal.loads(data)
+
+
+def is_interned(text: str) -> bool:
+    """Return whether a string is interned. Unlike `sys.intern(text) is text`, this does not make it so."""
+    return marshal.dumps(text, 3)[0] & 0x7F == _INTERNED_TAG
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,9 @@ optimizer's attributes, generators and gradients, needs no other source.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -84,16 +85,33 @@ def _load(source: MirroredTensors, optimizers: Mapping[str, Optimizer]) -> dict[
     """Load the optimizers, and return the mirror's gradients by the parameter's id. `.grad` stays as it is."""
     parameters = {id(one): one for member in optimizers.values() for one in parameters_of(member)}
     own = {key: parameter.grad for key, parameter in parameters.items()}
+    keys = {key: key for state in _states(optimizers) for key in state}
     for member in optimizers.values():
         member.state.clear()  # the heap may have found another use for the warm-up's storages
     try:
         for parameter in parameters.values():
             parameter.grad = None
         source.load_optimizers(optimizers)
+        for state in _states(optimizers):
+            _share_keys(state, keys)
         return {key: one.grad for key, one in parameters.items() if one.grad is not None}
     finally:
         for key, parameter in parameters.items():
             parameter.grad = own[key]
+
+
+def _states(optimizers: Mapping[str, Optimizer]) -> list[dict[Any, Any]]:
+    return [one for member in optimizers.values() for one in member.state.values() if isinstance(one, dict)]
+
+
+def _share_keys(state: dict[Any, Any], own: Mapping[Any, Any]) -> None:
+    """Replace decoded keys with the objects that the script's setup or the optimizer's code would have used.
+
+    Pickle writes a string once if it is one object, so this decides the bytes of a saved state.
+    """
+    items = list(state.items())
+    state.clear()
+    state.update((own.get(key, sys.intern(key)) if type(key) is str else key, value) for key, value in items)
 
 
 def _reorder(optimizer: Optimizer, order: Sequence[int]) -> None:

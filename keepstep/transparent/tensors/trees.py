@@ -6,6 +6,7 @@ only values that `keepstep.trainer.state.serialization` supports.
 
 from __future__ import annotations
 
+import operator
 import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
@@ -18,8 +19,10 @@ from torch.optim import Optimizer
 
 from keepstep.trainer.state import generators, serialization
 from keepstep.transparent.problems import RestoreError
+from keepstep.transparent.snapshot.pages import is_interned
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
+_SHAREABLE = (str, bytes, torch.device, torch.Size)  # atoms whose identity shows in a pickle
 _MAPPINGS = (dict, OrderedDict, defaultdict)
 _SEQUENCES = (list, tuple, deque)
 _FACTORIES = {factory.__name__: factory for factory in (dict, list, int, float, set)}
@@ -40,6 +43,7 @@ class Node:
     kind: type
     items: Any  # a dict or a list
     option: Any = None  # a defaultdict's factory, or a deque's length limit
+    address: int = 0  # of a sequence, which may occur in several places
 
 
 @dataclass(slots=True)
@@ -56,6 +60,9 @@ class Copier:
     def __init__(self) -> None:
         self.tensors: list[Tensor] = []
         self.unsupported: list[str] = []  # types in the optimizers' state
+        self.opaque: dict[
+            int, tuple[str, int]
+        ] = {}  # by id: the type and length of other values that are not copied
         self._package = ""
         self._in_state = False
         self._entered: set[int] = set()
@@ -107,7 +114,7 @@ class Copier:
                 return Node(kind, self._mapping(value, depth), getattr(value, "default_factory", None))
             if kind in _SEQUENCES and len(value) <= _MAX_ITEMS:
                 items = [self._copy(item, depth + 1) for item in value]
-                return Node(kind, items, getattr(value, "maxlen", None))
+                return Node(kind, items, getattr(value, "maxlen", None), id(value))
             if (frozen := _freeze(value)) is not None:
                 return frozen
             if self._is_helper(value):
@@ -115,6 +122,11 @@ class Copier:
                 return Node(kind, self._mapping(vars(value), depth))
         if self._in_state:
             self.unsupported.append(kind.__qualname__)
+        elif kind in _MAPPINGS or kind in _SEQUENCES:
+            limits = f"of more than {_MAX_ITEMS} items or below {_MAX_DEPTH} levels"
+            self.opaque[id(value)] = (f"{kind.__name__} {limits}", len(value))
+        else:
+            self.opaque[id(value)] = (kind.__qualname__, 0)
         return value
 
     def _is_helper(self, value: Any) -> bool:
@@ -162,6 +174,7 @@ class Encoder:
     def __init__(self, parameters: Sequence[Tensor], describe: Callable[[Tensor], Any]) -> None:
         self._indices = {id(parameter): index for index, parameter in enumerate(parameters)}
         self._describe = describe
+        self._numbers: dict[int, int] = {}  # by address
 
     def changes(self, after: Any, before: Any) -> Any:
         """Encode all tensors, and the other values that differ from `before`. Returns None if there are none.
@@ -184,6 +197,18 @@ class Encoder:
 
     def whole(self, copied: Any) -> Any:
         """Encode a copy. Raises UnsupportedValueError."""
+        return self._with_identity(copied, self._value(copied))
+
+    def _with_identity(self, copied: Any, encoded: Any) -> Any:
+        """Say which values are one object. Pickle writes that once, so it decides the bytes of a saved state."""
+        if type(copied) is str and is_interned(copied):
+            return ("interned", copied)
+        address = copied.address if type(copied) is Node else id(copied) if type(copied) in _SHAREABLE else 0
+        if not address:
+            return encoded
+        return ("shared", self._numbers.setdefault(address, len(self._numbers)), encoded)
+
+    def _value(self, copied: Any) -> Any:
         kind = _kind(copied)
         if isinstance(copied, Tensor):
             return ("tensor", self._describe(copied))
@@ -211,7 +236,7 @@ class Encoder:
             return ("address", self._indices[key])
         if type(key) not in _ATOMS and not (type(key) is tuple and _ATOMS.issuperset(map(type, key))):
             raise UnsupportedValueError(f"{type(key).__qualname__} as a key")
-        return ("atom", key)
+        return self._with_identity(key, ("atom", key))
 
 
 def _items(copied: Any) -> Any:
@@ -236,7 +261,9 @@ class Merger:
 
     def __init__(self, parameters: Sequence[Tensor], bind: Callable[[Any, Tensor | None], Tensor]) -> None:
         self._parameters = parameters
+        self._taken: set[int] = set()
         self._bind = bind
+        self._shared: dict[int, Any] = {}  # by number
 
     def merge(self, encoded: Any, existing: Any) -> Any:
         """Return the value for `encoded`. Raises RestoreError."""
@@ -244,7 +271,20 @@ class Merger:
             case ("tensor", description):
                 return self._bind(description, existing if isinstance(existing, Tensor) else None)
             case ("atom", value):
-                return value
+                return (
+                    existing if type(existing) is type(value) in (str, bytes) and existing == value else value
+                )
+            case ("interned", text):
+                return sys.intern(text)
+            case ("shared", number, inner):
+                if number not in self._shared:
+                    # Two values must not become one, as they would if `existing` stood for both.
+                    is_taken = id(existing) in self._taken or (
+                        type(existing) is str and is_interned(existing)
+                    )
+                    self._shared[number] = merged = self.merge(inner, None if is_taken else existing)
+                    self._taken.add(id(merged))
+                return self._shared[number]
             case ("value", data):
                 return serialization.from_bytes(data)
             case ("generator", data) if generators.is_generator(existing):
@@ -293,7 +333,10 @@ class Merger:
         old = list(existing) if type(existing).__name__ == kind else []
         merged = [self.merge(item, old[at] if at < len(old) else None) for at, item in enumerate(items)]
         if kind == "tuple":
-            return tuple(merged)
+            is_same = (
+                type(existing) is tuple and len(old) == len(merged) and all(map(operator.is_, old, merged))
+            )
+            return existing if is_same else tuple(merged)
         if type(existing).__name__ != kind:
             return merged if kind == "list" else deque(merged, limit)
         existing.clear()
@@ -301,10 +344,14 @@ class Merger:
         return existing
 
     def _key(self, encoded: Any) -> Any:
-        tag, value = encoded
-        if tag == "atom":
-            return value
-        return self._parameters[value] if tag == "parameter" else id(self._parameters[value])
+        match encoded:
+            case ("parameter", index):
+                return self._parameters[index]
+            case ("address", index):
+                return id(self._parameters[index])
+            case ("atom", str(text)):  # from a checkpoint of release 0.2.0
+                return sys.intern(text)
+        return self.merge(encoded, None)
 
 
 def _find_class(module: str, name: str) -> type:
