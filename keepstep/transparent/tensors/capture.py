@@ -60,6 +60,11 @@ class Capturer:
         self._facts = b""
         self._announced: tuple[dict[str, int], list[tuple[Entry, str]]] = ({}, [])
         self._differences: tuple[Problem, ...] = ()  # found by the last comparison with a replica
+        self._unshared: tuple[Problem, ...] = ()  # likewise; these are compared at every step
+        self._uncarried = ""  # the type of a value that the last update changed, and that cannot be sent
+        self._opaque: dict[int, tuple[str, int]] | None = (
+            None  # at the last survey, unless a restore followed
+        )
 
     def survey(self, *, updated: bool = False) -> tuple[Values, Layout]:
         """Return the optimizers' current values and storages."""
@@ -71,7 +76,10 @@ class Capturer:
         self.states = values.states
         if updated:
             self._updates_in_place = self.layout.addresses == self._addresses
-        self._addresses = self.layout.addresses
+            before = values.opaque if self._opaque is None else self._opaque
+            changed = (one for key, one in values.opaque.items() if before.get(key) != one)
+            self._uncarried = next(changed, ("", 0))[0]
+        self._addresses, self._opaque = self.layout.addresses, values.opaque
         return values, self.layout
 
     def release(self) -> bool:
@@ -123,7 +131,8 @@ class Capturer:
                 memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
                 holdings.retention.review(review)
                 digests = layout.digests(samples.values) | holdings.gradients.digests(self.stepping)
-                compared = slots.comparable() if due else []
+                unconfirmed = slots.unconfirmed() if peers.can_compare() else []
+                compared = slots.comparable() if due else unconfirmed
                 slot_pages = slots.finish_reading(compared)
             finally:
                 self.abandon()
@@ -132,7 +141,9 @@ class Capturer:
                 self._describe() | {"orders": orders, "left out": left_out}, self._facts
             )
         capture.digests = digests
-        if due:
+        if not unconfirmed:
+            self._unshared = ()
+        if due or unconfirmed:
             self._announced = (digests, [(entry, entry.fingerprint) for entry in compared])
             needed = sorted(holdings.gradients.needed)
             peers.announce(
@@ -172,7 +183,7 @@ class Capturer:
         holdings.retention.volatile.update(facts["volatile"])
         holdings.gradients.needed.update(facts["needed"])
         holdings.gradients.carried.update(facts["carried"])
-        self.layout = None
+        self.layout = self._opaque = None
 
     def _compare(self) -> None:
         """Compare the previous snapshot with a replica's, if both were announced."""
@@ -180,19 +191,20 @@ class Capturer:
         if collected is None:
             return
         (rank, theirs), (digests, entries) = collected, self._announced
+        contents, self._announced = set(theirs["contents"] if theirs else ()), ({}, [])
+        with self._holdings.lock:
+            self._holdings.gradients.needed.update(theirs["needed"] if theirs else ())
+            lost = self._holdings.slots.note_comparison([(one, name in contents) for one, name in entries])
+        self._unshared = (findings.unshared(lost, rank),) if lost else ()
+        if theirs is None:
+            return
         found: list[Problem] = []
         differing = {key for key, value in digests.items() if theirs["digests"].get(key, value) != value}
         if differing - {"update", "waiting"}:
             found.append(findings.diverged("parameters or optimizer state", rank))
         elif "update" in differing:
             found.append(findings.diverged("gradients", rank))
-        contents = set(theirs["contents"])
-        with self._holdings.lock:
-            self._holdings.gradients.needed.update(theirs["needed"])
-            lost = self._holdings.slots.note_comparison([(one, name in contents) for one, name in entries])
-        if lost:
-            found.append(findings.unshared(lost, rank))
-        self._differences, self._announced = tuple(found), ({}, [])
+        self._differences = tuple(found)
 
     def _problems(self, capture: Capture) -> tuple[Problem, ...]:
         found = [findings.unsupported(path, name) for path, name in capture.layout.unsupported[:1]]
@@ -202,4 +214,6 @@ class Capturer:
             found.append(findings.alone(own["split_by"]))
         elif names := self._holdings.uncopied():
             found.append(findings.uncopied(names))
-        return (*found, *self._differences)
+        elif self._uncarried:
+            found.append(findings.uncarried(self._uncarried))
+        return (*found, *self._differences, *self._unshared)

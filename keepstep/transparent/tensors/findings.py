@@ -57,6 +57,14 @@ def uncopied(names: Sequence[str]) -> NoReplica:
     )
 
 
+def uncarried(what: str) -> NoReplica:
+    return NoReplica(
+        "optimizer",
+        f"its update changes a {what} in its attributes or groups, which cannot be copied from a replica",
+        "Keep that value outside the optimizer, and change it after optimizer.step().",
+    )
+
+
 def unsupported(path: str, type_name: str) -> Problem:
     return Problem(
         f"optimizer {path}",

@@ -82,7 +82,7 @@ class Values:
                 self.trees[ordinal, position] = copier.optimizer(member)
                 self.states.setdefault(id(member.state), ("state", ordinal, position))
         self.tensors = copier.tensors
-        self.unsupported = copier.unsupported
+        self.unsupported, self.opaque = copier.unsupported, copier.opaque
 
 
 class Layout:
@@ -115,7 +115,7 @@ class Layout:
         indices = {id(parameter): str(index) for index, parameter in enumerate(tree["params"])}
 
         def label(key: Any) -> str:
-            return indices.get(key if type(key) is int else id(key)) or str(key)[:80]
+            return indices.get(key if type(key) is int else id(key)) or str(key)
 
         for role in Role:
             for path, tensor in tensors_in(tree[role.value], f"{prefix}/{role.value}", label):

@@ -22,7 +22,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
 
-_MAX_NESTED = 4096  # items of one attribute that are searched for inner optimizers
+_MAX_NESTED = 4096  # a longer container is searched for inner optimizers only if it starts with one
 _SETTLE_STEPS = 2  # what is retained for a replacement may refer to a discarded optimizer for a step
 
 
@@ -67,16 +67,19 @@ def parameters_of(optimizer: Optimizer) -> list[Tensor]:
 
 def family_of(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer, followed by those that it holds in its attributes and may step."""
-    family = [optimizer]
+    family, known = [optimizer], {id(optimizer)}
     for member in family:
         if type(member).__module__.startswith("torch.optim."):
             continue
         for value in vars(member).values():
             items: Any = (value,)
-            if type(value) in (list, tuple, dict) and len(value) <= _MAX_NESTED:
+            if type(value) in (list, tuple, dict):
                 items = value.values() if type(value) is dict else value
+                if len(value) > _MAX_NESTED and not isinstance(next(iter(items)), Optimizer):
+                    continue
             for item in items:
-                if isinstance(item, Optimizer) and not any(item is known for known in family):
+                if isinstance(item, Optimizer) and id(item) not in known:
+                    known.add(id(item))
                     family.append(item)
     return family
 

@@ -47,6 +47,7 @@ class Peers:
         self._own: tuple[int | None, dict[str, Any] | None] = (None, None)
         self._contributed = False
         self._published: tuple[AgentStore, int] | None = None
+        self._store_since: tuple[AgentStore | None, int] = (None, 0)  # and the step of its first commit point
 
     @property
     def own(self) -> dict[str, Any] | None:
@@ -119,9 +120,11 @@ class Peers:
         return ranks[(ranks.index(self._session.rank) + 1) % len(ranks)] if len(ranks) > 1 else None
 
     def is_due(self) -> bool:
-        """Return whether to `announce` at this commit point."""
-        due = self._session.machine.step_count % _COMPARE_INTERVAL == _COMPARE_STEP
-        return due and self._store() is not None and self._neighbor() is not None
+        """Return whether every rank calls `announce` at this commit point."""
+        return self._session.machine.step_count % _COMPARE_INTERVAL == _COMPARE_STEP and self.can_compare()
+
+    def can_compare(self) -> bool:
+        return self._store() is not None and self._neighbor() is not None
 
     def announce(self, summary: dict[str, Any]) -> None:
         """Publish a summary of this snapshot. The commit barrier makes it visible to the other ranks."""
@@ -129,24 +132,38 @@ class Peers:
         if store is None:
             return
         try:
-            store.set(f"tensors/summary/{self._session.rank}", json.dumps({**summary, "step": step}))
+            store.set(_summary_key(self._session.rank, step), json.dumps({**summary, "step": step}))
             self._published = (store, step)
         except (ProtectionError, TimeoutError):
             pass
 
-    def collect(self) -> tuple[int, dict[str, Any]] | None:
-        """Return a replica's rank and summary, one commit point after `announce`."""
-        if self._published is None or self._published[1] == self._session.machine.step_count:
+    def collect(self) -> tuple[int, dict[str, Any] | None] | None:
+        """Return a replica's rank and summary, one commit point after `announce`. Call at every commit point.
+
+        The summary is None if the replica had nothing to announce. The result is None if that is not known.
+        """
+        now = self._session.machine.step_count
+        if self._store_since[0] is not self._store():
+            self._store_since = (self._store(), now)
+        if self._published is None or self._published[1] == now:
             return None
         (store, step), self._published, neighbor = self._published, None, self._neighbor()
-        key = f"tensors/summary/{neighbor}"
+        key = _summary_key(neighbor, step)
         try:
-            if neighbor is None or store is not self._store() or not store.check([key]):
+            if neighbor is None or store is not self._store():
                 return None
-            summary = json.loads(store.get(key))
+            summary = json.loads(store.get(key)) if store.check([key]) else None
         except (ProtectionError, TimeoutError):
             return None
-        return (neighbor, summary) if summary["step"] == step else None
+        if summary is not None and summary["step"] == step:
+            return neighbor, summary
+        # In a generation's first step, the replica may have announced to the previous one.
+        return (neighbor, None) if step > self._store_since[1] else None
+
+
+def _summary_key(rank: int | None, step: int) -> str:
+    """Alternate between two keys, because a rank may announce the next step before its replica has collected."""
+    return f"tensors/summary/{rank}/{step % 2}"
 
 
 def _derive(contributions: tuple[bytes, ...]) -> bytes:

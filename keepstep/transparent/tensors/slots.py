@@ -92,6 +92,7 @@ class Slots:
         self._guarded: list[Entry] = []
         self._readings: list[Reading] = []
         self._turn = 0
+        self._room_bytes = 0  # of INLINE_BYTES, in this capture
 
     # ---- capture --------------------------------------------------------------------------------
 
@@ -175,6 +176,17 @@ class Slots:
                 self._inline.append(entry)
             else:
                 self._guarded.append(entry)
+        self._room_bytes = room[False]
+
+    def _place_written(self, candidates: Iterable[Entry]) -> None:
+        """Move into the snapshot what was left out as obtainable, and has turned out to be written."""
+        for entry in candidates:
+            is_private = entry.content is None and not entry.flags & (Flag.INITIAL | Flag.SHARED)
+            if is_private and entry.size_bytes <= self._room_bytes:
+                self._room_bytes -= entry.size_bytes
+                self._store(entry, Reading([self._reached[entry][0]], sampled=False).values[0])
+                self._guarded.remove(entry)
+                self._inline.append(entry)
 
     def finish_reading(self, compared: Iterable[Entry]) -> list[bytes]:
         """Return the pages of all slots. The entries in `compared` get a fingerprint even if they are inline."""
@@ -190,7 +202,9 @@ class Slots:
             entry.sample = value
         suspects += self._probe(set(suspects))
         suspects += [entry for entry in compared if not entry.fingerprint]
-        self._fingerprint(list(dict.fromkeys(suspects)))
+        suspects = list(dict.fromkeys(suspects))
+        self._fingerprint(suspects)
+        self._place_written(suspects)
         for entry, (_, now) in self._reached.items():
             entry.age, entry.version = entry.age + 1, now
         self._with_content.difference_update(self._guarded)
@@ -275,17 +289,20 @@ class Slots:
             return []
         return [entry for entry in lasting if entry.size_bytes > pages.PACKED_BYTES] + outside
 
+    def unconfirmed(self) -> list[Entry]:
+        """Return the entries of this capture that did not fit, and that no replica is known to hold."""
+        return [one for one in self._guarded if not one.flags & (Flag.INITIAL | Flag.SHARED)]
+
     def note_comparison(self, results: Iterable[tuple[Entry, bool]]) -> list[Entry]:
-        """Note which entries a replica held too. Returns those that it did not, and that cannot be inline."""
-        private = []
+        """Note which entries a replica held too. Returns those that it did not, and that did not fit."""
+        lost = []
         for entry, shared in results:
+            # One that was taken for shared may fit from now on.
+            if not shared and entry.content is None and not entry.flags & Flag.SHARED:
+                lost.append(entry)
             entry.flags = entry.flags | int(Flag.SHARED) if shared else entry.flags & ~int(Flag.SHARED)
             self._dirty.add(entry.slot // _GROUP_SLOTS)
-            if not shared:
-                private.append(entry)
-        if sum(entry.size_bytes for entry in private) <= INLINE_BYTES:
-            return []
-        return [entry for entry in private if entry.content is None]
+        return lost
 
     # ---- as a source ----------------------------------------------------------------------------
 
