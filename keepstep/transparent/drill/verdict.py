@@ -1,20 +1,32 @@
 """Decides which differences between the rank's snapshot and the drill's matter.
 
 Tensors, generators, containers and integers must be equal. Floats need not be: they are mostly timings, and one that
-feeds into training shows in the tensors of the following step, which the drill also repeats.
+feeds into training shows in the tensors of the following step, which the drill also repeats. The same holds for
+an integer that the drill has read from its own process or from a clock.
 """
 
 from __future__ import annotations
 
+import os
 import re
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+import torch
 
 from keepstep.transparent.census.exemptions import NAMES
+from keepstep.transparent.drill.observable import VALUES
 from keepstep.transparent.snapshot import Difference
 
 # Values that describe the process or the clock, rather than the training.
 _MEASUREMENT = re.compile(
     r"(^|[^a-z])(p?pid|tid|ident|host(name)?|time(stamp|r)?|clock|eta|elapsed|duration|now|[nmu]s|sec(ond)?s?"
     r"|speed|throughput|[tm]flops|mfu|mem(ory)?|rss)s?($|[^a-z])"
+)
+# The same for tensors and arrays, where `time` and `memory` may well belong to the model.
+_TIMINGS = re.compile(
+    r"(^|[^a-z])(elapsed|duration|latenc(y|ie)|timing|throughput|(step|iter|batch|data)_?time)s?($|[^a-z])"
 )
 _LAST_NAME = re.compile(r"[A-Za-z_]\w*(?=[\W\d]*$)")
 _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
@@ -27,29 +39,100 @@ _EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__"
 # A progress bar also holds the iterator over the data, so only its own values may differ.
 _PROGRESS_BAR = re.compile("tqdm|progress_?bar", re.IGNORECASE)
 _CONTAINERS = ("builtins.dict", "builtins.list", "builtins.tuple", "collections.deque", "cell")
+_COUNTER_OFFSET = 1500
+_HIGH_ADDRESSES, _ALIGNMENT = range(1 << 46, 1 << 48), 16  # memory that was freed is in no mapping
+MAX_LISTED = 3
 
 
-def matters(difference: Difference) -> bool:
-    """Return whether a replacement with this difference might train differently."""
+class ProcessValues:
+    """Recognizes the integers that this process has read from itself since this object was made.
+
+    Those are its ids, addresses, clocks and autograd's counters. The rank had other values, and so would a replacement.
+    """
+
+    def __init__(self) -> None:
+        # A counter that starts at 0 could be mistaken for one of the script's.
+        for _ in range(_COUNTER_OFFSET):
+            _autograd_counters()
+        self._first = _readings()
+        self._ranges: list[range] = []
+        self._mappings: list[range] = []
+
+    def close(self) -> None:
+        """End the period in which the script may have read values."""
+        self._ranges = [range(first, last + 1) for first, last in zip(self._first, _readings(), strict=True)]
+        with open("/proc/self/maps", "rb") as maps:
+            bounds = (line.split()[0].split(b"-") for line in maps)
+            self._mappings = [range(int(start, 16), int(end, 16)) for start, end in bounds]
+
+    def explains(self, theirs: int, ours: int) -> bool:
+        """Return whether `ours` is such a value, where the rank has `theirs`."""
+        if any(ours in readings for readings in self._ranges):
+            return True
+        is_address = ours in _HIGH_ADDRESSES or any(ours in mapping for mapping in self._mappings)
+        return is_address and theirs > 0 and ours % _ALIGNMENT == theirs % _ALIGNMENT == 0
+
+
+def _autograd_counters() -> list[int]:
+    """Return the number of a new backward pass and that of the next autograd node, which advances both."""
+    tasks: list[int] = []
+    with torch.inference_mode(False), torch.enable_grad():
+        leaf = torch.zeros((), dtype=torch.float32, device="cpu", requires_grad=True)
+        leaf.register_hook(lambda _: tasks.append(torch._C._current_graph_task_id()))
+        leaf.neg().backward()
+    return [tasks[0], torch.autograd._get_sequence_nr()]
+
+
+def _readings() -> list[int]:
+    clocks_ns = (time.time_ns(), time.monotonic_ns())
+    clocks = [now_ns // unit for now_ns in clocks_ns for unit in (1, 10**3, 10**6)] + [clocks_ns[0] // 10**9]
+    return [*_autograd_counters(), os.getpid(), threading.get_ident(), *clocks]
+
+
+def matters(
+    difference: Difference, is_local: Callable[[int, int], bool] = lambda theirs, ours: False
+) -> bool:
+    """Return whether a replacement with this difference might train differently.
+
+    Args:
+        is_local: Tells the integers that describe a process, like `ProcessValues.explains`.
+    """
     owners = difference.owners
     if any(owner.startswith(_EXEMPT_OWNERS + _CLOCK_TYPES + _FILE_TYPES) for owner in owners):
         return False
     holder = next((owner for owner in reversed(owners) if owner not in _CONTAINERS), "")
     if _PROGRESS_BAR.search(holder) or holder.startswith(_FLOAT_TYPES):
         return False
-    if difference.kind not in ("box", "scope", "variables", "cell", "generator"):
+    is_plain = difference.kind in ("box", "scope", "variables", "cell", "generator")
+    if not is_plain and not (owners and difference.kind in (VALUES, "array")):
         return True
     name = _LAST_NAME.search(difference.path)
-    if name is not None and _MEASUREMENT.search(name.group().lower()):
+    if name is not None and (_MEASUREMENT if is_plain else _TIMINGS).search(name.group().lower()):
         return False
-    return not _equal_but_for_floats(difference.left, difference.right)
+    return not is_plain or not _equivalent(difference.left, difference.right, is_local)
 
 
-def _equal_but_for_floats(left: object, right: object) -> bool:
+def listed(differences: Sequence[Difference]) -> str:
+    """Name the first differences, with their values if these are numbers."""
+    names = {
+        found.path: f" ({found.right}, where the rank has {found.left})"
+        if type(found.left) is type(found.right) is int
+        else ""
+        for found in differences
+    }
+    more = f" and {len(names) - MAX_LISTED} more" if len(names) > MAX_LISTED else ""
+    return ", ".join(path + values for path, values in list(names.items())[:MAX_LISTED]) + more
+
+
+def _equivalent(left: object, right: object, is_local: Callable[[int, int], bool]) -> bool:
     if type(left) is float and type(right) is float:
         return True
+    if type(left) is int and type(right) is int:
+        return left == right or is_local(left, right)
     if type(left) is str and type(right) is str:  # such as a line for the log
         return _NUMBER.sub("0", left) == _NUMBER.sub("0", right)
     if type(left) is tuple and type(right) is tuple:
-        return len(left) == len(right) and all(map(_equal_but_for_floats, left, right))
+        return len(left) == len(right) and all(
+            _equivalent(x, y, is_local) for x, y in zip(left, right, strict=True)
+        )
     return left == right

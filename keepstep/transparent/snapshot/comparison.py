@@ -176,6 +176,15 @@ def paths(root: int, node_at: Callable[[int], Node], keys: Collection[int]) -> d
     }
 
 
+def difference_at(image: Image, pair: Pair, label: Any, left: object, right: object) -> Difference:
+    """Return a difference in the left node of `pair`, which belongs to `image`, or in its child `label`."""
+    steps = trail(pair)
+    nodes = [image.table[step.left] for step in steps]
+    labels = [*(step.label for step in steps[1:]), *([] if label is None else [label])]
+    path = format_path(list(zip(nodes, labels, strict=False)))
+    return Difference(path, nodes[-1].kind, left, right, tuple(node.name for node in nodes))
+
+
 def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Difference]:
     """Return the places at which two images differ.
 
@@ -187,11 +196,7 @@ def compare(a: Image, b: Image, *, after_restore: bool = False) -> list[Differen
     partners: dict[int, int] = {}
 
     def report(pair: Pair, label: Any, left: object, right: object) -> None:
-        steps = trail(pair)
-        nodes = [a.table[step.left] for step in steps]
-        labels = [*(step.label for step in steps[1:]), *([] if label is None else [label])]
-        path = format_path(list(zip(nodes, labels, strict=False)))
-        found.append(Difference(path, nodes[-1].kind, left, right, tuple(node.name for node in nodes)))
+        found.append(difference_at(a, pair, label, left, right))
 
     for pair in pairs(a, b, skip=lambda node: after_restore and _is_opaque(node)):
         ours, theirs = a.table[pair.left], b.table[pair.right]
@@ -227,9 +232,9 @@ def _is_opaque(node: Node) -> bool:
 
 def _essence(node: Node) -> object:
     """Return the part of `meta` that is equal for equal objects."""
-    if node.kind in SCOPES or node.kind == "code":
+    if node.kind in SCOPES or node.kind in ("code", "single"):
         return None
-    if node.kind in BOXES and node.meta[0] == "set":
+    if node.kind in BOXES and node.meta[0] in ("set", "frozenset"):
         return node.meta[:2]  # the hashes of objects differ between processes
     return node.meta[0] if node.kind in ("pool", "tensor") else node.meta
 

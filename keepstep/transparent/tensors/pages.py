@@ -82,16 +82,22 @@ def decode(pages: Sequence[bytes]) -> Record:
     return Record(header, facts, rows)
 
 
+def digest_differences(left: Record, right: Record) -> list[str]:
+    """Name the optimizers' tensors whose samples differ in two snapshots of the same commit point."""
+    names = {"update": "the gradients", "waiting": "the other optimizers' gradients"}
+    return [
+        names.get(key, f"the parameters or state of optimizer {key}")
+        for key, value in left.header["digests"].items()
+        if right.header["digests"].get(key, value) != value
+    ]
+
+
 def differences(first: Sequence[bytes], second: Sequence[bytes]) -> list[str]:
-    """Describe how the tensors of two snapshots of the same commit point differ."""
-    one, other = decode(first), decode(second)
-    found = []
-    for key, value in one.header["digests"].items():
-        if other.header["digests"].get(key, value) != value:
-            what = {"update": "the gradients", "waiting": "the other optimizers' gradients"}
-            found.append(what.get(key, f"the parameters or state of optimizer {key}"))
-    for slot in sorted(one.rows.keys() & other.rows.keys()):
-        row, theirs = one.rows[slot], other.rows[slot]
+    """Describe how the pages of two snapshots differ, slot by slot. Both must number their storages alike."""
+    left, right = decode(first), decode(second)
+    found = digest_differences(left, right)
+    for slot in sorted(left.rows.keys() & right.rows.keys()):
+        row, theirs = left.rows[slot], right.rows[slot]
         comparable = (row.content is None) == (theirs.content is None)
         if comparable and (row.fingerprint, row.content) != (theirs.fingerprint, theirs.content):
             found.append(f"a tensor of {row.size_bytes} bytes (slot {slot})")
