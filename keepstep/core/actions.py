@@ -68,6 +68,7 @@ class StartDrill:
     drill: int
     rank: int
     address: str
+    timeout_s: float = 3600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

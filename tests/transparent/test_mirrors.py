@@ -11,7 +11,6 @@ from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
 from tests.transparent.harness import (
     CATCH_UP,
     RESTORE,
-    Call,
     Job,
     Kill,
     Outcome,
@@ -20,7 +19,7 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.drills import DRILLS, WAIT_S, await_drill_result, hold_for_drill
+from tests.transparent.harness.drills import DRILLS, Drills
 
 MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
 # The collective log is complete early in a step, and trimmed at its end.
@@ -43,8 +42,7 @@ def rebuilt_ranks(outcome: Outcome) -> list[list[int]]:
 
 def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsdp_baseline: Outcome) -> None:
     plan = [
-        hold_for_drill(5),
-        Call(10, await_drill_result, pace_s=WAIT_S),
+        Drills(),
         Kill(11, ranks=(1,), at="reduced"),  # the survivor restarts from its own mirror
         Kill(15, ranks=(0, 1)),
         Kill(at=RESTORE),

@@ -118,7 +118,8 @@ class ModeChosen:
 class CensusTaken:
     """A census ended on a rank of a transparent job. If not `ok`, `detail` says what its snapshots miss.
 
-    `drill_address` is where the rank serves drills, or empty if it does not.
+    `drill_address` is where the rank serves drills, or empty if it does not. `traits` describe the rank's role, setup
+    and state layout, the coarsest first. Ranks with equal traits are of one kind, and one drill stands for them all.
     """
 
     worker: int
@@ -126,6 +127,17 @@ class CensusTaken:
     detail: str = ""
     step: int = 0
     drill_address: str = ""
+    traits: tuple[str, ...] = ()
+
+
+#: How a drill can end:
+#: - "passed": the rank was restored, and its steps were repeated bit for bit.
+#: - "unrepeatable": it was restored exactly, but the steps gave other results.
+#: - "failed": it was restored, but its state differs.
+#: - "unrestorable": no replacement could restore it.
+#: - "crashed": the drill's process or script failed, which another attempt might not.
+#: - "skipped": there is no result, for lack of time or memory for example.
+DrillOutcome = Literal["passed", "unrepeatable", "failed", "unrestorable", "crashed", "skipped"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +147,7 @@ class DrillFinished:
     worker: int
     drill: int
     rank: int
-    outcome: Literal["passed", "failed", "skipped"]
+    outcome: DrillOutcome
     detail: str = ""
     step: int = 0
 

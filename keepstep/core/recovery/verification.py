@@ -1,7 +1,8 @@
 """Record the census of a transparent job, and schedule its drills.
 
 A snapshot cannot be known to be complete. A recovery is labelled bit-exact only if a census has passed on every
-rank and a drill has passed, and is otherwise unverified. Neither check affects training or protection.
+rank and a drill has passed for each kind of rank, and is otherwise unverified. A drill that cannot restore its rank
+turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
 """
 
 from __future__ import annotations
@@ -13,10 +14,25 @@ from keepstep.core.events import CensusTaken, DrillFinished
 from keepstep.core.recovery.protection import protection
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
-from keepstep.core.state.verification import FIRST_RETRY_S, Drill
+from keepstep.core.state.verification import (
+    CANNOT_RESTORE,
+    FIRST_RETRY_S,
+    PASSED,
+    STATE_DIFFERS,
+    STEPS_DIFFER,
+    Drill,
+)
 
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
+MAX_KINDS = 16  # the first drills run back to back
+UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
+_RESULTS = {
+    "passed": PASSED,
+    "unrepeatable": STEPS_DIFFER,
+    "failed": STATE_DIFFERS,
+    "unrestorable": CANNOT_RESTORE,
+}
 
 
 def census_taken(state: JobState, event: CensusTaken) -> None:
@@ -25,7 +41,8 @@ def census_taken(state: JobState, event: CensusTaken) -> None:
     if rank is None or not state.is_member(event.worker) or not state.transparent:
         return
     found, size = state.verification, state.config.world_size
-    found.addresses[event.worker] = event.drill_address
+    if state.config.drill_interval_s > 0 and found.addresses.get(event.worker) != event.drill_address:
+        _add_source(state, event, rank)
     before, detail = found.census(size), event.detail[:MAX_DETAIL_CHARS]
     if event.ok:
         found.census_passed.add(rank)
@@ -43,34 +60,100 @@ def census_taken(state: JobState, event: CensusTaken) -> None:
         _doubt_open_incident(state)
 
 
-def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
-    """Record a drill's result. A failure also counts if an earlier controller started the drill."""
-    found, detail = state.verification, event.detail[:MAX_DETAIL_CHARS]
-    awaited = found.running is not None and (found.running.number, found.running.worker) == (
-        event.drill,
-        event.worker,
-    )
-    if event.outcome == "failed" and state.transparent and not found.drill_failed:
-        found.running = None
-        found.drill_failed = f"the drill of rank {event.rank} failed at step {event.step}: {detail}"
-        _note(state, "drill", "failed", drill=event.drill, rank=event.rank, detail=found.drill_failed)
-        state.log(f"{found.drill_failed.rstrip('.')}. {_CONSEQUENCE}", "error")
-        _doubt_open_incident(state)
-    elif awaited and event.outcome == "passed":
-        found.running, found.retry_s, found.drill_skipped = None, FIRST_RETRY_S, ""
-        found.drills_passed += 1
-        found.next_drill_s = now_s + state.config.drill_interval_s
-        _note(state, "drill", "passed", drill=event.drill, rank=event.rank, step=event.step)
-        verified = "; recoveries are verified" if found.drills_passed == 1 and not state.doubt() else ""
+def _add_source(state: JobState, event: CensusTaken, rank: int) -> None:
+    """Note where a worker serves drills. It says so only once, so the next controller must find it in the ledger."""
+    found, address = state.verification, event.drill_address
+    found.addresses[event.worker] = address
+    traits = found.traits.setdefault(rank, event.traits)
+    _note(state, "source", "found", worker=event.worker, rank=rank, address=address, traits=list(traits))
+    if rank in found.unrestorable:  # a replacement may have restored it after all
+        found.next_drill_s, found.retry_s = None, FIRST_RETRY_S
+    if len(found.traits) == state.config.world_size and not found.first_ranks:
+        _choose_first_ranks(state)
+
+
+def _choose_first_ranks(state: JobState) -> None:
+    """Choose one rank of each kind. If that gives too many, ranks are told apart by fewer traits."""
+    assert state.newest is not None
+    found, workers = state.verification, state.newest.ranks
+    ranks = sorted(found.traits, key=lambda rank: (not found.addresses.get(workers[rank]), rank))
+    kinds: dict[tuple[str, ...], int] = {}
+    for count in range(max(map(len, found.traits.values())), -1, -1):
+        kinds = {found.traits[rank][:count]: rank for rank in reversed(ranks)}
+        if len(kinds) <= MAX_KINDS:
+            break
+    found.first_ranks = tuple(sorted(kinds.values()))
+    _note(state, "kinds", "chosen", ranks=list(found.first_ranks))
+    if (layouts := len(set(found.traits.values()))) > len(kinds):
         state.log(
-            f"the drill passed: a spare repeated step {event.step} of rank {event.rank} bit for bit{verified}"
+            f"the ranks have {layouts} different state layouts, which is more than the limit of {MAX_KINDS} first "
+            f"drills: these cover {len(kinds)} broader kinds of rank, and later drills take all ranks in turn",
+            "warning",
         )
-    elif awaited:
+
+
+def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
+    """Record a drill's result. A bad one also counts if an earlier controller started the drill."""
+    found, detail = state.verification, event.detail[:MAX_DETAIL_CHARS].rstrip(".")
+    running, result = found.running, _RESULTS.get(event.outcome)
+    awaited = running is not None and (running.number, running.worker) == (event.drill, event.worker)
+    if not state.transparent or (not awaited and result in (PASSED, None)):
+        return
+    if event.outcome == "crashed":
+        found.crashes[event.rank] = found.crashes.get(event.rank, 0) + 1
+        # A recovery makes as many attempts.
+        if found.crashes[event.rank] >= (limit := state.config.start_failure_limit):
+            result, detail = CANNOT_RESTORE, f"{limit} attempts have failed. In the last one, {detail}"
+    if result is None:
         if detail != found.drill_skipped:
-            state.log(
-                f"the drill of rank {event.rank} had no result and will be repeated: {detail}", "warning"
-            )
+            text = f"the drill of rank {event.rank} had no result and will be repeated: {detail}"
+            state.log(text, "warning")
         _retry_later(state, detail, now_s)
+        return
+    _record_result(state, event, result, detail)
+    if not awaited:
+        return
+    found.running, found.drill_skipped = None, ""
+    if found.pending_ranks():
+        found.next_drill_s, found.retry_s = now_s, FIRST_RETRY_S
+    elif result == CANNOT_RESTORE:
+        found.retry_s = max(found.retry_s, min(UNRESTORABLE_RETRY_S, state.config.drill_interval_s))
+        _retry_later(state, "", now_s)
+    else:
+        found.retry_s = FIRST_RETRY_S
+        found.next_drill_s = now_s + (0.0 if found.unrestorable else state.config.drill_interval_s)
+
+
+def _record_result(state: JobState, event: DrillFinished, result: str, detail: str) -> None:
+    """Persist a result, and log what it changes."""
+    found, rank, step = state.verification, event.rank, event.step
+    was_unrestorable, doubt, before = bool(found.unrestorable), state.doubt(), found.drill_result()
+    text = {
+        PASSED: f"the drill passed: a spare repeated step {step} of rank {rank} bit for bit",
+        STEPS_DIFFER: f"a drill restored rank {rank} exactly at step {step}, but the steps do not repeat: {detail}",
+        STATE_DIFFERS: f"the drill of rank {rank} failed at step {step}: {detail}",
+        CANNOT_RESTORE: f"a drill cannot restore rank {rank}: {detail}",
+    }[result]
+    found.record_drill(rank, result, text)
+    facts = {"drill": event.drill, "rank": rank, "step": step, "result": result}
+    if result == PASSED:
+        _note(state, "drill", "passed", **facts)
+        state.log(text + ("; recoveries are verified" if doubt and not state.doubt() else ""))
+    else:
+        _note(state, "drill", "failed", **facts, detail=text)
+        _doubt_open_incident(state)
+    if result == CANNOT_RESTORE and not was_unrestorable:
+        state.log(
+            f"protection off: {text}. Training continues; a recovery would be tried, but should fail", "error"
+        )
+    elif result == STATE_DIFFERS and found.state_differs == text:
+        state.log(f"{text}. {_CONSEQUENCE}", "error")
+    elif result == STEPS_DIFFER and before != STEPS_DIFFER and found.steps_differ == text:
+        state.log(f"{text}. Failures are recovered and no step is lost; recoveries are unverified")
+    if was_unrestorable and not found.unrestorable:
+        still = protection(state)
+        outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
+        state.log(f"a drill has now restored rank {rank}; {outcome}")
 
 
 def advance_drills(state: JobState, now_s: float) -> None:
@@ -80,21 +163,28 @@ def advance_drills(state: JobState, now_s: float) -> None:
         if state.members.workers[running.worker].stage is not WorkerStage.IDLE:
             _retry_later(state, "its spare was lost or given a rank", now_s)
         elif now_s >= running.until_s:
-            _retry_later(state, "the last one timed out", now_s)
+            why = f"it did not finish within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
+            state.log(
+                f"the drill of rank {running.rank} had no result and will be repeated: {why}", "warning"
+            )
+            _retry_later(state, why, now_s)
         return
     if not _may_drill(state):
         return
     if found.next_drill_s is None:
-        found.next_drill_s = now_s + (state.config.drill_interval_s if found.drills_passed else 0.0)
+        urgent = found.pending_ranks() or found.unrestorable or not found.restored
+        found.next_drill_s = now_s + (0.0 if urgent else state.config.drill_interval_s)
     if now_s < found.next_drill_s or (rank := _next_rank(state)) is None:
         return
     assert state.newest is not None
     spare = state.spares()[-1]  # the last one that a recovery would take
     found.drills += 1
-    until_s = now_s + state.config.setup_timeout_s
-    found.running = Drill(number=found.drills, worker=spare.number, rank=rank, until_s=until_s)
+    timeout_s = state.config.setup_timeout_s
+    found.running = Drill(number=found.drills, worker=spare.number, rank=rank, until_s=now_s + timeout_s)
     address = found.addresses[state.newest.ranks[rank]]
-    state.actions.append(StartDrill(worker=spare.number, drill=found.drills, rank=rank, address=address))
+    state.actions.append(
+        StartDrill(worker=spare.number, drill=found.drills, rank=rank, address=address, timeout_s=timeout_s)
+    )
 
 
 def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
@@ -107,24 +197,29 @@ def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
 
 
 def _may_drill(state: JobState) -> bool:
-    found, config = state.verification, state.config
+    found = state.verification
+    # Once a state has differed, only the first drills and those that may turn protection on again are worth their cost.
     return (
-        config.drill_interval_s > 0
-        and found.census(config.world_size) == "passed"
-        and not found.drill_failed
+        state.config.drill_interval_s > 0
+        and bool(found.first_ranks)
+        and bool(not found.state_differs or found.unrestorable or found.pending_ranks())
         and state.setup_over
         and state.incident is None
         and not state.moves.by_rank
         and bool(state.spares())
-        and protection(state).on
+        and ((status := protection(state)).on or status.tries_recovery)
     )
 
 
 def _next_rank(state: JobState) -> int | None:
-    """Take the ranks in turn, leaving out those that do not serve drills."""
+    """Return a rank that serves drills: of a kind that has had none, one that was not restored, or any in turn."""
     assert state.newest is not None
     found, workers = state.verification, state.newest.ranks
-    turns = ((found.drills + offset) % len(workers) for offset in range(len(workers)))
+    pending = found.pending_ranks()
+    ranks = pending or sorted(found.unrestorable) or range(len(workers))
+    # A rank whose drills have no result must not hold up the others.
+    first = 0 if pending and not found.drill_skipped else found.drills
+    turns = (ranks[(first + offset) % len(ranks)] for offset in range(len(ranks)))
     return next((rank for rank in turns if found.addresses.get(workers[rank])), None)
 
 

@@ -6,6 +6,13 @@ from dataclasses import dataclass, field
 from typing import Any
 
 FIRST_RETRY_S = 5.0
+# The results of a drill, as the ledger and `keepstep status` name them.
+PASSED, STEPS_DIFFER, STATE_DIFFERS, CANNOT_RESTORE = (
+    "passed",
+    "steps_differ",
+    "state_differs",
+    "cannot_restore",
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,19 +33,31 @@ class Verification:
         census_passed: The ranks whose latest census passed. A replacement inherits its rank's result.
         census_failed: Rank -> what its latest census found.
         addresses: Worker -> where it serves drills.
+        traits: Rank -> the traits that it first reported.
+        first_ranks: One rank of each kind, for the first drills. Empty until every rank has had a census.
+        restored: The ranks that a drill has restored.
         drills: How many have been started.
-        drill_failed: What a drill found. One failure is final, because a later pass covers another step.
+        unrestorable: Rank -> why its latest drill could not restore it.
+        state_differs: What a drill found. It is final, because a later pass covers other steps.
+        steps_differ: The same, if the restore was exact.
         drill_skipped: Why the latest drill had no result.
+        crashes: Rank -> how many of its drills have crashed since the last one with a result.
         next_drill_s: None if the time is yet to be chosen, as after a controller restart.
     """
 
     census_passed: set[int] = field(default_factory=set)
     census_failed: dict[int, str] = field(default_factory=dict)
     addresses: dict[int, str] = field(default_factory=dict)
+    traits: dict[int, tuple[str, ...]] = field(default_factory=dict)
+    first_ranks: tuple[int, ...] = ()
+    restored: set[int] = field(default_factory=set)
     drills: int = 0
     drills_passed: int = 0
-    drill_failed: str = ""
+    unrestorable: dict[int, str] = field(default_factory=dict)
+    state_differs: str = ""
+    steps_differ: str = ""
     drill_skipped: str = ""
+    crashes: dict[int, int] = field(default_factory=dict)
     running: Drill | None = None
     next_drill_s: float | None = None
     retry_s: float = FIRST_RETRY_S
@@ -49,26 +68,46 @@ class Verification:
             return "failed"
         return "passed" if len(self.census_passed) == world_size else "pending"
 
+    def pending_ranks(self) -> list[int]:
+        """Return the ranks whose first drill has had no result yet."""
+        return [
+            rank for rank in self.first_ranks if rank not in self.restored and rank not in self.unrestorable
+        ]
+
+    def why_unrestorable(self) -> str:
+        """Return why a drill has turned protection off, or an empty string."""
+        return self.unrestorable[min(self.unrestorable)] if self.unrestorable else ""
+
+    def drill_result(self) -> str | None:
+        """Return the worst result that still holds. A pass counts once each kind of rank has had one."""
+        if self.unrestorable:
+            return CANNOT_RESTORE
+        if self.state_differs or self.steps_differ:
+            return STATE_DIFFERS if self.state_differs else STEPS_DIFFER
+        return PASSED if self.drills_passed and not self.pending_ranks() else None
+
     def drill(self) -> str:
         """Return "passed", "failed" or "pending"."""
-        if self.drill_failed:
-            return "failed"
-        return "passed" if self.drills_passed else "pending"
+        return {PASSED: "passed", None: "pending"}.get(self.drill_result(), "failed")
 
     def doubt(self, world_size: int, *, drills_on: bool) -> str:
         """Return why a recovery would be unverified, or an empty string."""
-        if self.drill_failed:
-            return self.drill_failed
+        if why := self.why_unrestorable() or self.state_differs:
+            return why
         if self.census_failed:
             rank = min(self.census_failed)
             return f"the census of rank {rank} failed: {self.census_failed[rank]}"
+        if self.steps_differ:
+            return self.steps_differ
         if self.census(world_size) == "pending":
             return "no census has passed on every rank yet"
-        if self.drills_passed:
+        if self.drill_result() == PASSED:
             return ""
         if not drills_on:
             return "drills are turned off (--drill-interval 0)"
-        return f"no drill has passed yet ({self.drill_skipped or 'a drill runs on an idle spare'})"
+        pending = self.pending_ranks() if self.drills_passed else []
+        scope = f" for rank{'s' * (len(pending) > 1)} {', '.join(map(str, pending))}" if pending else ""
+        return f"no drill has passed yet{scope} ({self.drill_skipped or 'a drill runs on an idle spare'})"
 
     def body(self, world_size: int, *, drills_on: bool) -> dict[str, Any]:
         """Return the JSON form that `keepstep status` shows."""
@@ -78,12 +117,34 @@ class Verification:
             "reason": doubt,
             "census": self.census(world_size),
             "drill": self.drill(),
+            "drill_result": self.drill_result(),
+            "drill_pending_ranks": self.pending_ranks(),
             "drills_passed": self.drills_passed,
         }
 
     def after_restart(self) -> Verification:
-        """Return what still holds once all ranks have started again."""
-        return Verification(drills=self.drills, drill_failed=self.drill_failed)
+        """Return what still holds once all ranks have started again. They run the same script."""
+        return Verification(
+            drills=self.drills,
+            unrestorable=self.unrestorable,
+            state_differs=self.state_differs,
+            steps_differ=self.steps_differ,
+        )
+
+    def record_drill(self, rank: int, result: str, detail: str) -> None:
+        """Apply the result of a drill."""
+        self.crashes.pop(rank, None)
+        if result == CANNOT_RESTORE:
+            self.unrestorable[rank] = detail
+            return
+        self.unrestorable.pop(rank, None)
+        self.restored.add(rank)
+        if result == PASSED:
+            self.drills_passed += 1
+        elif result == STEPS_DIFFER:
+            self.steps_differ = self.steps_differ or detail
+        else:
+            self.state_differs = self.state_differs or detail
 
     def restore(self, body: Any, world_size: int) -> None:
         """Apply a ledger note about a census or a drill."""
@@ -93,8 +154,12 @@ class Verification:
             case "census", "failed":
                 self.census_passed.discard(int(body["rank"]))
                 self.census_failed[int(body["rank"])] = str(body["detail"])
-            case "drill", "passed":
-                self.drills_passed += 1
-            case "drill", "failed":
-                self.drill_failed = str(body["detail"])
+            case "source", _:
+                self.addresses[int(body["worker"])] = str(body["address"])
+                self.traits[int(body["rank"])] = tuple(map(str, body["traits"]))
+            case "kinds", _:
+                self.first_ranks = tuple(map(int, body["ranks"]))
+            case "drill", outcome:
+                result = body.get("result", PASSED if outcome == "passed" else STATE_DIFFERS)
+                self.record_drill(int(body["rank"]), str(result), str(body.get("detail", "")))
         self.drills = max(self.drills, int(body.get("drill", 0)))

@@ -52,6 +52,13 @@ def deprioritize() -> None:
         _set_session_nice(NICE_INCREMENT)
 
 
+def deprioritize_for_good() -> None:
+    """Lower the CPU priority without a way back. It needs no privilege, and leaves the process all its cores."""
+    setting = _lower_priority()
+    _change(setting, setting.before, setting.lowered)
+    _set_session_nice(NICE_INCREMENT)
+
+
 def restore_priority() -> None:
     """Undo `deprioritize`, including for threads and processes started since."""
     global _setting

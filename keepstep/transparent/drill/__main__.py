@@ -12,9 +12,9 @@ import sys
 import threading
 from pathlib import Path
 
-from keepstep.trainer.runtime import local_rank, priority, rank_environment, script_runner
+from keepstep.trainer.runtime import local_rank, output, rank_environment, script_runner
 from keepstep.transparent import bootstrap, launch, sandbox
-from keepstep.transparent.drill.outcome import Outcome, Reporter
+from keepstep.transparent.drill.outcome import Outcome, Reporter, of_error
 
 
 def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:
@@ -28,9 +28,13 @@ def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:
     hooks.install(start)
 
 
-def _on_script_end(succeeded: bool) -> None:
+def _on_script_end(reporter: Reporter, succeeded: bool) -> None:
     if (hooks := sys.modules.get("keepstep.transparent.hooks")) is not None:
         hooks.script_ended(succeeded)
+    # The script has not called init_process_group().
+    if not succeeded:
+        reporter.finish(of_error(sys.exception(), "during the warm-up"))
+    reporter.finish(Outcome("unrestorable", "the script ended before it called init_process_group()"))
 
 
 def _accept_device(reporter: Reporter, rank: int, slot: int, wanted: int) -> bool:
@@ -46,9 +50,9 @@ def main() -> None:
     reporter = Reporter(descriptor)
     with contextlib.suppress(OSError):  # if memory runs out, the kernel must choose the drill
         Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
+    output.tolerate_full_disk()
     launch.begin(command)
     sandbox.enter()
-    priority.deprioritize()
     threading.Thread(target=reporter.exit_with_spare, name="keepstep-drill", daemon=True).start()
     rank_environment.guard_rank_variables(
         lambda: rank, on_other_device=functools.partial(_accept_device, reporter)
@@ -56,8 +60,7 @@ def main() -> None:
     rank_environment.await_final()
     sandbox.wake(rank)
     bootstrap.after_torch_import(functools.partial(_install_hooks, rank, address, reporter))
-    script_runner.run(command, on_end=_on_script_end)
-    reporter.finish(Outcome("skipped", "the script ended before it called init_process_group()"))
+    script_runner.run(command, on_end=functools.partial(_on_script_end, reporter))
 
 
 if __name__ == "__main__":

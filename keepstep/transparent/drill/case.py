@@ -1,6 +1,6 @@
 """A drill's case: everything that it takes from the rank, and how the rank's `StateServer` offers it.
 
-There are two offers. `START` holds the tensors right after an update, or the rank's mirror if it has no replica, while
+There are three offers. `NEEDS` says how much memory the rank uses. `START` holds the tensors right after an update, or the rank's mirror if it has no replica, while
 the rank pauses. `SEGMENTS` follows when the rank has run `SEGMENT_COUNT` more segments, and holds the snapshots and
 collectives.
 """
@@ -11,25 +11,29 @@ import json
 import mmap
 import ssl
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.errors import KeepstepError
-from keepstep.trainer.recovery.spare_check import free_host_bytes
-from keepstep.transfer import Manifest, TensorSpec, fetch_manifest, notify_source, receive
+from keepstep.transfer import Manifest, TensorSpec, TransferError, fetch_manifest, notify_source, receive
+from keepstep.transparent.drill import room
+from keepstep.transparent.drill.outcome import log
 from keepstep.transparent.drill.tape import Call
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.wire import codec
 from keepstep.wire.messages import Welcome
 
-START, SEGMENTS = "drill/start", "drill/segments"
+NEEDS, START, SEGMENTS = "drill/needs", "drill/start", "drill/segments"
+MAX_PAUSE_S = 60.0  # of the rank, while `START` is copied
 # A value that one segment computes may only be used in the next, and so is the update between them.
 SEGMENT_COUNT = 2
 OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
 COPY_TIMEOUT_S = 600.0
 # The rank's refusal if its two snapshots have different roots. That is common early on, and the drill asks again.
 ADOPTED_MEANWHILE = "the census adopted more state meanwhile"
-MAX_REQUESTS = 3
+MAX_REQUESTS = 5
+_REFUSAL = "refusal"  # in place of the manifest's lineage
 
 
 class NoCaseError(KeepstepError):
@@ -62,21 +66,29 @@ def pack_segments(
     return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers
 
 
+def pack_needs(step: int) -> tuple[Manifest, list[memoryview]]:
+    """Return the `NEEDS` offer of this process."""
+    return Manifest(tensors=(), values=b"%d" % room.own_bytes(peak=True), step=step, lineage=""), []
+
+
 def pack_refusal(step: int, reason: str) -> tuple[Manifest, list[memoryview]]:
-    """Return the `SEGMENTS` offer of a rank that could not record them."""
-    return Manifest(tensors=(), values=reason.encode(), step=step, lineage=""), []
+    """Return what a rank offers in place of a `START` or `SEGMENTS` that it cannot provide."""
+    return Manifest(tensors=(), values=reason.encode(), step=step, lineage=_REFUSAL), []
 
 
 def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None) -> Case:
     """Fetch a fresh case from the rank. Raises NoCaseError, TransferError or RestoreError."""
-    for _ in range(MAX_REQUESTS):
-        manifest, tensors = _fetch(address, token, START, tls)
-        contents, buffers = _fetch(address, token, SEGMENTS, tls)
-        if contents.values != ADOPTED_MEANWHILE.encode():
+    for requests_left in reversed(range(MAX_REQUESTS)):
+        try:
+            manifest, tensors = _fetch(address, token, START, tls)
+            _, buffers = _fetch(address, token, SEGMENTS, tls)
             break
-        tensors.clear()
-    if not buffers:
-        raise NoCaseError(contents.values.decode(errors="replace"))
+        except (NoCaseError, TransferError) as error:
+            # A rank stops waiting for a drill that makes no progress, and is more patient the next time.
+            if not requests_left or (isinstance(error, NoCaseError) and str(error) != ADOPTED_MEANWHILE):
+                raise
+            log(f"asking again: {error}")
+            tensors = []
     index, welcome, first, last = map(bytes, buffers[:4])
     outputs = iter(buffers[4:])
     calls = [
@@ -96,10 +108,17 @@ def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext
 def _fetch(
     address: str, token: str, key: str, tls: ssl.SSLContext | None
 ) -> tuple[Manifest, list[memoryview]]:
+    """Download an offer, if that leaves room for this process to grow as large as the rank."""
     manifest, held = fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls), None
+    began_s, size = time.monotonic(), room.mebibytes(manifest.state_bytes)
     try:
-        if manifest.state_bytes > free_host_bytes() // 2:
-            raise NoCaseError(f"the spare's node has no room for a copy of {manifest.state_bytes:,} bytes")
+        if manifest.lineage == _REFUSAL:
+            raise NoCaseError(manifest.values.decode(errors="replace"))
+        needs = fetch_manifest(address, token, NEEDS, COPY_TIMEOUT_S, tls=tls)
+        growth_bytes = max(0, int(needs.values) - room.own_bytes(peak=False))
+        purpose = f"running the script with a copy of {size} from the rank"
+        if why := room.shortage(manifest.state_bytes + growth_bytes, purpose, "the spare's node"):
+            raise NoCaseError(why)
         memory, buffers, at = (
             memoryview(
                 mmap.mmap(-1, manifest.state_bytes + 64 * len(manifest.tensors) + 1, mmap.MAP_PRIVATE)
@@ -113,6 +132,12 @@ def _fetch(
         if buffers:
             receive([address], token, key, manifest, buffers, COPY_TIMEOUT_S, threading.Event(), tls=tls)
         held = manifest.step
+    except TransferError as error:
+        if key == START and time.monotonic() - began_s > 0.9 * MAX_PAUSE_S:
+            raise NoCaseError(
+                f"copying its {size} takes longer than the {MAX_PAUSE_S:.0f} s for which a rank may pause"
+            ) from error
+        raise
     finally:
         notify_source(address, token, key, held, tls=tls)  # the rank need not wait any longer
     return manifest, buffers

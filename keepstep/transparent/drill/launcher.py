@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Callable
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.transparent import launch, sandbox
-from keepstep.transparent.drill.outcome import Outcome
+from keepstep.transparent.drill import room
+from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, Outcome
 
-DRILL_TIMEOUT_S = 3600.0
 EXIT_TIMEOUT_S = 10.0
-LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
-_MAX_OUTCOME_BYTES = 1 << 14
+_POLL_S = 0.1
+# These come from outside: from the kernel when memory or /dev/shm runs out, or from a person.
+_EXTERNAL_SIGNALS = (signal.SIGKILL, signal.SIGBUS, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class DrillLauncher:
@@ -37,6 +40,10 @@ class DrillLauncher:
             return
         self.stop()
         self._started = order.drill
+        # The drill will import what this spare has. It learns the rest of its needs from the rank.
+        if why := room.shortage(room.own_bytes(peak=False), "starting a drill", "the spare's node"):
+            self._report(order, Outcome("skipped", why))
+            return
         try:
             ours, theirs = socket.socketpair()
             with theirs:
@@ -59,19 +66,13 @@ class DrillLauncher:
         self, order: StartDrill, process: subprocess.Popen[bytes], link: socket.socket
     ) -> None:
         with link:
-            link.settimeout(DRILL_TIMEOUT_S)
-            try:
-                outcome = Outcome.from_bytes(link.recv(_MAX_OUTCOME_BYTES))
-            except OSError:
-                outcome = Outcome("skipped", f"the drill did not finish within {DRILL_TIMEOUT_S:.0f} s")
+            outcome = _watch(process, link, order.timeout_s)
             with self._lock:
                 if self._process is not process:
                     return
                 self._process = None
                 _kill(process)
-        self._report(
-            order, outcome or Outcome("skipped", f"the drill exited with status {process.returncode}")
-        )
+        self._report(order, outcome or _of_exit(process.returncode))
 
     def _report(self, order: StartDrill, outcome: Outcome) -> None:
         self._send(
@@ -84,6 +85,35 @@ class DrillLauncher:
                 step=outcome.step,
             )
         )
+
+
+def _watch(process: subprocess.Popen[bytes], link: socket.socket, timeout_s: float) -> Outcome | None:
+    """Wait for the drill's outcome, or for a reason to stop it. Returns None if it has exited without one."""
+    until_s, poller = time.monotonic() + timeout_s, select.poll()
+    poller.register(link, select.POLLIN)
+    with contextlib.suppress(OSError):  # `stop` has reaped it
+        while True:
+            # Its children may keep the socket open. It is not reaped here, so that its group can be killed.
+            exited = os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+            if poller.poll(0 if exited else 1000 * _POLL_S):
+                return Outcome.from_bytes(link.recv(MAX_OUTCOME_BYTES))
+            if exited:
+                break
+            if why := room.exhaustion():
+                return Outcome("skipped", why)
+            if time.monotonic() > until_s:
+                return Outcome(
+                    "skipped", f"it did not finish within {timeout_s:.0f} s (--timeouts setup=DURATION)"
+                )
+    return None
+
+
+def _of_exit(status: int | None) -> Outcome:
+    if status is None or -status in _EXTERNAL_SIGNALS:
+        name = signal.Signals(-status).name if status else "a signal"
+        return Outcome("skipped", f"its process was ended by {name}, perhaps for lack of memory")
+    how = f"died ({signal.strsignal(-status)})" if status < 0 else f"exited with code {status}"
+    return Outcome("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
 
 
 def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:

@@ -15,20 +15,28 @@ from keepstep.redundancy.rebuild import reachable
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.state import serialization
 from keepstep.transfer import Manifest, TensorSpec
+from keepstep.transparent.drill import room
+from keepstep.transparent.drill.case import NoCaseError
 from keepstep.transparent.mirroring.sources import MirrorSource
 
 _MARK = "mirror"  # in place of the manifest's lineage
 
 
-def export(session: Session, room_bytes: int) -> tuple[Manifest, list[memoryview]] | None:
-    """Return an offer of the mirror that reaches the rank's lineage, or None if there is none or no room for it."""
+def export(session: Session) -> tuple[Manifest, list[memoryview]] | None:
+    """Return an offer of the mirror that reaches the rank's lineage, or None if there is none.
+
+    Raises:
+        NoCaseError: If this node has no room for it.
+    """
     assert session.rank is not None
     lineage, offer = session.machine.lineage, None
     for reader in session.mirrors.lookup(session.rank, None):
         with contextlib.closing(reader), contextlib.suppress(MirrorError):
             entries = list(reader.entries.values())
-            fits = sum(one.size_bytes for one in entries) <= room_bytes
-            if offer is None and fits and lineage in reachable(reader):
+            if offer is None and lineage in reachable(reader):
+                size_bytes = sum(entry.size_bytes for entry in entries)
+                if why := room.shortage(size_bytes, "a copy of its mirror", "its node"):
+                    raise NoCaseError(why)
                 specs = tuple(
                     TensorSpec(one.key, "uint8", (one.size_bytes,), one.size_bytes) for one in entries
                 )

@@ -2,26 +2,41 @@
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import json
 import os
+import re
 import signal
+import time
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass
-from typing import Literal, NoReturn
+from typing import NoReturn
 
-MAX_DETAIL = 600  # characters; keeps an encoded outcome within a pipe's buffer
+from keepstep.core.events.verification import DrillOutcome
+
+LOG_NAME = "drill.log"  # the latest drill's output, beside the workers' logs
+MAX_DETAIL = 1800  # characters; the controller keeps 2,000
+MAX_OUTCOME_BYTES = 1 << 15  # JSON needs up to 12 bytes for a character
+_OUT_OF_MEMORY = re.compile(
+    "out of memory|can(no|')t allocate memory|killed by signal: (killed|bus error)", re.I
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
     """The result of a drill. One that was "skipped" proves nothing either way, and is tried again."""
 
-    result: Literal["passed", "failed", "skipped"]
+    result: DrillOutcome
     detail: str = ""
     step: int = 0
 
     def to_bytes(self) -> bytes:
         """Serialize the outcome."""
-        return json.dumps(asdict(self) | {"detail": self.detail[:MAX_DETAIL]}).encode()
+        detail, half = self.detail, MAX_DETAIL // 2
+        if len(detail) > MAX_DETAIL:  # the advice is at its end
+            detail = f"{detail[:half]} ... {detail[-half:]}"
+        return json.dumps(asdict(self) | {"detail": detail}).encode()
 
     @classmethod
     def from_bytes(cls, data: bytes) -> Outcome | None:
@@ -30,6 +45,39 @@ class Outcome:
             return cls(**json.loads(data))
         except (ValueError, TypeError):
             return None
+
+
+def causes(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception and those that it was raised from."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def lacks_resources(error: BaseException | None) -> bool:
+    """Return whether an exception comes from a lack of memory or disk space, which a replacement need not share."""
+    return any(
+        isinstance(cause, MemoryError)
+        or (isinstance(cause, OSError) and cause.errno in (errno.ENOMEM, errno.ENOSPC, errno.EDQUOT))
+        or (isinstance(cause, RuntimeError) and _OUT_OF_MEMORY.search(str(cause)) is not None)
+        for cause in causes(error)
+    )
+
+
+def of_error(error: BaseException | None, when: str) -> Outcome:
+    """Return the outcome of a drill whose script has raised `error`."""
+    what = "an error" if error is None else f"{type(error).__name__} ({error})"
+    detail = f"the script raised {what} {when} (see logs/{LOG_NAME} on the spare's node)"
+    return Outcome("skipped" if lacks_resources(error) else "crashed", detail)
+
+
+def log(text: str) -> None:
+    """Write a line to the drill's log, unless its disk is full."""
+    line = f"keepstep [drill, {time.process_time():.1f} s of CPU]: {text}\n"
+    with contextlib.suppress(OSError):
+        os.write(2, line.encode(errors="replace"))
 
 
 class Reporter:

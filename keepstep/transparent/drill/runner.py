@@ -4,49 +4,47 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import os
-import time
+import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
 
 import torch
 import torch._dynamo
 from torch.optim import Optimizer
 
+from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
 from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.recovery.joining import configure_nccl
 from keepstep.trainer.runtime import priority
 from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.transfer import StateServer
+from keepstep.transfer import StateServer, TransferError
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
-from keepstep.transparent.drill.outcome import Outcome, Reporter
+from keepstep.transparent.drill.observable import VALUES, observable_differences
+from keepstep.transparent.drill.outcome import Outcome, Reporter, causes, lacks_resources, log, of_error
 from keepstep.transparent.drill.session import DrillSession
 from keepstep.transparent.drill.tape import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import RecordCodec, SavedState
-from keepstep.transparent.snapshot import Heap, compare, decode
+from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire.tls import TlsFiles
 
-MAX_LISTED = 3
-HIDDEN_STATE = (
-    "The script depends on something outside its snapshot, such as a clock or a native library's state"
-)
+MAX_LOGGED = 200
 NONDETERMINISTIC = (
-    "Some GPU kernels are not deterministic: call torch.use_deterministic_algorithms(True). Otherwise the script "
-    "depends on something outside its snapshot"
+    "That is normal for GPU kernels that are not deterministic, with which no two runs are equal. "
+    "torch.use_deterministic_algorithms(True) lets a drill verify the job"
 )
-
-
-def _log(text: str) -> None:
-    os.write(2, f"keepstep [drill, {time.process_time():.1f} s of CPU]: {text}\n".encode(errors="replace"))
+NOT_IN_SNAPSHOT = (
+    "The cause is something that no snapshot holds, such as a kernel that is not deterministic, a clock or a "
+    "native library's state"
+)
 
 
 class Drill:
@@ -59,8 +57,10 @@ class Drill:
         self._case = self._download(address)
         self._player: Player | None = None  # once the snapshot is restored
         self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
+        self._process_values: verdict.ProcessValues | None = None
+        self._not_restored: list[Difference] = []
         self._step = self._case.first.state.step
-        _log(f"rank {rank} has served commit point {self._step}")
+        log(f"rank {rank} has served commit point {self._step}")
         with self._guarded():
             session = DrillSession(identity, self._case.welcome)
             if "nccl" in backend.lower() if backend else torch.cuda.is_available():
@@ -70,20 +70,19 @@ class Drill:
             tensors, collectives = TensorState(session), Collectives(session)
             self._script = ScriptState(Heap(tensors), tensors, collectives)
             self._warm_up = WarmUp(self._script)
-            collectives.on_diverged = self._fail
+            collectives.on_diverged = self._on_diverged
             sandbox.load_history(self._case.first.route.files)
             collectives.load_results(self._case.first.route.setup_results)
 
     def _download(self, address: str) -> case.Case:
         identity, tls = self._identity, self._tls
         records = RecordCodec(identity.token, identity.job, self._rank)
-        priority.restore_priority()  # the rank waits for the copy
         try:
-            return case.download(address, identity.token, records, None if tls is None else tls.client())
-        except (KeepstepError, OSError) as error:
-            self._reporter.finish(Outcome("skipped", f"rank {self._rank} served no step: {error}"))
-        finally:
-            priority.deprioritize()
+            served = case.download(address, identity.token, records, None if tls is None else tls.client())
+        except (KeepstepError, OSError, MemoryError) as error:
+            self._reporter.finish(Outcome("skipped", f"no step of rank {self._rank} was copied: {error}"))
+        priority.deprioritize_for_good()  # not earlier, because the rank waits for the copy
+        return served
 
     # ---- the script's calls ---------------------------------------------------------------------
 
@@ -123,40 +122,53 @@ class Drill:
                 if source is not None and (
                     inexact := source.verify(self._script.tensors.mirrored_optimizers())
                 ):
-                    self._fail(inexact)
+                    self._finish("failed", inexact)
 
     def script_ended(self, *, succeeded: bool) -> None:
         """The script must not end before the comparison."""
-        if self._player is not None:
-            self._fail(
-                "the script ended after the restore" if succeeded else "the restored script raised an error"
-            )
-        # As for a replacement, an error in the warm-up may be temporary: a file was being written, for example.
-        if succeeded:
-            self._fail("the script ended during the warm-up")
-        self._reporter.finish(Outcome("skipped", "the script raised an error during the warm-up"))
+        error = sys.exception()
+        if self._player is None and succeeded:
+            self._finish("unrestorable", "the script ended during the warm-up")
+        if self._player is None:
+            outcome = of_error(error, "during the warm-up")
+            self._finish(outcome.result, outcome.detail)
+        outcome = of_error(error, "after the restore")
+        if outcome.result == "crashed" and (succeeded or self._player.other_inputs):
+            self._diverged("the script ended early" if succeeded else outcome.detail)
+        # The rank has run these steps before, and may have renamed or removed the files that they use.
+        moved_on = any(isinstance(cause, FileNotFoundError | FileExistsError) for cause in causes(error))
+        self._finish("skipped" if moved_on else outcome.result, outcome.detail)
 
     # ---- restoring and comparing ----------------------------------------------------------------
 
     def _restore(self, point: CommitPoint) -> Restored:
-        _log("the warm-up has ended")
+        log("the warm-up has ended")
         sandbox.reveal()
         restored = self._warm_up.restore(point, self._case.first.state)
         for (module, name), reason in self._script.heap.abandoned.items():
-            self._fail(f"{module}.{name} cannot be restored: {reason}")
+            self._finish("failed", f"a replacement would lack {module}.{name}: {reason}")
+        self._check_restore()
         if mirror_copy.is_copy(self._case.manifest):
             self._rebuilding = mirror_copy.source(self._case.manifest, self._case.tensors)
             self._script.tensors.rebuild(self._rebuilding)
-            _log("the tensors are rebuilt from the rank's mirror")
+            log("the tensors are rebuilt from the rank's mirror")
         else:
             self._receive()
         self._case.tensors.clear()
         if inexact := loaders.after_restore():
-            self._fail(inexact)
+            self._finish("failed", inexact)
+        self._process_values = verdict.ProcessValues()
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
-        _log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
+        log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
         return dataclasses.replace(restored, update_due=self._rebuilding is not None)
+
+    def _check_restore(self) -> None:
+        """Compare the objects that the heap's own check leaves to their rules, before any step can change them."""
+        found = observable_differences(decode(self._case.first.state.heap), self._script.heap.image())
+        # The roots differ if the warm-up has imported a module that the rank has not.
+        self._not_restored = [one for one in found if len(one.owners) > 1 and verdict.matters(one)]
+        _log_differences("right after the restore", self._not_restored)
 
     def _receive(self) -> None:
         tls = None if self._tls is None else self._tls.server()
@@ -165,38 +177,76 @@ class Drill:
             self._script.tensors.receive_from([server.address], case.START)
 
     def _compare(self, ours: SavedState) -> NoReturn:
-        _log("the steps are repeated")
+        log("the steps are repeated")
         theirs = self._case.last.state
         if ours.site != theirs.site:
             self._diverged("it reached another call of optimizer.step() than the rank")
-        differences = compare(decode(theirs.heap), decode(ours.heap))
-        for one in differences:
-            _log(f"{one.path} is {one.right!r:.80}, not {one.left!r:.80}")
-        paths = [one.path for one in differences if verdict.matters(one)]
-        paths += self._script.tensors.differences(theirs.tensors, ours.tensors)
-        if paths:
-            listed = ", ".join(list(dict.fromkeys(paths))[:MAX_LISTED])
-            self._diverged(f"it differs from the rank in {listed}")
+        found = observable_differences(decode(theirs.heap), decode(ours.heap), (theirs.tensors, ours.tensors))
+        assert self._player is not None and self._process_values is not None
+        self._process_values.close()
+        mattering: list[Difference] = []
+        harmless: list[Difference] = []
+        for difference in found:
+            is_real = verdict.matters(difference, self._process_values.explains)
+            (mattering if is_real else harmless).append(difference)
+        _log_differences("differs", mattering)
+        _log_differences("may differ", harmless)
+        if self._player.other_inputs or any(difference.kind in (VALUES, "array") for difference in mattering):
+            self._diverged(f"it differs from the rank in {verdict.listed(mattering)}" if mattering else "")
+        if mattering:
+            self._finish(
+                "failed",
+                f"after the restore, its tensors equal the rank's, but it differs in {verdict.listed(mattering)}. "
+                "That state comes from something that no snapshot holds, such as a native library",
+            )
         self._finish("passed", "")
 
+    def _on_diverged(self, how: str) -> NoReturn:
+        if self._player is None:
+            self._finish("unrestorable", how)
+        self._diverged(how)
+
     def _diverged(self, how: str) -> NoReturn:
-        uncertain = torch.cuda.is_initialized() and not torch.are_deterministic_algorithms_enabled()
-        self._fail(f"after the restore, {how}. {NONDETERMINISTIC if uncertain else HIDDEN_STATE}")
+        """Report that the steps gave other results than on the rank."""
+        assert self._player is not None
+        op = self._player.other_inputs
+        how = ", and ".join(filter(None, [op and f"it computed other inputs for {op}", how]))
+        if self._not_restored:
+            wrong = verdict.listed(self._not_restored)
+            self._finish(
+                "failed", f"right after the restore, it differs from the rank in {wrong}; then {how}"
+            )
+        uncertain = torch.cuda.is_initialized() and (
+            not torch.are_deterministic_algorithms_enabled()
+            or torch.is_deterministic_algorithms_warn_only_enabled()
+        )
+        self._finish("unrepeatable", f"{how}. {NONDETERMINISTIC if uncertain else NOT_IN_SNAPSHOT}")
 
-    def _fail(self, reason: str) -> NoReturn:
-        self._finish("failed", reason)
-
-    def _finish(self, result: Any, detail: str) -> NoReturn:
+    def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
+        log(f"{result}: {detail}" if detail else result)
         self._reporter.finish(Outcome(result, detail, self._case.first.state.step))
 
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
         try:
             yield
-        except RestoreError as error:
-            self._fail(f"the snapshot cannot be restored: {error}")
-        except RebuildError as error:
-            self._fail(f"the rank cannot be rebuilt from its mirror: {error}")
         except Exception as error:
             traceback.print_exc()
-            self._finish("skipped", f"the drill raised {type(error).__name__}: {error}")
+            if isinstance(error, RestoreError | RebuildError):
+                source = "its mirror" if isinstance(error, RebuildError) else "its snapshot"
+                detail = f"{source} of step {self._case.first.state.step} cannot be restored: {error}"
+                # A file may have changed since, so that another drill gets further.
+                is_certain = not any(isinstance(cause, OSError) for cause in causes(error))
+                result: DrillOutcome = "unrestorable" if is_certain else "crashed"
+            else:
+                # A replacement runs the same code, except for the comparison and the copy within this process.
+                is_shared = self._step < self._case.last.state.step and not isinstance(error, TransferError)
+                result, detail = "crashed" if is_shared else "skipped", f"Keepstep raised {error!r}"
+            self._finish("skipped" if lacks_resources(error) else result, detail)
+
+
+def _log_differences(heading: str, differences: Sequence[Difference]) -> None:
+    for difference in differences[:MAX_LOGGED]:
+        log(f"{heading}: {difference.path} is {difference.right!r:.80}, not {difference.left!r:.80}")
+    if len(differences) > MAX_LOGGED:
+        log(f"{heading}: {len(differences) - MAX_LOGGED} more")

@@ -8,22 +8,23 @@ import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.trainer.recovery.spare_check import free_host_bytes
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.state_server import start_state_server
 from keepstep.transfer import Manifest, StateServer
 from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.capture import ScriptState
-from keepstep.transparent.drill import case, mirror_copy
+from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.tape import Recorder
+from keepstep.transparent.drill.traits import traits_of
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 
-MAX_PAUSE_S = 60.0
-STALL_S = 2.0  # the pause ends when the drill has copied nothing for this long
+# A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.
+FIRST_STALL_S, MAX_STALL_S = 2.0, 16.0
+PAUSE_SHARE = 0.05  # the most time that training loses to copies that are too slow to complete
 KEEP_OFFER_S = 120.0
-MEMORY_SHARE = 0.25  # of the node's free memory, for the results of collectives
+MEMORY_SHARE = 0.5  # of the node's spare memory, for the results of collectives; the drill may be there too
 _POLL_S = 0.05
 
 
@@ -45,7 +46,10 @@ class DrillSource:
         self._recording: _Recording | None = None
         self._copied = threading.Event()
         self._complete = False
-        self._progress_s = 0.0
+        self._progress_s = self._next_pause_s = 0.0
+        self._stall_s = FIRST_STALL_S
+        self._constants = constants.SharedConstants(session, rank)
+        self._traits: tuple[str, ...] = ()
         self._withdraw_s: float | None = None
 
     def address(self) -> str:
@@ -58,16 +62,27 @@ class DrillSource:
                 session.log(f"cannot serve drills: {error}")
         return "" if self._server is None else self._server.address
 
+    def traits(self) -> tuple[str, ...]:
+        """Return what kind of rank this is, if it serves drills. Call it after a capture."""
+        if self._server is not None and not self._traits:
+            try:
+                self._traits = traits_of(self._rank, self._script)
+            except Exception:  # the capture has failed, which is reported elsewhere
+                self._traits = (f"rank {self._rank}",)
+        return self._traits
+
     def committed(self, record: Record | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
-        if self._server is None or (self._recording is None and self._withdraw_s is None):
+        if self._server is None:
             return
         try:
+            if record is not None:
+                self._constants.publish(record)
             if self._recording is not None:
                 self._continue_recording(self._server, self._recording)
             elif self._withdraw_s is not None and time.monotonic() > max(
-                self._withdraw_s, self._progress_s + STALL_S
+                self._withdraw_s, self._progress_s + MAX_STALL_S
             ):
                 self._withdraw(self._server)
         except Exception:
@@ -85,35 +100,49 @@ class DrillSource:
             return
         try:
             self._withdraw(server)
-            if self._serve_tensors(server, covered=covered):
-                recorder = Recorder(int(MEMORY_SHARE * free_host_bytes()))
+            server.withdraw(case.NEEDS)
+            server.offer(case.NEEDS, *case.pack_needs(record.state.step))
+            if time.monotonic() >= self._next_pause_s and self._serve_tensors(
+                server, record, covered=covered
+            ):
+                recorder = Recorder(int(MEMORY_SHARE * room.room_bytes()))
                 adoptions = len(self._script.heap.adopted)
                 self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
                 self._script.collectives.tap = recorder
         except Exception:
             self._give_up()
 
-    def _export(self, *, covered: bool) -> tuple[Manifest, Sequence[Buffer]] | None:
+    def _export(self, record: Record, *, covered: bool) -> tuple[Manifest, Sequence[Buffer]] | None:
         """Return the tensors from where a recovery would take them, or None if they are not there yet."""
         session, tensors = self._session, self._script.tensors
         if not (tensors.is_alone and session.directory.mirror_node(self._rank)):
-            return tensors.export()
-        return mirror_copy.export(session, int(MEMORY_SHARE * free_host_bytes())) if covered else None
+            own = tensors.peers.own
+            private = None if own is None else self._constants.private(record, own["ranks"])
+            return None if private is None else constants.without(tensors.export(), private)
+        try:
+            return mirror_copy.export(session) if covered else None
+        except case.NoCaseError as error:
+            return case.pack_refusal(session.machine.step_count, str(error))
 
-    def _serve_tensors(self, server: StateServer, *, covered: bool) -> bool:
+    def _serve_tensors(self, server: StateServer, record: Record, *, covered: bool) -> bool:
         session, generation = self._session, self._session.generation_number
         self._copied.clear()
         phase = session.segment.phase
         session.segment.enter(Phase.WAITING)
         try:
-            if (offer := self._export(covered=covered)) is None:
+            if (offer := self._export(record, covered=covered)) is None:
                 return False
             server.offer(case.START, *offer)
             began_s = self._progress_s = time.monotonic()
             while not self._copied.wait(_POLL_S):
                 now_s = time.monotonic()
-                failed = session.interrupted or session.generation_number != generation
-                if failed or now_s - self._progress_s > STALL_S or now_s - began_s > MAX_PAUSE_S:
+                if session.interrupted or session.generation_number != generation:
+                    return False
+                if now_s - began_s > case.MAX_PAUSE_S:
+                    self._next_pause_s = now_s + case.MAX_PAUSE_S / PAUSE_SHARE
+                    return False
+                if now_s - self._progress_s > self._stall_s:
+                    self._stall_s = min(2 * self._stall_s, MAX_STALL_S)
                     return False
             return self._complete
         finally:

@@ -14,6 +14,7 @@ from keepstep.trainer.replicas.checksums import as_bytes, checksums
 from keepstep.transfer.buffers import memory_of
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.scratch import copy_all
+from keepstep.transparent.drill.room import mebibytes
 
 
 @dataclass(slots=True)
@@ -66,7 +67,7 @@ class Recorder(Tap):
     def __init__(self, limit_bytes: int) -> None:
         self.calls: list[Call] = []
         self.failure = ""
-        self._left_bytes = limit_bytes
+        self._limit_bytes = self._left_bytes = limit_bytes
 
     def issued(self, channel: str, op: str, inputs: Sequence[Tensor]) -> Callable[[Sequence[Tensor]], None]:
         """Record a collective, and return the function that records its outputs."""
@@ -86,7 +87,10 @@ class Recorder(Tap):
             outputs = _dense_parts(outputs)
             self._left_bytes -= sum(output.nbytes for output in outputs)
             if self._left_bytes < 0:
-                self._abandon("the results of the rank's collectives do not fit into its node's free memory")
+                self._abandon(
+                    f"the results of two steps' collectives need more than the {mebibytes(self._limit_bytes)} of "
+                    "host memory that its node can spare. Give the job more memory"
+                )
                 return
             call.outputs = [memory_of(as_bytes(output).to("cpu", copy=True)) for output in outputs]
         except Exception as error:
@@ -97,9 +101,14 @@ class Recorder(Tap):
 
 
 class Player(Tap):
-    """The tap of a drill's collectives. `diverged` gets the first departure from the recording."""
+    """The tap of a drill's collectives. `diverged` gets a departure after which the recording is of no use.
+
+    Attributes:
+        other_inputs: The first collective whose inputs differed. It got the rank's results all the same.
+    """
 
     def __init__(self, calls: Sequence[Call], diverged: Callable[[str], NoReturn]) -> None:
+        self.other_inputs = ""
         self._diverged = diverged
         self._channels: defaultdict[str, deque[Call]] = defaultdict(deque)
         for call in calls:
@@ -117,8 +126,8 @@ class Player(Tap):
             results = [_recorded(output, parts) for output in outputs]
         except (RuntimeError, ValueError, StopIteration):
             self._diverged(f"its {op} has other sizes than the rank's")
-        if _checksums(inputs) != call.inputs:
-            self._diverged(f"it computed other inputs for {op} than the rank")
+        if not self.other_inputs and _checksums(inputs) != call.inputs:
+            self.other_inputs = op
         copy_all(outputs, results)
         return True
 

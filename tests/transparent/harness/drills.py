@@ -1,46 +1,88 @@
-"""Steps of a plan that wait for a drill."""
+"""Steps of a plan that wait for drills."""
+
+from __future__ import annotations
 
 import time
+from dataclasses import dataclass, field
+from pathlib import Path
 
 import psutil
 
+from keepstep.client.job import status_of
+from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
 from tests.transparent.harness.plan import Call
 
 DRILLS = ("--drill-interval", "3600")
+BACK_TO_BACK = ("--drill-interval", "0.01")
 WAIT_S = 110.0
+STEPS_PER_DRILL = 3
+ASKS_AGAIN_S = 1.5  # a drill that stays connected for this long needs more steps
 
 
 def wait_until(condition):
     deadline_s = time.monotonic() + WAIT_S
     while not condition():
         assert time.monotonic() < deadline_s, "no drill got this far"
-        time.sleep(0.1)
+        time.sleep(0.05)
 
 
-def await_drill_request(run_dir):
-    """Wait until a drill has connected to its rank."""
+def drill_results(run_dir: Path) -> list[dict]:
+    """Return the ledger's notes of the drills that had a result."""
+    with LedgerReader(run_dir / "ledger.sqlite") as ledger:
+        notes = [entry.value() for entry in ledger.entries() if entry.kind == "note"]
+    return [note for note in notes if note.get("check") == "drill"]
 
-    def is_waiting(process):
+
+def waiting_drill(run_dir: Path) -> int | None:
+    """Return the process id of a drill that is connected to its rank."""
+    for process in psutil.process_iter():
         try:
-            return (
+            if (
                 "keepstep.transparent.drill" in process.cmdline()
                 and process.environ().get("KEEPSTEP_RUN_DIR") == str(run_dir)
-                and process.net_connections("tcp")
-            )
+                and any(link.status == "ESTABLISHED" for link in process.net_connections("tcp"))
+            ):
+                return process.pid
         except psutil.Error:
-            return False
-
-    wait_until(lambda: any(map(is_waiting, psutil.process_iter())))
-
-
-def await_drill_result(run_dir):
-    def has_result():
-        with LedgerReader(run_dir / "ledger.sqlite") as ledger:
-            return any(one.kind == "note" and one.value().get("check") == "drill" for one in ledger.entries())
-
-    wait_until(has_result)
+            pass
+    return None
 
 
 def hold_for_drill(step):
-    return Call(step, await_drill_request, pace_s=WAIT_S)
+    """Hold the job until a drill has connected to its rank."""
+    return Call(step, lambda run_dir: wait_until(lambda: waiting_drill(run_dir)), pace_s=WAIT_S)
+
+
+@dataclass(slots=True)
+class Drills:
+    """From `step` on, let the job take only the steps that drills need, which is three for each.
+
+    It ends when each kind of rank, and at least `count` drills, have had a result.
+    """
+
+    step: int = 2
+    count: int = 1
+    _served: int | None = field(default=None, repr=False)
+    _until_step: int = field(default=0, repr=False)
+
+    def hold(self, run_dir: Path, step: int) -> bool:
+        """Block until the job may commit `step`. Returns whether the drills have ended."""
+        began_s = waiting_s = time.monotonic()
+        while step >= self._until_step:
+            status = status_of(RunDirectory(run_dir))
+            protection, verification = status["protection"], status["verification"]
+            if len(drill_results(run_dir)) >= self.count and not verification["drill_pending_ranks"]:
+                return True
+            if (drill := waiting_drill(run_dir)) is None:
+                waiting_s = time.monotonic()
+            if drill not in (None, self._served):
+                self._served, self._until_step = drill, step + STEPS_PER_DRILL
+            elif time.monotonic() > waiting_s + ASKS_AGAIN_S:
+                self._until_step = step + 1
+            elif not protection["on"] and verification["drill_result"] != "cannot_restore":
+                self._until_step = step + 1  # such as a mirror that is not complete yet
+            else:
+                assert time.monotonic() < began_s + WAIT_S, f"no drill has run: {verification}"
+                time.sleep(0.1)
+        return False

@@ -16,6 +16,7 @@ import psutil
 
 from keepstep.client.job import replicas_of
 from keepstep.ledger.rundir import RunDirectory
+from tests.transparent.harness.drills import Drills
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome, SentKill
 from tests.transparent.harness.plan import (
@@ -79,13 +80,16 @@ class Injector:
         if self._call is not None:
             self._call[1].result(self._launch.job.timeout_s)
 
-    def _consider(self, entry: Kill | Call | Stop, seen: Announcement) -> None:
+    def _consider(self, entry: Kill | Call | Stop | Drills, seen: Announcement) -> None:
         if isinstance(entry, Kill) and entry.at in OF_REPLACEMENT:
             self._consider_replacement(entry, seen)
         elif seen.warming_up or seen.step < entry.step or not self._has_recovered():
             return
         elif isinstance(entry, Stop):
             self._stop(entry, seen)
+        elif isinstance(entry, Drills):
+            if seen.rank == 0 and seen.place in (STEP, EXIT) and entry.hold(self._launch.run_dir, seen.step):
+                del self._plan[0]
         elif isinstance(entry, Call):
             threads = ThreadPoolExecutor(1)
             self._call = entry, threads.submit(entry.function, self._launch.run_dir)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from keepstep.core.accounting.classify import FailureRecord, classify
-from keepstep.core.actions import StartDrill
+from keepstep.core.actions import Log, StartDrill
 from keepstep.core.events import CensusTaken, DrillFinished, RecoveryInexact
+from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
     after_controller_restart,
@@ -117,3 +118,106 @@ def test_no_drill_runs_if_they_are_turned_off() -> None:
     job.advance_time(86_400)
     assert not of(StartDrill, job.past)
     assert "--drill-interval 0" in job.machine.snapshot()["verification"]["reason"]
+
+
+def report_traits(job: Job, traits: list[tuple[str, ...]]) -> None:
+    for worker, own in zip(job.generation.ranks, traits, strict=True):
+        job.send(CensusTaken(worker=worker, ok=True, drill_address=f"here:{worker}", traits=own))
+
+
+def drilled_ranks(job: Job) -> list[int]:
+    return [drill.rank for drill in of(StartDrill, job.past)]
+
+
+def verification(job: Job) -> dict:
+    return job.machine.snapshot()["verification"]
+
+
+def protection(job: Job) -> dict:
+    return job.machine.snapshot()["protection"]
+
+
+def test_a_job_is_verified_once_each_kind_of_rank_has_passed_a_drill() -> None:
+    job = training(world_size=40)
+    report_traits(job, [("first" if rank == 0 else "other", f"stage {rank // 20}") for rank in range(40)])
+    for _ in range(2):
+        finish_drill(job, "passed")
+        assert not verification(job)["verified"] and verification(job)["drill"] == "pending"
+    assert "no drill has passed yet for rank 20" in verification(job)["reason"]
+    assert drilled_ranks(job) == [0, 1, 20]
+
+    job = after_controller_restart(job)
+    wait_for_ranks(job)
+    assert drilled_ranks(job) == [20]
+    finish_drill(job, "passed")
+    assert verification(job)["verified"] and not of(StartDrill, job.advance_time(3000))
+
+
+def test_ranks_that_all_differ_are_drilled_by_broader_kinds_with_a_warning() -> None:
+    job = training(world_size=40)
+    report_traits(job, [("first" if rank == 0 else "other", f"shapes {rank}") for rank in range(40)])
+    assert verification(job)["drill_pending_ranks"] == [0, 1]
+    assert any("40 different state layouts" in line.text for line in of(Log, job.past))
+
+
+def test_a_rank_that_cannot_be_restored_turns_protection_off_until_a_drill_restores_it() -> None:
+    job = training()
+    report_traits(job, [("first",), ("other",)])
+    finish_drill(job, "passed")
+    finish_drill(job, "unrestorable", "the mirror holds other values")
+    job = after_controller_restart(job)
+    assert not protection(job)["on"] and "rank 1: the mirror holds other values" in protection(job)["reason"]
+    assert (verification(job)["drill"], verification(job)["drill_result"]) == ("failed", "cannot_restore")
+
+    wait_for_ranks(job)
+    finish_drill(job, "skipped", "no memory")
+    job.advance_time(10)
+    assert not protection(job)["on"] and drilled_ranks(job) == [1, 1]
+    finish_drill(job, "passed")
+    assert protection(job)["on"] and verification(job)["verified"]
+
+
+def test_a_recovery_is_tried_although_a_drill_could_not_restore_the_rank() -> None:
+    job = training()
+    pass_census(job)
+    finish_drill(job, "unrestorable", "the mirror holds other values")
+    kill_rank(job, 0)
+    incident = closed_incident(job)
+    assert is_resolved(incident) and not incident["bit_exact"] and "cannot restore" in incident["unverified"]
+
+
+def test_required_protection_ends_a_job_whose_rank_cannot_be_restored() -> None:
+    job = training(require_protection=True)
+    pass_census(job)
+    finish_drill(job, "unrestorable", "the mirror holds other values")
+    ending = job.machine.state.over
+    assert ending.exit_code == EXIT_UNPROTECTED and "the mirror holds other values" in ending.reason
+
+
+def test_drills_that_crash_as_often_as_a_recovery_would_try_turn_protection_off() -> None:
+    job = training()
+    pass_census(job)
+    for outcome in ("crashed", "skipped", "crashed", "skipped", "skipped", "crashed"):
+        assert protection(job)["on"]
+        finish_drill(job, outcome, "its process died")
+        job.advance_time(200)
+    assert "3 attempts have failed. In the last one, its process died" in protection(job)["reason"]
+
+
+def test_steps_that_do_not_repeat_are_no_error_and_the_restore_is_still_drilled() -> None:
+    job = training(require_protection=True)
+    report_traits(job, [("first",), ("other",)])
+    for _ in range(2):
+        finish_drill(job, "unrepeatable", "it computed other inputs for allreduce")
+    [line] = [line for line in of(Log, job.past) if "do not repeat" in line.text]
+    assert line.level == "info" and protection(job)["on"]
+    assert verification(job)["drill_result"] == "steps_differ" and not verification(job)["verified"]
+    assert len(of(StartDrill, job.advance_time(3601))) == 1
+
+
+def test_a_failed_census_does_not_keep_drills_from_checking_the_restore() -> None:
+    job = training()
+    for worker in job.generation.ranks:
+        job.send(CensusTaken(worker=worker, ok=False, detail="library.counter", drill_address="here:0"))
+    finish_drill(job, "unrestorable", "the script ended during the warm-up")
+    assert not protection(job)["on"]

@@ -34,7 +34,6 @@ def test_channels_are_answered_independently_with_the_results_as_they_were(playe
 @pytest.mark.parametrize(
     ("call", "reason"),
     [
-        (("world", "allreduce", [torch.zeros(3)], [torch.empty(3)]), "other inputs"),
         (("world", "allreduce", [torch.ones(3)], [torch.empty(4)]), "other sizes"),
         (("world", "broadcast", [], []), "where the rank called allreduce"),
         (("other", "barrier", [], []), "once more"),
@@ -43,6 +42,12 @@ def test_channels_are_answered_independently_with_the_results_as_they_were(playe
 def test_another_call_diverges(player, call, reason):
     with pytest.raises(DivergedError, match=reason):
         player.answer(*call)
+
+
+def test_call_with_other_inputs_is_noted_and_gets_the_recorded_result(player):
+    output = torch.empty(3, 2, dtype=torch.bfloat16)
+    assert player.answer("world", "allreduce", [torch.zeros(3)], [output])
+    assert (player.other_inputs, output[0].tolist()) == ("allreduce", [0, 3])
 
 
 def test_missing_call_diverges(player):
@@ -54,7 +59,7 @@ def test_recording_is_dropped_at_its_limit():
     recorder = Recorder(20)
     for _ in range(3):
         recorder.issued("world", "allreduce", [])([torch.ones(4)])
-    assert "free memory" in recorder.failure
+    assert "more than the 1 MiB" in recorder.failure
     assert not recorder.calls
 
 

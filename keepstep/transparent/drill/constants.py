@@ -1,0 +1,73 @@
+"""Keeps a drill from getting large constants that a replacement would not get.
+
+A drill copies the tensors from the rank itself, but a replacement has only the rank's replicas. So every rank
+publishes the fingerprints of its constants, and offers a drill only those that a replica has too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from collections.abc import Sequence
+
+from keepstep.errors import ProtectionError
+from keepstep.trainer.runtime.session import Session
+from keepstep.transfer import Manifest
+from keepstep.transfer.pinned import Buffer
+from keepstep.transparent.records import Record
+from keepstep.transparent.tensors import pages
+from keepstep.transparent.tensors.holdings import HELD
+from keepstep.transparent.tensors.slots import Flag
+from keepstep.transparent.tensors.source import MAX_SOURCES
+
+
+class SharedConstants:
+    """The constants of one rank. Other large tensors are compared with a replica's at the commit points."""
+
+    def __init__(self, session: Session, rank: int) -> None:
+        self._session, self._rank = session, rank
+        self._generation: int | None = None
+
+    def publish(self, record: Record) -> None:
+        """Put the fingerprints into the store, once for each generation."""
+        session = self._session
+        generation, store = session.generation_number, session.store
+        if generation != self._generation and store is not None:
+            with contextlib.suppress(ProtectionError, TimeoutError):  # a recovery has begun
+                store.set(_key(self._rank), json.dumps([row.fingerprint for row in _outside(record)]))
+                self._generation = generation
+
+    def private(self, record: Record, holders: Sequence[int]) -> set[str] | None:
+        """Return the fingerprints that no replica among `holders` has, or None if that is not known yet."""
+        found = {row.fingerprint for row in _outside(record) if row.flags & Flag.INITIAL}
+        store = self._session.store
+        try:
+            for rank in [rank for rank in holders if rank != self._rank][:MAX_SOURCES]:
+                if not found:
+                    break
+                if store is None or not store.check([_key(rank)]):
+                    return None
+                found.difference_update(json.loads(store.get(_key(rank))))
+        except (ProtectionError, TimeoutError):
+            return None
+        return found
+
+
+def without(
+    offer: tuple[Manifest, Sequence[Buffer]], fingerprints: set[str]
+) -> tuple[Manifest, list[Buffer]]:
+    """Return an offer of tensors without these constants."""
+    manifest, buffers = offer
+    names = {HELD + fingerprint for fingerprint in fingerprints}
+    kept = [index for index, spec in enumerate(manifest.tensors) if spec.name not in names]
+    specs = tuple(manifest.tensors[index] for index in kept)
+    return dataclasses.replace(manifest, tensors=specs), [buffers[index] for index in kept]
+
+
+def _outside(record: Record) -> list[pages.Row]:
+    return [row for row in pages.decode(record.state.tensors).rows.values() if row.content is None]
+
+
+def _key(rank: int) -> str:
+    return f"drill/constants/{rank}"

@@ -1,0 +1,53 @@
+"""Measures host memory for a drill, under the limits of the node and of its cgroups. Must not import torch."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from keepstep.inputs.host_memory import read_host_memory
+
+
+def room_bytes() -> int:
+    """Return how much more memory a drill may cause this node to use."""
+    memory = read_host_memory()
+    return max(0, memory.available_bytes - memory.headroom_bytes) if memory.total_bytes else sys.maxsize
+
+
+def shortage(needed_bytes: int, purpose: str, node: str) -> str | None:
+    """Return why `needed_bytes` do not fit, with the numbers, or None if they do."""
+    if needed_bytes <= room_bytes():
+        return None
+    memory = read_host_memory()
+    return (
+        f"{purpose} needs {mebibytes(needed_bytes)} of host memory, but {node} has "
+        f"{mebibytes(memory.available_bytes)} available of {mebibytes(memory.total_bytes)}, and "
+        f"{mebibytes(memory.headroom_bytes)} must stay free. Give the job more memory"
+    )
+
+
+def exhaustion() -> str | None:
+    """Return why a running drill must stop before the kernel ends a process, or None if it need not."""
+    memory = read_host_memory()
+    if not memory.total_bytes or memory.available_bytes >= memory.headroom_bytes // 2:
+        return None
+    return (
+        f"it was stopped because the spare's node had only {mebibytes(memory.available_bytes)} of host memory "
+        f"available of {mebibytes(memory.total_bytes)}. Give the job more memory"
+    )
+
+
+def own_bytes(*, peak: bool) -> int:
+    """Return this process's private resident memory, now or at its peak."""
+    try:
+        lines = Path("/proc/self/status").read_text(encoding="ascii", errors="replace").splitlines()
+    except OSError:
+        return 0
+    sizes = {words[0]: int(words[1]) << 10 for words in map(str.split, lines) if words[2:] == ["kB"]}
+    shared_bytes = sizes.get("RssFile:", 0) + sizes.get("RssShmem:", 0)
+    return max(0, sizes.get("VmHWM:" if peak else "VmRSS:", 0) - shared_bytes)
+
+
+def mebibytes(size_bytes: int) -> str:
+    """Format a size."""
+    return f"{-(-size_bytes >> 20):,} MiB"
