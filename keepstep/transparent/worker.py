@@ -139,9 +139,16 @@ class Worker:
     def _report_census(self, passed: bool, detail: str) -> None:
         session = self._session
         step = session.machine.step_count
-        address = self._drills.address()
+        address, traits = self._drills.address(), self._drills.traits()
         session.link.send(
-            CensusTaken(worker=session.worker, ok=passed, detail=detail, step=step, drill_address=address)
+            CensusTaken(
+                worker=session.worker,
+                ok=passed,
+                detail=detail,
+                step=step,
+                drill_address=address,
+                traits=traits,
+            )
         )
 
     # ---- the script's calls ---------------------------------------------------------------------

@@ -30,12 +30,14 @@ class Protection:
     """The protection status. If `on` is False, `ranks` lists the unprotected ranks, and empty means all.
 
     While `starting`, the script is still expected to choose a mode, so `on` being False is no fault.
+    With `tries_recovery`, a failure is given to a spare although protection is off.
     """
 
     on: bool
     starting: bool = False
     reason: str = ""
     ranks: tuple[int, ...] = ()
+    tries_recovery: bool = False
 
 
 def protection(state: JobState) -> Protection:
@@ -56,6 +58,8 @@ def protection(state: JobState) -> Protection:
         for reason in list(reasons.values())[:1]
         if newest is not None and worker in state.member_ranks
     }
+    if not failing and (why := state.verification.why_unrestorable()):
+        return Protection(on=False, reason=why, tries_recovery=True)
     if not failing:
         return Protection(on=True)
     first = min(failing)
@@ -93,7 +97,11 @@ def count_lost_steps(state: JobState) -> None:
 def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
     """Return why the death of these members cannot be recovered, or None if it can."""
     found = protection(state)
-    if found.on or (found.ranks and not any(state.self_checks.get(number) for number in gone)):
+    if (
+        found.on
+        or found.tries_recovery
+        or (found.ranks and not any(state.self_checks.get(number) for number in gone))
+    ):
         return None
     return found.reason
 
