@@ -30,6 +30,7 @@ from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.tasks import TaskSet
 from keepstep.agent.watchdog.health import HealthFilter, watch_health
 from keepstep.agent.watchdog.sampler import Sampler
+from keepstep.agent.watchdog.stalls import StallRequests
 from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.workers import cleanup, procfs
 from keepstep.agent.workers.adoption import Adoption
@@ -137,6 +138,8 @@ class Agent:
             suspect=self._suspect,
             config=config.vitals,
         )
+        redact = self._diagnostics.redactor.clean_text
+        StallRequests(self._workers, self._announcements, self._sampler, redact, self.rpc_handlers)
         self._health_filter = HealthFilter(self._controller.send)
         self._socket: WorkerSocket | None = None
 

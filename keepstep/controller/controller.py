@@ -177,6 +177,7 @@ class Controller:
             nodes=lambda: self.nodes,
             log_line=log_line,
             abort=lambda reason: self.request_stop(refusal=reason),
+            fail=self._put,
             hang_timeout_s=spec.hang_timeout_s,
             snapshot=partial(machine.snapshot, 0),
         )

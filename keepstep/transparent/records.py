@@ -11,7 +11,7 @@ import json
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 from keepstep.trainer.rank_state.chunks import ChunkFiles
 from keepstep.trainer.runtime.session import Session
@@ -41,7 +41,7 @@ class Waypoint:
     """The start of a segment that a warm-up must run, because it builds objects that no snapshot can hold.
 
     Attributes:
-        results: The small results of the segment's collectives.
+        results: The results of the segment's collectives.
         leads_to: The site of the commit point that ends the segment.
     """
 
@@ -55,7 +55,7 @@ class Route:
     """What a warm-up needs to reach the current commit point.
 
     Attributes:
-        setup_results: The small results of the collectives before the first commit point.
+        setup_results: The results of the collectives before the first commit point.
         files: Which files the job had created by then, for the sandbox.
         sites: All sites so far.
         native_count: The most process-local objects in any snapshot since the last new site.
@@ -123,10 +123,10 @@ class RecordCodec:
                 pages.append(head[end : end + size])
                 end += size
             else:
-                pages.append(page := data[at : at + size])
+                page, page_chunks = self._large_page(data, at, size)
+                pages.append(page)
+                chunks += page_chunks
                 at += size
-                self._chunks[id(page)] = (page, _split(page))
-                chunks += self._chunks[id(page)][1]
         if at != len(data) or b"".join(chunk.digest for chunk in chunks) != digests:
             raise RestoreError("the snapshot does not match its signature")
         waypoints = tuple(
@@ -141,6 +141,16 @@ class RecordCodec:
             native_count=contents["native"],
         )
         return Record(_unpack_state(contents["state"], pages), route)
+
+    def _large_page(self, data: bytes, at: int, size: int) -> tuple[bytes, list[Chunk]]:
+        """Return a page of `data` with its chunks. Records share huge pages, such as the setup's results."""
+        if size > CHUNK_BYTES:
+            for known in self._chunks.values():
+                if len(known[0]) == size and data.startswith(known[0], at):
+                    return known
+        page = data[at : at + size]
+        self._chunks[id(page)] = (page, _split(page))
+        return self._chunks[id(page)]
 
     def _authenticate(self, data: bytes) -> tuple[bytes, bytes, int]:
         """Return the signed digests of the large pages, the signed head, and the offset of the large pages."""
@@ -200,7 +210,8 @@ def _unpack_state(packed: Sequence[Any], pages: Sequence[bytes]) -> SavedState:
 
 
 def _split(data: bytes) -> list[Chunk]:
-    return [Chunk(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
+    view = cast(bytes, memoryview(data))  # slices of the bytes would be a second copy
+    return [Chunk(view[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES)]
 
 
 class RecordStore:
@@ -219,7 +230,16 @@ class RecordStore:
             # Each recovery stores the same step under another lineage, which must not evict the committed one.
             self._write(*self._committed)
         self._latest = (step, lineage, self._codec.encode(record))
-        self._write(*self._latest)
+        try:
+            self._write(*self._latest)
+        except OSError as error:
+            route = record.route
+            results_mib = (
+                len(route.setup_results) + sum(len(point.results) for point in route.waypoints)
+            ) >> 20
+            if not results_mib:
+                raise
+            raise OSError(f"{error}. {results_mib} MiB are results of collectives in the setup") from error
 
     def mark_committed(self) -> None:
         """Note that the last stored record belongs to a committed step."""

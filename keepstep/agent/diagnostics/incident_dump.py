@@ -124,7 +124,6 @@ class IncidentDiagnostics:
         rpc_handlers.add("last-lines", self._last_lines)
         rpc_handlers.add("reports", self._reports)
         rpc_handlers.add("stands", self._rank_states)
-        rpc_handlers.add("loop-exits", self._loop_exits)
         rpc_handlers.add("waited-for", self._mark_waited_for)
 
     def announced(self, announce: Announce) -> None:
@@ -263,11 +262,6 @@ class IncidentDiagnostics:
             if (worker := self._workers.get(int(number))) is not None:
                 worker.waited_marker = worker.progress_marker
         return b""
-
-    async def _loop_exits(self, _: Mapping[str, Any]) -> bytes:
-        """Handle "loop-exits": return the distinct steps at which ranks left the loop (null if still in it)."""
-        members = [w for w in self._workers.living() if self._announcements.rank_of(w.number) is not None]
-        return json.dumps({"steps": list({worker.segment.loop_exit_step for worker in members})}).encode()
 
     async def _rank_states(self, about: Mapping[str, Any]) -> bytes:
         """Handle "stands": return the current state of this node's ranks as JSON, without requesting stacks."""

@@ -84,29 +84,38 @@ async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
 
 def main_thread(stacks: str) -> str:
     """Return the main thread's location, such as "data.py:41 in load", or "" if it is not found."""
-    frames = _main_frames(stacks.splitlines())
-    own = [frame for frame in frames if _is_user_code(frame[0])]
+    frames = (threads(stacks) or [[]])[-1]
+    own = [frame for frame in frames if is_user_code(frame[0])]
     for file, line, name in (own or frames)[:1]:
         return f"{os.path.basename(file)}:{line} in {name}"
     return ""
 
 
-def _main_frames(lines: list[str]) -> list[tuple[str, int, str]]:
-    """Return the main thread's frames, innermost first. py-spy names that thread; faulthandler prints it
-    last.
-    """
-    threads: list[tuple[str, list[tuple[str, int, str]]]] = []
-    for line in lines:
+def threads(stacks: str) -> list[list[tuple[str, int, str]]]:
+    """Return each thread's frames, innermost first. The main thread is the last."""
+    found: list[tuple[str, list[tuple[str, int, str]]]] = []
+    for line in stacks.splitlines():
         if line.startswith(("Thread ", "Current thread ")):
-            threads.append((line, []))
-        elif threads and (frame := _DUMPED_FRAME.match(line) or _PY_SPY_FRAME.match(line)):
-            threads[-1][1].append((frame["file"], int(frame["line"]), frame["name"]))
-    named = [frames for head, frames in threads if '"MainThread"' in head]
-    return named[0] if named else threads[-1][1] if threads else []
+            found.append((line, []))
+        elif found and (frame := _DUMPED_FRAME.match(line) or _PY_SPY_FRAME.match(line)):
+            found[-1][1].append((frame["file"], int(frame["line"]), frame["name"]))
+    # py-spy names the main thread, and faulthandler prints it last.
+    return [frames for _, frames in sorted(found, key=lambda thread: '"MainThread"' in thread[0])]
 
 
-def _is_user_code(file: str) -> bool:
-    return not file.startswith(_PACKAGE) and not any(part in file for part in _FOREIGN)
+def pending_exception(stacks: str) -> str:
+    """Return the traceback of the exception that the main thread was handling, or ""."""
+    return "".join(line[2:] for line in stacks.splitlines(keepends=True) if line.startswith("| "))
+
+
+def is_own_code(file: str) -> bool:
+    """Return whether a frame's file is one of Keepstep's."""
+    return file.startswith(_PACKAGE)
+
+
+def is_user_code(file: str) -> bool:
+    """Return whether a frame's file belongs to the script, as opposed to Keepstep, Python or a library."""
+    return not is_own_code(file) and not any(part in file for part in _FOREIGN)
 
 
 async def wait_for_dump(file: Path, before: int, deadline: float) -> bytes:

@@ -6,10 +6,11 @@ reported immediately for the first steps, then at the interval that the controll
 
 from __future__ import annotations
 
+import math
 import os
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from keepstep.agent.tasks import tick
@@ -121,6 +122,30 @@ class Sampler:
                 worker = self._workers.get(suspicion.worker)
                 assert worker is not None
                 self._suspect(worker, suspicion)
+
+    async def suspect_inactive(self, workers: Sequence[Worker]) -> bool:
+        """Watch workers for a few seconds, and report those that do nothing. Returns whether there were any.
+
+        Call it when a process group's timeout has passed for ranks that wait for them. Without Keepstep the job would
+        end, so there is no reason to wait for the hang timeout.
+        """
+        config = self._machine.config
+        if config.hang_timeout_s == 0 or not workers:
+            return False
+        limit_s = config.doubt_s
+        detector = HangDetector(
+            replace(config, hang_timeout_s=limit_s, patience_s=limit_s, largest_gap_s=limit_s)
+        )
+        for _ in range(math.ceil(limit_s / CHILD_POLL_INTERVAL_S) + 2):
+            children_s = children_cpu_s({worker.pid for worker in workers})
+            samples = [sample for worker in workers if (sample := sample_worker(worker, True, children_s))]
+            if suspicions := detector.step(samples, time.monotonic()):
+                by_number = {worker.number: worker for worker in workers}
+                for suspicion in suspicions:
+                    self._suspect(by_number[suspicion.worker], suspicion)
+                return True
+            await tick(CHILD_POLL_INTERVAL_S)
+        return len(samples) < len(workers)  # one has exited
 
     def _waited_for(self, watched: Iterable[Worker]) -> set[int]:
         """Return the ranks' workers that are furthest behind, provided that another one is ahead."""

@@ -2,25 +2,29 @@
 
 An agent sees only its own ranks, so the controller tells it when ranks on other nodes wait for one of them.
 The agent still decides whether that rank hangs or is just slow (`keepstep.core.detection.hangs`). A stall
-caused by ranks that disagree on the number of steps ends the job. No requests are sent while training makes
-progress.
+caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
+controller also decides what follows when a process group's timeout has passed. No requests are sent while training
+makes progress.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
-from keepstep.core.detection.desync import find_missing_rank
+from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stacks, suspect_deadlock
+from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
 from keepstep.core.detection.step_mismatch import diagnose_deadlock
-from keepstep.core.events import Event, NodeProgressed, Progressed
+from keepstep.core.events import Event, NodeProgressed, Progressed, ScriptFailed
 from keepstep.core.state.launch import TRANSPARENT
 
 log = logging.getLogger("keepstep.controller")
@@ -32,10 +36,25 @@ LONGEST_PAUSE_S = 60.0
 LOG_AFTER_S = 30.0
 CHECK_INTERVAL_S = 1.0
 ANSWER_TIMEOUT_S = 5.0
+OBSERVATION_TIMEOUT_S = 20.0  # the agent first watches a worker for a few seconds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Positions:
+    """A summary of where all ranks are. A node's marker changes with any progress, and is None without an answer."""
+
+    markers: Mapping[str, int | None]
+    exit_steps: set[int | None]
+    overdue: list[int]
 
 
 class StallDetector:
-    """Runs from the first step reported until `close`. `abort` ends the job with a usage error."""
+    """Runs from the first report of progress until `close`.
+
+    Args:
+        abort: Ends the job with a usage error.
+        fail: Ends the job as for an exception in the script.
+    """
 
     def __init__(
         self,
@@ -44,12 +63,14 @@ class StallDetector:
         nodes: Callable[[], Sequence[str]],
         log_line: Callable[[str, str], None],
         abort: Callable[[str], None] | None = None,
+        fail: Callable[[ScriptFailed], None] = lambda event: None,
         hang_timeout_s: float | None = None,
         snapshot: Callable[[], Mapping[str, Any]] = dict,
     ) -> None:
         self._ask_all = ask_all
         self._nodes = nodes
         self._snapshot = snapshot
+        self._fail = fail
         self._log_line = log_line
         self._abort = abort or (lambda reason: log_line(reason, "error"))
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
@@ -82,33 +103,124 @@ class StallDetector:
         # All nodes of a large job may report at the same moment.
         return max(MIN_STALL_S, 2 * progress_s(len(self._nodes())))
 
-    async def _ask(self, question: str) -> dict[str, dict[str, Any]]:
+    async def _ask(
+        self, question: str, about: Mapping[str, Any] | None = None, timeout_s: float = ANSWER_TIMEOUT_S
+    ) -> dict[str, dict[str, Any]]:
         nodes = list(self._nodes())
-        return await parse_summaries(nodes, await self._ask_all(nodes, question, {}, ANSWER_TIMEOUT_S))
+        return await parse_summaries(nodes, await self._ask_all(nodes, question, about or {}, timeout_s))
 
-    async def _watch(self) -> None:
-        await asyncio.gather(self._watch_missing_ranks(), self._watch_step_counts())
+    async def _ask_views(self) -> list[RankView]:
+        return await asyncio.to_thread(rank_views, list((await self._ask("stands")).values()))
 
-    async def _watch_step_counts(self) -> None:
-        """Poll at a fixed rate, so that a job with long steps gets its diagnosis as promptly as any other."""
-        previous = None
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S if previous else MIN_STALL_S)
-            diagnosis = await self._diagnose_step_counts()
-            # Ranks are not sampled at the same instant. Only a real deadlock is seen twice.
-            if diagnosis is not None and diagnosis == previous:
-                self._abort(diagnosis)
-                return
-            previous = diagnosis
+    async def _ask_stacks(self) -> dict[int, RankStack]:
+        answers = (await self._ask("stacks")).values()
+        return {
+            fields["rank"]: RankStack(**fields) for answer in answers for fields in answer.get("ranks", ())
+        }
 
-    async def _diagnose_step_counts(self) -> str | None:
+    async def _ask_positions(self) -> _Positions | None:
+        """Return None unless the job is stalled."""
         if time.monotonic() - self._progress_s < self._shortest_stall_s():
             return None
-        exits = await self._ask("loop-exits")
-        if len({step for answer in exits.values() for step in answer.get("steps", ())}) < 2:
-            return None
-        summaries = await self._ask("stands")
-        return await asyncio.to_thread(lambda: diagnose_deadlock(rank_views(list(summaries.values()))))
+        answers = await self._ask("positions")
+        running_s = [answer["script_s"] for answer in answers.values() if answer.get("script_s") is not None]
+        # A rank may be late because Keepstep held it up after the last update, for a drill or a save.
+        script_s = min(running_s, default=math.inf)
+        overdue = [pair for answer in answers.values() for pair in answer.get("overdue", ())]
+        return _Positions(
+            markers={node: answer.get("marker") for node, answer in answers.items()},
+            exit_steps={step for answer in answers.values() for step in answer.get("steps", ())},
+            overdue=sorted(rank for rank, limit_s in overdue if limit_s <= script_s),
+        )
+
+    async def _watch(self) -> None:
+        await asyncio.gather(self._watch_missing_ranks(), self._watch_positions())
+
+    async def _watch_positions(self) -> None:
+        """Poll at a fixed rate, so that a job with long steps gets its diagnosis as promptly as any other."""
+        previous: _Positions | None = None
+        examined: _Positions | None = None  # its calls can all complete
+        while True:
+            await asyncio.sleep(MIN_STALL_S / 2)
+            positions = await self._ask_positions()
+            if positions is not None and len(positions.exit_steps) > 1 and await self._check_step_counts():
+                return
+            is_due = positions == previous != examined and self._is_undisturbed()
+            if positions is not None and is_due and not await self._check_deadlock(positions):
+                examined = positions
+            if positions is not None and positions.overdue and self._is_undisturbed():
+                await self._decide_timeouts(positions)
+            previous = positions
+
+    def _is_undisturbed(self) -> bool:
+        """Return whether all ranks run the script, with no recovery or migration under way."""
+        return self._snapshot().get("state") in ("setup", "running")
+
+    async def _check_step_counts(self) -> bool:
+        """End the job and return True if its ranks are deadlocked because they disagree on the number of steps."""
+        diagnosis = await asyncio.to_thread(diagnose_deadlock, await self._ask_views())
+        if diagnosis is None:
+            return False
+        # Ranks are not sampled at the same instant. Only a real deadlock is seen twice.
+        await asyncio.sleep(CHECK_INTERVAL_S)
+        if diagnosis != await asyncio.to_thread(diagnose_deadlock, await self._ask_views()):
+            return False
+        self._abort(diagnosis)
+        return True
+
+    async def _check_deadlock(self, positions: _Positions) -> bool:
+        """End the job if collectives can never match. Returns whether to look again at the same `positions`."""
+        job, first = self._snapshot(), None
+        yields = job.get("protection_mode") == TRANSPARENT
+        for pause_s in (0.0, CHECK_INTERVAL_S):
+            await asyncio.sleep(pause_s)
+            views = await self._ask_views()
+            if len(views) != job["world_size"]:
+                return True
+            finding = await asyncio.to_thread(suspect_deadlock, views, barriers_yield=yields)
+            if finding is None:
+                # A call that is in flight may end without a change of position.
+                return (await asyncio.to_thread(find_missing_rank, views)).kind == "deadlock"
+            stacks, first = await self._ask_stacks(), first or finding
+            if finding != first or not confirms(stacks, finding):
+                return True
+        latest = await self._ask_positions()
+        if first is not None and latest and latest.markers == positions.markers and self._is_undisturbed():
+            culprit = next(view for view in views if view.rank == first.ranks[0])
+            details = describe_stacks(stacks)
+            self._fail(
+                ScriptFailed(
+                    worker=culprit.worker,
+                    summary=first.text,
+                    traceback=details,
+                    step=culprit.step,
+                    exits=False,
+                )
+            )
+        return True
+
+    async def _decide_timeouts(self, positions: _Positions) -> None:
+        """Answer ranks whose group's timeout has passed: replace a hung peer, wait for Keepstep, or let it expire."""
+        finding = await asyncio.to_thread(find_missing_rank, await self._ask_views())
+        stacks, job = await self._ask_stacks(), self._snapshot()
+        if any(stack.is_in_commit_point for stack in stacks.values()):
+            return
+        absent = [rank for rank in finding.ranks if rank not in stacks or not stacks[rank].is_blocked]
+        if finding.kind == "outsider" and absent and job["state"] == "running" and job["protection"]["on"]:
+            answers = await self._ask("suspect-inactive", {"ranks": absent}, OBSERVATION_TIMEOUT_S)
+            # A node that does not answer may be lost, and its ranks are then replaced too.
+            if any(answer.get("suspected", True) for answer in answers.values()):
+                return
+        latest = await self._ask_positions()
+        if latest is None or None in latest.markers.values() or not self._is_undisturbed():
+            return
+        if overdue := [rank for rank in latest.overdue if rank in positions.overdue]:
+            self._log_line(
+                f"the process group's timeout has expired in {name_ranks(overdue)}: {finding.text}\n"
+                + describe_stacks(stacks),
+                "error",
+            )
+            await self._ask("expire-timeouts", {"ranks": overdue})
 
     async def _watch_missing_ranks(self) -> None:
         pause_s, due_s, logged = MIN_STALL_S, 0.0, False

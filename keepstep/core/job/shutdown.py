@@ -219,7 +219,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
     where = f" at step {worker.step}" if state.is_member(event.worker) else ""
     culprit, by = ("Keepstep", "keepstep") if event.internal else ("the script", "script")
     reason = f"{culprit} failed in {name}{where}: {event.summary}"
-    until_s = now_s + state.config.exit_wait_s
+    until_s = now_s + (state.config.exit_wait_s if event.exits else 0.0)
     state.ending = PendingExit(exit_code=1, reason=reason, until_s=until_s, awaits=event.worker, by=by)
 
 

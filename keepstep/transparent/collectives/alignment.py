@@ -28,6 +28,11 @@ def was_found_misaligned(link: Link) -> bool:
     return link.store.check([_MISALIGNED])
 
 
+def declare_misaligned(link: Link) -> None:
+    """End the commit barriers of all ranks. Store errors propagate."""
+    link.store.set(_MISALIGNED, "1")
+
+
 class _Position(NamedTuple):
     """Where this rank is. `oldest` has the first pending entry of each channel that has one."""
 
@@ -75,7 +80,7 @@ class AlignmentCheck:
             self._is_published = True
         is_ahead = any(self._is_ahead(link, position.barriers, name, issued[name]) for name in oldest)
         if is_ahead or self._others_exit(position):
-            link.store.set(_MISALIGNED, "1")
+            declare_misaligned(link)
             return True
         return was_found_misaligned(link)
 

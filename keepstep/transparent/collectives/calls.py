@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from keepstep.transparent.collectives.scratch import Shape, shape_of, total_bytes
+from keepstep.wire.flight_recorder import CODES, GroupRecorder
 
 # Larger all-gathers are repeated instead: their inputs are smaller than their results.
 MAX_SHARED_GATHER_BYTES = 1 << 20
@@ -121,6 +122,11 @@ class Call:
         """Return the arguments with other tensors. In place, `inputs` is ignored."""
         arguments: list[Any] = _with_tensors(self.template, iter([*outputs, *inputs]))
         return arguments
+
+    def enter(self, recorder: GroupRecorder) -> int:
+        """Record the call's start in a flight recorder, and return its position."""
+        peer = self.template[1] if self.name in MESSAGES else 0
+        return recorder.enter(CODES[self.name], self.output_bytes, peer)
 
     def release(self) -> None:
         """Drop the script's tensors: FSDP relies on their memory being freed."""

@@ -31,7 +31,6 @@ from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Finished, Log
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.problems import Problem
-from keepstep.wire.flight_recorder import CODES
 
 # Beyond this, a replay only runs entries at the same time that originally did, and needs no more memory.
 REPLAY_WINDOW_BYTES, REPLAY_WINDOW_ENTRIES = 64 << 20, 64
@@ -229,9 +228,7 @@ class Dispatcher:
     def _record_start(self, launches: list[_Launch]) -> None:
         if (recorder := self.link.recorders.get(launches[0].entry.group)) is not None:
             for one in launches:
-                call = one.entry.call
-                peer = call.template[1] if call.name in MESSAGES else 0
-                one.position = recorder.enter(CODES[call.name], call.output_bytes, peer)
+                one.position = one.entry.call.enter(recorder)
 
     def _prepare(self, entry: Entry) -> _Launch | None:
         """Return the next attempt at `entry`, with its buffers filled."""

@@ -17,6 +17,7 @@ import torch.distributed.distributed_c10d as c10d
 
 from keepstep.trainer.distributed import c10d_compat
 from keepstep.trainer.distributed.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
 from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent.collectives import channels
 
@@ -52,12 +53,12 @@ class LoggedGroup(ForwardingGroup):
         name: str,
         group_rank: int,
         issue: Callable[[LoggedGroup, list[RawCall], Mode], Any],
-        destroy: Callable[[str], None],
+        table: GroupTable,
     ) -> None:
         super().__init__(name, group_rank, len(spec.ranks))
         self.spec = spec
         self.issue = issue
-        self._destroy = destroy
+        self._table = table
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if self._batches and (batch := self._batches.get(threading.get_ident())):
@@ -71,23 +72,25 @@ class LoggedGroup(ForwardingGroup):
         return self.issue(self, calls, Mode.BATCH)
 
     def barrier(self, *arguments: Any, **options: Any) -> Any:
-        """A gloo barrier without a timeout of its own, which would run during a recovery."""
-        on_cpu = dist.BarrierOptions()
+        """A gloo barrier, also in a group that uses NCCL."""
+        on_cpu, given = dist.BarrierOptions(), options.get("opts", *arguments[:1])
         on_cpu.device = torch.device("cpu")
+        on_cpu.timeout = getattr(given, "timeout", on_cpu.timeout)
         if self.spec.uses_nccl:
-            on_cpu.device_ids = getattr(options.get("opts", *arguments[:1]), "device_ids", [])
+            on_cpu.device_ids = getattr(given, "device_ids", [])
         return self.collective("barrier", (on_cpu,), {})
 
     def monitored_barrier(self, timeout: Any = None, wait_all_ranks: bool = False) -> None:
         """A barrier that raises RuntimeError after `timeout`. Unlike gloo's, it does not name the late ranks."""
-        work = self.barrier()
         if timeout is None:
-            work.wait()
-        else:
-            work.wait(timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout))
+            self.barrier().wait()
+            return
+        options = dist.BarrierOptions()
+        options.timeout = timeout if isinstance(timeout, timedelta) else timedelta(seconds=timeout)
+        self.barrier(options).wait(options.timeout)
 
     def set_timeout(self, timeout: timedelta) -> None:
-        """Do nothing: hang detection replaces timeouts."""
+        self._table.timeouts_s[self.spec.key] = timeout.total_seconds()
 
     def get_group_store(self) -> Any:
         return c10d._get_process_group_store(self)
@@ -96,10 +99,10 @@ class LoggedGroup(ForwardingGroup):
         return 0
 
     def shutdown(self) -> None:
-        self._destroy(self.spec.key)
+        self._table.destroy(self.spec.key)
 
     def abort(self) -> None:
-        self._destroy(self.spec.key)
+        self._table.destroy(self.spec.key)
 
 
 class GroupTable:
@@ -111,6 +114,7 @@ class GroupTable:
     def __init__(self) -> None:
         self.specs: dict[str, GroupSpec] = {}
         self.established: frozenset[str] = frozenset()  # the groups that are older than the segment
+        self.timeouts_s: dict[str, float] = {}
         self._counts: Counter[str] = Counter()  # groups ever created, by their ranks
         self._destroyed: set[str] = set()
 
@@ -118,11 +122,17 @@ class GroupTable:
     def world(self) -> GroupSpec | None:
         return next(iter(self.specs.values()), None)
 
-    def create(self, ranks: Sequence[int], uses_nccl: bool, options: Any) -> GroupSpec:
+    def timeout_s(self, key: str) -> float:
+        """Return a group's timeout. Zero or less means none, as for gloo."""
+        given_s = self.timeouts_s.get(key, 0.0)
+        return given_s if given_s > 0 else OPERATION_TIMEOUT.total_seconds()
+
+    def create(self, ranks: Sequence[int], uses_nccl: bool, options: Any, timeout: timedelta) -> GroupSpec:
         """Add a group. All members create their groups in the same order, so they derive the same key."""
         text = channels.ranks_text(ranks)
         spec = GroupSpec(f"{text}#{self._counts[text]}", uses_nccl, options)
         self._counts[text] += 1
+        self.timeouts_s[spec.key] = timeout.total_seconds()
         self.specs = {**self.specs, spec.key: spec}  # other threads may be iterating
         return spec
 
@@ -137,18 +147,28 @@ class GroupTable:
         if destroyed or len(self.established) != len(self.specs):
             self.specs = {key: spec for key, spec in self.specs.items() if key not in destroyed}
             self.established = frozenset(self.specs)
+            for key in destroyed:
+                self.timeouts_s.pop(key, None)
         return destroyed
 
     def state(self) -> dict[str, Any]:
         """Return the table as it will be after `commit`."""
         groups = [[key, spec.uses_nccl] for key, spec in self.specs.items() if key not in self._destroyed]
-        return {"groups": groups, "counts": dict(self._counts), "names": c10d._world.group_count}
+        return {
+            "groups": groups,
+            "counts": dict(self._counts),
+            "names": c10d._world.group_count,
+            "timeouts": {
+                key: limit_s for key, limit_s in self.timeouts_s.items() if key not in self._destroyed
+            },
+        }
 
     def load_state(self, state: dict[str, Any]) -> None:
         """Take on another process's table. Peers also need the groups that this script no longer refers to."""
         self.specs = {key: self.specs.get(key) or GroupSpec(key, nccl) for key, nccl in state["groups"]}
         self.established = frozenset(self.specs)
         self._counts, self._destroyed = Counter(state["counts"]), set()
+        self.timeouts_s = state.get("timeouts", self.timeouts_s)  # older checkpoints have none
         c10d._world.group_count = max(c10d._world.group_count, state["names"])
 
 
@@ -193,6 +213,23 @@ def replace_backends(
     c10d_compat.install(LoggedGroup)
 
 
+def patch_set_timeout() -> None:
+    """Make PyTorch's function that changes a group's timeout work on groups that have no backend of their own."""
+    original = c10d._set_pg_timeout
+    if hasattr(original, "_sets_logged_groups"):
+        return
+
+    @functools.wraps(original)
+    def set_pg_timeout(timeout: timedelta, group: Any = None) -> None:
+        if isinstance(resolved := group or dist.group.WORLD, LoggedGroup):
+            resolved.set_timeout(timeout)
+        else:
+            original(timeout, group)
+
+    set_pg_timeout._sets_logged_groups = True  # type: ignore[attr-defined]
+    replace_function(original, set_pg_timeout)
+
+
 def patch_split_group() -> None:
     """Make `dist.split_group` create ordinary groups: a communicator's parent does not outlive a failure."""
     original = c10d.split_group
@@ -210,6 +247,7 @@ def patch_split_group() -> None:
             return dist.GroupMember.NON_GROUP_MEMBER if torch.__version__ >= "2.14" else None
         return dist.new_group(
             [parent.spec.ranks[rank] for rank in own],
+            timeout=given.get("timeout") or timedelta(seconds=parent._table.timeout_s(parent.spec.key)),
             backend=given.get("backend") or dist.get_backend(parent),
             pg_options=given.get("pg_options"),
             use_local_synchronization=True,

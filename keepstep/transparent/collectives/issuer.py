@@ -33,6 +33,7 @@ from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
 
 POLL_S = 0.05  # a failure does not notify the log's condition
+_UNSET_TIMEOUT = torch.distributed.BarrierOptions().timeout
 
 IN_THREAD = ("it runs in a thread of the script, which a replay cannot order", "Call it in the main thread.")
 NOT_REPLAYABLE = (
@@ -70,6 +71,7 @@ class Issuer:
         dispatcher: None while entries must wait for the next generation. Guarded by the log's lock.
         agreement: The outcome of the last recovery, until the commit point after it.
         lasting_problems: Those that apply to all later segments too.
+        timed_out: The error of each group whose timeout has expired. As with gloo, it cannot be used again.
         counts_unlogged: Commit barriers are in use, so misaligned ranks must be detected even without a log.
     """
 
@@ -86,6 +88,7 @@ class Issuer:
         self.agreement: Agreement | None = None
         self.lasting_problems: dict[str, Problem] = {}
         self.counts_unlogged = True
+        self.timed_out: dict[str, str] = {}
         self.tap: Tap | None = None
 
     def is_recovering(self) -> bool:
@@ -108,6 +111,8 @@ class Issuer:
             return _one_work([self._fake(group, mode, *call) for call in calls])
         if group.spec.key not in self._table.specs:
             raise RuntimeError(f"{name}: the process group was destroyed before the last optimizer step")
+        if group.spec.key in self.timed_out:
+            raise RuntimeError(self.timed_out[group.spec.key])
         if name == "barrier" and group.spec.uses_nccl:
             self._before_device_barrier(group, arguments[0].device_ids)
         if _is_script_thread():
@@ -120,11 +125,6 @@ class Issuer:
         if not all(is_replayable(*call[:2]) for call in calls):
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self._log.retains and self.agreement is None:
-            if self.counts_unlogged:
-                nccl = group.spec.uses_nccl
-                names = [_channel_name(group, Call(*call, group.getRank(), nccl=nccl)) for call in calls]
-                with self._log.lock:
-                    self._log.unlogged.update(names)
             return self._pass_through(group, calls, mode, None)
         return self._log_and_launch(group, calls, mode)
 
@@ -172,6 +172,7 @@ class Issuer:
     def _entry(self, group: LoggedGroup, raw: RawCall, lends: bool, batch: object) -> Entry:
         log, call = self._log, Call(*raw, group.getRank(), nccl=group.spec.uses_nccl)
         name, on_device = _channel_name(group, call), call.device.type == "cuda"
+        for_reducer = lends and not on_device  # an error of NCCL ends the process
         lends = lends and call.is_shared and call.outputs[0].device == call.device
         work = PendingWork(
             call.inputs if call.name == "send" else call.outputs,
@@ -179,7 +180,11 @@ class Issuer:
             self.is_recovering,
             device=next((one.device for one in call.outputs if one.is_cuda), None),
             early_future=lends or not on_device or call.name in MESSAGES,
+            for_reducer=for_reducer,
         )
+        if call.name == "barrier":  # gloo's own timeout would run during a recovery
+            options = raw[1][0]
+            work.timeout_s, options.timeout = max(0.0, options.timeout.total_seconds()), _UNSET_TIMEOUT
         with log.lock:
             entry = Entry(log.channel(name), group.spec.key, call, work, lends=lends, batch=batch)
         if call.is_sparse:
@@ -198,7 +203,7 @@ class Issuer:
         observers: list[Callable[[Scratch], None]] = []
         call, results = entry.call, self._results
         key = None if entry.lends or not self._log.retains else results.key(call.name, call.output_bytes)
-        if key is not None and results.reserve(call.output_bytes):
+        if key is not None and results.reserve(key, call.output_bytes, call.outputs):
             entry.is_reusable = False
             observers.append(functools.partial(_record, results, key))
         if self.tap is not None:
@@ -213,14 +218,19 @@ class Issuer:
     ) -> Any:
         """Run the calls on the script's own tensors, and return the backend's own work."""
         log, key = self._log, group.spec.key
+        recorded = [call for call in calls if problem is not CAPTURED and is_replayable(*call[:2])]
+        parsed = [Call(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in recorded]
         with log.lock:
+            if problem is None and self.counts_unlogged:
+                log.unlogged.update([_channel_name(group, call) for call in parsed])
             if problem is not None:
                 log.problems.setdefault(problem[0], Problem(calls[0][0], *problem))
             while (ready := self.dispatcher) is None or ready.has_backlog or key not in ready.link.inners:
                 if self._groups.observing and self._groups.failed:
                     raise RuntimeError(self._groups.failed)
                 log.lock.wait(POLL_S)
-            ready.link.operations.add(None)  # nothing tells when they end
+            is_final = not log.retains and self.agreement is None
+            ready.link.note_unlogged(key, parsed, self._table.timeout_s(key) if is_final else None)
             inner = ready.link.inners[key]
         if isinstance(inner, NcclGroup) and problem is CAPTURED:
             inner = inner.unguarded

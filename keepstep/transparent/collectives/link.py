@@ -5,7 +5,8 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -24,12 +25,14 @@ from keepstep.trainer.distributed.work import POLL_INTERVAL
 from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.calls import Call
 from keepstep.transparent.collectives.groups import GroupSpec
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 
 LINK_ERRORS = (RuntimeError, OSError, ProtectionError)
 _CPU = torch.device("cpu")
 _MAX_EXIT_POLL_S = 0.25
+_EXIT_WAIT_S = 5.0
 _RANKS_PER_POLL = 500  # larger jobs poll the store proportionally less often
 
 
@@ -71,6 +74,8 @@ class Link:
         self.is_closed = False
         self._changed = changed
         self._stores: list[AgentStore] = []
+        self._native_timeouts_s: dict[str, float] = {}
+        self._unlogged_positions: dict[str, list[int]] = {}  # in the flight recorder
         # The session would close it at the next generation, when the training thread may still be inside.
         self._local_barrier, session.local_barrier = session.local_barrier, None
         self._network_barrier: NetworkBarrier | None = None
@@ -147,6 +152,25 @@ class Link:
         if (recorder := self.recorders[spec.key]) is not None:
             label = group_label(spec.ranks, int(spec.key.rpartition("#")[2]))
             recorder.begin(self.generation.number, spec.key, label, len(spec.ranks), rank)
+
+    def note_unlogged(self, key: str, calls: Sequence[Call], timeout_s: float | None) -> None:
+        """Prepare for calls that bypass the log. Hold the log's lock.
+
+        Args:
+            timeout_s: The timeout that the group's backends apply from now on, if no recovery can follow.
+        """
+        self.operations.add(None)  # nothing tells when they end
+        if timeout_s is not None and self._native_timeouts_s.get(key) != timeout_s:
+            self._native_timeouts_s[key], inner = timeout_s, self.inners[key]
+            backends = (
+                [inner.unguarded._get_backend(_CPU), inner.backend] if isinstance(inner, NcclGroup) else []
+            )
+            for backend in backends or [inner._get_backend(_CPU)]:
+                backend._set_default_timeout(timedelta(seconds=timeout_s))
+        if (recorder := self.recorders.get(key)) is not None:
+            for position in self._unlogged_positions.get(key, ()):  # only the latest ones count as open
+                recorder.ended(position)
+            self._unlogged_positions[key] = [call.enter(recorder) for call in calls]
 
     def batched_groups(self) -> set[str]:
         """Return the keys of the NCCL groups that have launched batches of sends and receives."""
@@ -225,9 +249,16 @@ class Link:
             _destroy_in_background(inners)
         if isinstance(self.fabric, NcclFabric):
             self.fabric.groups = []
+        self.fabric.on_hangup = lambda host: True  # a cycle would keep the device's thread and sockets
 
     def before_exit(self) -> None:
-        """End a barrier that still waits in gloo: its thread must not wake up during the interpreter's exit."""
+        """End what still waits in gloo: its threads must not wake up during the interpreter's exit."""
+        if self.operations - {None} and not isinstance(self.fabric, NcclFabric):
+            self.close()
+            self.fabric.abort()
+            deadline_s = time.monotonic() + _EXIT_WAIT_S
+            while self.operations - {None} and not self.fabric.is_quiesced and time.monotonic() < deadline_s:
+                time.sleep(POLL_INTERVAL.total_seconds())
         if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
             GlooFabric.abort(self.fabric)
             try:

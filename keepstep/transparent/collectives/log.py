@@ -175,6 +175,10 @@ class Log:
             return 0
         if channel.is_trimmable:
             return self._shard_limit
+        return self.limit_bytes(device)
+
+    def limit_bytes(self, device: torch.device) -> int:
+        """Return how much memory the channels that cannot be trimmed may take."""
         if device not in self._limits:
             self._limits[device] = _setting(LIMIT_VARIABLE, int(DEFAULT_MEMORY_SHARE * _memory_bytes(device)))
         return self._limits[device]
@@ -212,12 +216,15 @@ class Log:
                     if not self.pending:
                         self.lock.notify_all()
 
-    def fail_pending(self, error: Exception) -> None:
-        """Make all pending works raise `error`, because no generation will follow. Call without the lock."""
+    def fail_pending(self, error: Exception, group: str | None = None) -> None:
+        """Make the pending works of one group or all raise `error`. Call without the lock."""
         finished: Finished = []
         with self.lock:
             for channel in self.channels.values():
                 while (entry := channel.next_pending()) is not None and entry.work is not None:
+                    if group not in (None, entry.group):
+                        break
+                    entry.is_reusable = False  # its operation may still be running
                     finished.append((entry.work, error, None))
                     self.complete(entry, None)
         self.finish(finished)
@@ -243,6 +250,7 @@ class Log:
             for entry in channel.entries:
                 if entry.is_reusable:
                     self.pool.give(entry.result or entry.inputs)
+            channel.entries.clear()  # they refer to the channel, and the script may have disabled the collector
         self.pool.age()
         self.channels, self.problems = {}, {}
         self.unlogged.clear()

@@ -13,8 +13,10 @@ from typing import Any
 
 import torch
 
+from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.exit_codes import EXIT_FAILED
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
@@ -22,13 +24,18 @@ from keepstep.trainer.distributed.work import BatchWork, DoneWork
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
-from keepstep.transparent.collectives.alignment import AlignmentCheck, was_found_misaligned
+from keepstep.transparent.collectives.alignment import (
+    AlignmentCheck,
+    declare_misaligned,
+    was_found_misaligned,
+)
 from keepstep.transparent.collectives.ddp import Reducers
 from keepstep.transparent.collectives.dispatcher import Dispatcher
 from keepstep.transparent.collectives.groups import (
     GroupSpec,
     GroupTable,
     LoggedGroup,
+    patch_set_timeout,
     patch_split_group,
     replace_backends,
 )
@@ -37,12 +44,14 @@ from keepstep.transparent.collectives.link import LINK_ERRORS, Link
 from keepstep.transparent.collectives.log import Log
 from keepstep.transparent.collectives.results import Results
 from keepstep.transparent.collectives.store import ScriptStore
+from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot import Rule, register_rule
-from keepstep.wire.flight_recorder import GroupRecorder
+from keepstep.wire.flight_recorder import GroupRecorder, group_label
 
 WATCH_INTERVAL_S = 0.25
+JOIN_S = 5.0
 _NO_REPLAY = ReplayPlan({})
 
 USES_STORE = Problem(
@@ -50,6 +59,8 @@ USES_STORE = Problem(
     "its keys are lost in a recovery",
     "Use collectives instead after the first optimizer step.",
 )
+TIMED_OUT = ("its timeout has expired, so it cannot be used again", "Raise the timeout.")
+LATE_RANK = "a rank did not reach optimizer.step() within the process group's timeout of {limit_s:g} s. Raise the timeout."
 WAITS_ALONE = "the replacement took another path: it and the other ranks wait for each other"
 
 
@@ -67,6 +78,7 @@ def install() -> None:
     """Call before the script can import names from torch.distributed. It has no effect on other groups."""
     objects.install()
     patch_split_group()
+    patch_set_timeout()
     for kind in (PendingWork, DoneWork, BatchWork):
         register_rule(kind, _CompletedWorkRule())
 
@@ -86,12 +98,16 @@ class Collectives:
         self.misaligned = False
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
         self._session = session
-        self._log, self._table, self._results, self._reducers = Log(), GroupTable(), Results(), Reducers()
+        log = self._log = Log()
+        self._table, self._reducers = GroupTable(), Reducers()
+        # Both the process and its record in shared memory hold them.
+        self._results = Results(lambda: log.limit_bytes(torch.device("cpu")) // 2)
         self._issuer = Issuer(
             session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
         )
         self._log.find_shards = find_shards
         self._alignment = AlignmentCheck(self._log, self._table)
+        self._clock = TimeoutClock(log, self._table, session.segment)
         self._link: Link | None = None
         self._closed_links: list[Link] = []
         self._recorders: dict[str, GroupRecorder | None] = {}
@@ -103,7 +119,8 @@ class Collectives:
         self._kept: list[LoggedGroup] = []  # C++ code may outlive the script's references
         self._is_installed = self._is_replacement = False
         self._ended = threading.Event()  # no more commit points follow
-        self._watcher = threading.Thread(target=self._watch, name="keepstep-alignment", daemon=True)
+        self._closed = threading.Event()
+        self._watcher = threading.Thread(target=self._watch, name="keepstep-waits", daemon=True)
 
     @property
     def tap(self) -> Tap | None:
@@ -165,17 +182,26 @@ class Collectives:
         """Return a new group. torch calls this on its members, with a `_DistributedBackendOptions`."""
         ranks = list(options.global_ranks_in_group) or range(options.group_size)
         with self._log.lock:
-            spec = self._table.create(ranks, uses_nccl, pg_options)
+            spec = self._table.create(ranks, uses_nccl, pg_options, options.timeout)
             dispatcher = self._issuer.dispatcher  # without one, `start_replay` connects the group
         if dispatcher is not None and not self._session.groups.solo:
             self._connect_new_group(dispatcher.link, spec)
         if not (self._session.groups.solo or uses_nccl):  # as with gloo, wait for the other members
-            self._wait_until(lambda: self._link is not None and spec.key in self._link.inners)
-        group = LoggedGroup(
-            spec, options.group_id, options.group_rank, self._issuer.issue, self._table.destroy
-        )
+            self._await_members(spec.key)
+        group = LoggedGroup(spec, options.group_id, options.group_rank, self._issuer.issue, self._table)
         self._kept.append(group)
         return group
+
+    def _await_members(self, key: str) -> None:
+        timed_out, self._clock.blocked_in = self._issuer.timed_out, (key, NEW_GROUP)
+        try:
+            self._wait_until(
+                lambda: key in timed_out or (self._link is not None and key in self._link.inners)
+            )
+        finally:
+            self._clock.blocked_in = None
+        if key in timed_out:
+            raise RuntimeError(timed_out[key])
 
     def _connect_new_group(self, link: Link, spec: GroupSpec) -> None:
         if spec is not self._table.world:
@@ -210,8 +236,11 @@ class Collectives:
     # ---- the warm-up ----------------------------------------------------------------------------
 
     def take_results(self) -> bytes:
-        """Return the small results of the current segment, for a warm-up. Call before `commit`."""
-        return self._results.to_bytes()
+        """Return the results of the current segment, for a warm-up. Call before `problems` and `commit`."""
+        data, problem = self._results.serialize()
+        if problem is not None:
+            self._issuer.lasting_problems.setdefault("results", problem)
+        return data
 
     def load_results(self, data: bytes) -> None:
         """Answer the warm-up's next segment from `data`, which may be empty. Call once per segment."""
@@ -364,6 +393,8 @@ class Collectives:
         if dispatcher is None:
             return None
         self._alignment.is_exiting, self._alignment.at_commit_point = final, True
+        if not final and (world := self._table.world) is not None:
+            self._clock.blocked_in = (world.key, COMMIT_BARRIER)
         try:
             largest = self._pass_barrier(dispatcher, pending, final)
         except LINK_ERRORS as error:
@@ -372,7 +403,7 @@ class Collectives:
                 raise  # an unprotected job does not recover
             return None
         finally:
-            self._alignment.at_commit_point = False
+            self._alignment.at_commit_point, self._clock.blocked_in = False, None
         if final and largest is not None:
             self._ended.set()
         return largest
@@ -424,17 +455,43 @@ class Collectives:
 
     def _watch(self) -> None:
         session = self._session
-        while not self._ended.wait(WATCH_INTERVAL_S):
+        while not self._closed.wait(WATCH_INTERVAL_S):
             if session.released and session.groups.poisoned:
                 self._log.fail_pending(RuntimeError("the other ranks have exited"))
-            dispatcher = self._issuer.dispatcher
-            if dispatcher is None or dispatcher.link.is_broken:
-                continue
-            try:
-                if self._alignment.is_misaligned(dispatcher.link):
-                    self._on_misaligned()
-            except LINK_ERRORS:
-                continue  # if the store is lost, a new generation brings another
+            with contextlib.suppress(*LINK_ERRORS):  # if the store is lost, a new generation brings another
+                self._check_waits()
+
+    def _check_waits(self) -> None:
+        dispatcher = self._issuer.dispatcher
+        link = None if dispatcher is None or dispatcher.link.is_broken else dispatcher.link
+        wait = self._clock.expired(None if self._issuer.is_recovering() else link)
+        if link is not None and wait is not None:
+            self._on_timeout(link, wait)
+        if link is not None and not self._ended.is_set() and self._alignment.is_misaligned(link):
+            self._on_misaligned()
+
+    def _on_timeout(self, link: Link, wait: Wait) -> None:
+        """Do what the group's backend would. The commit barrier is not the script's, so it only ends protection."""
+        session, spec = self._session, self._table.specs[wait.group]
+        group = f"the process group of ranks {group_label(spec.ranks, 0)}"
+        if wait.operation == COMMIT_BARRIER:
+            session.checks.disable(LATE_RANK.format(limit_s=wait.limit_s), session.machine.step_count)
+            declare_misaligned(link)
+            self._on_misaligned()
+            return
+        text = (
+            f"Timed out after {wait.limit_s:g} s in {wait.operation} on {group}: not all ranks have arrived"
+        )
+        if spec.uses_nccl:  # the training thread may be blocked on the GPU
+            failure = ScriptFailed(
+                worker=session.worker, summary=text, traceback="", step=session.segment.step
+            )
+            session.link.deliver(failure)
+            session.terminate(text, status=EXIT_FAILED)
+        session.log(text)  # DDP reports the failure of a bucket in other words
+        self._issuer.lasting_problems["timeout"] = self._log.problems["timeout"] = Problem(group, *TIMED_OUT)
+        self._issuer.timed_out[spec.key] = text
+        self._log.fail_pending(RuntimeError(text), spec.key)
 
     def _on_misaligned(self) -> None:
         """During a replay, the likely cause is the replacement. Releasing the barrier would mismatch collectives."""
@@ -448,10 +505,13 @@ class Collectives:
     def close(self) -> None:
         """Stop the background threads, which must not wake up while the interpreter exits."""
         self._ended.set()
+        self._closed.set()
         if self._issuer.dispatcher is not None:
             self._issuer.dispatcher.stop()
         if self._link is not None:
             self._link.before_exit()
+        if self._watcher.is_alive():
+            self._watcher.join(JOIN_S)
 
     def _before_exit(self, pid: int) -> None:
         if os.getpid() != pid:

@@ -44,7 +44,7 @@ class ScriptStore(dist.Store):
         except TimeoutError as error:
             raise dist.DistStoreError(str(error)) from None
         data = json.dumps(answer.decode("latin-1") if isinstance(answer, bytes) else answer).encode()
-        if key is not None and answer is not None and self._results.reserve(len(data)):
+        if key is not None and answer is not None and self._results.reserve(key, len(data)):
             self._results.record(key, data)
         return answer
 

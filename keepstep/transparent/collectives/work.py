@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 import time
@@ -28,6 +29,10 @@ class PendingWork(dist.Work):
         is_recovering: Tells when a timeout must not run.
         device: The GPU of the result, if any.
         early_future: `get_future` may return before the collective is complete.
+        for_reducer: DDP's C++ code reads the future.
+
+    Attributes:
+        timeout_s: The call's own timeout, which takes the place of its group's. 0 if it has none.
     """
 
     def __init__(
@@ -38,6 +43,7 @@ class PendingWork(dist.Work):
         *,
         device: torch.device | None,
         early_future: bool,
+        for_reducer: bool = False,
     ) -> None:
         super().__init__()
         self._outputs = outputs
@@ -45,7 +51,9 @@ class PendingWork(dist.Work):
         self._is_recovering = is_recovering
         self._device = device
         self._early_future = early_future
-        self._done = False
+        self._for_reducer = for_reducer
+        self.timeout_s = 0.0
+        self.is_awaited = self._done = False
         self._error: Exception | None = None
         self._future: torch.futures.Future[Any] | None = None
         self._running = threading.Lock()
@@ -73,8 +81,9 @@ class PendingWork(dist.Work):
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if not self._done:
-            began_ns = time.monotonic_ns()
+            began_ns, self.is_awaited = time.monotonic_ns(), True
             if timeout:
+                self.timeout_s = math.inf
                 self._wait_at_most(timeout.total_seconds())
             else:
                 with self._running:
@@ -101,14 +110,18 @@ class PendingWork(dist.Work):
                 self.wait()
         with _state_lock:
             if self._future is not None:
-                return self._future
+                return self._handed_out(self._future)
             future: torch.futures.Future[Any] = torch.futures.Future(devices=self._devices())
             self._future, done = future, self._done
         if done:
             self._resolve(future)
         else:
             self._waits.handed_ns = time.monotonic_ns()
-        return future
+        return self._handed_out(future)
+
+    def _handed_out(self, future: torch.futures.Future[Any]) -> torch.futures.Future[Any]:
+        """To C++ code, an exception set in Python is a result, which crashes it. That of a callback is an error."""
+        return future.then(lambda done: done.value()) if self._for_reducer else future
 
     def _devices(self) -> list[Any]:
         return [] if self._device is None else [self._device]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -46,7 +47,10 @@ class Rank:
 
     def new_group(self, ranks: Sequence[int]) -> LoggedGroup:
         options = SimpleNamespace(
-            global_ranks_in_group=list(ranks), group_rank=ranks.index(self.rank), group_id="group"
+            global_ranks_in_group=list(ranks),
+            group_rank=ranks.index(self.rank),
+            group_id="group",
+            timeout=timedelta(minutes=30),
         )
         return self.collectives.create_group(options, None, False)
 

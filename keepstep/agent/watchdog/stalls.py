@@ -1,0 +1,128 @@
+"""Answers the controller's requests during a stall: who is blocked where, and what an overdue timeout leads to."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import time
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from keepstep.agent.control.rpc import RpcHandlers
+from keepstep.agent.diagnostics import stacks
+from keepstep.agent.watchdog.sampler import Sampler
+from keepstep.agent.workers.counters import phase_name
+from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.wire.shared_memory import Phase
+
+STACKS_WAIT_S = 3.0
+MAX_EXCEPTION_CHARACTERS = 8000
+# Keepstep's functions that wait for other ranks without a limit, and those that have one of the script's.
+_WAITS = frozenset({"wait", "wait_idle", "reduce", "_await_members"})
+_LIMITED_WAITS = frozenset({"_wait_at_most", "monitored_barrier"})
+# PyTorch's functions below which a thread waits in C++. DDP does so at the end of the backward pass.
+_NATIVE_WAITS = ("torch/distributed/distributed_c10d.py", "torch/nn/parallel/distributed.py")
+_SCRIPT_RUNNER = "keepstep/trainer/runtime/script_runner.py"
+_BACKWARD = "_engine_run_backward"
+_COMMIT_POINT = frozenset({"before_update", "after_update"})
+_COMMIT_WAITS = frozenset({"wait_idle", "barrier"})
+
+
+class StallRequests:
+    """Registers the RPC handlers. `redact` removes secrets from a text."""
+
+    def __init__(
+        self,
+        workers: WorkerPool,
+        announcements: Membership,
+        sampler: Sampler,
+        redact: Callable[[str], str],
+        rpc_handlers: RpcHandlers,
+    ) -> None:
+        self._workers = workers
+        self._announcements = announcements
+        self._sampler = sampler
+        self._redact = redact
+        rpc_handlers.add("positions", self._positions)
+        rpc_handlers.add("stacks", self._stacks)
+        rpc_handlers.add("suspect-inactive", self._suspect_inactive)
+        rpc_handlers.add("expire-timeouts", self._expire_timeouts)
+
+    def _ranks(self) -> dict[int, Worker]:
+        ranks = ((self._announcements.rank_of(worker.number), worker) for worker in self._workers.living())
+        return {rank: worker for rank, worker in ranks if rank is not None}
+
+    async def _positions(self, _: Mapping[str, Any]) -> bytes:
+        """Handle "positions", which is cheap.
+
+        The reply has the distinct `steps` at which ranks left the loop (null if still in it), a `marker` that changes
+        with any progress, and the ranks whose timeout is `overdue`, each with its length. All ranks that are not at the
+        commit barrier have been running the script for `script_s` at least.
+        """
+        ranks, now_ns = self._ranks(), time.monotonic_ns()
+        running = [
+            worker.segment for worker in ranks.values() if phase_name(worker.segment) != Phase.GATE.name
+        ]
+        reply = {
+            "steps": list({worker.segment.loop_exit_step for worker in ranks.values()}),
+            "marker": hash(tuple(worker.progress_marker for worker in ranks.values())),
+            "overdue": [
+                [rank, limit_s] for rank, worker in ranks.items() if (limit_s := worker.segment.overdue_s)
+            ],
+            "script_s": min(((now_ns - segment.phase_since_ns) / 1e9 for segment in running), default=None),
+        }
+        return json.dumps(reply).encode()
+
+    async def _stacks(self, _: Mapping[str, Any]) -> bytes:
+        """Handle "stacks": return the fields of a `RankStack` for each rank."""
+        ranks = self._ranks()
+        dumps = await asyncio.gather(*map(_dump, ranks.values()))
+        described = [describe(rank, self._redact(dump)) for rank, dump in zip(ranks, dumps, strict=True)]
+        return json.dumps({"ranks": described}).encode()
+
+    async def _suspect_inactive(self, about: Mapping[str, Any]) -> bytes:
+        """Handle "suspect-inactive" {ranks}: report those that hang, and return whether there were any."""
+        chosen = [worker for rank, worker in self._ranks().items() if rank in about["ranks"]]
+        return json.dumps({"suspected": await self._sampler.suspect_inactive(chosen)}).encode()
+
+    async def _expire_timeouts(self, about: Mapping[str, Any]) -> bytes:
+        """Handle "expire-timeouts" {ranks}: let their overdue timeouts take effect."""
+        for rank, worker in self._ranks().items():
+            if rank in about["ranks"] and worker.segment.overdue_s:
+                worker.segment.is_expired = True
+        return b"{}"
+
+
+async def _dump(worker: Worker) -> str:
+    """Request a worker's stacks. It is not signalled, because it may be healthy."""
+    before, deadline_s, dump = stacks.size(worker.stacks), time.monotonic() + STACKS_WAIT_S, ""
+    if stacks.ask(worker):
+        while not stacks.threads(dump) and time.monotonic() < deadline_s:  # the exception is written first
+            dump = (await stacks.wait_for_dump(worker.stacks, before, deadline_s)).decode(errors="replace")
+    return dump
+
+
+def describe(rank: int, dump: str) -> dict[str, Any]:
+    """Return the fields of a `RankStack`, from a worker's stack dump."""
+    *others, main = stacks.threads(dump) or [[]]
+    inner = []  # the frames below the script's innermost one
+    for frame in main:
+        if stacks.is_user_code(frame[0]):
+            break
+        inner.append(frame)
+    own = {name for file, _, name in inner if stacks.is_own_code(file)}
+    waits_in_torch = any(file.endswith(_NATIVE_WAITS) or name == _BACKWARD for file, _, name in inner[:1])
+    is_committing = bool(own & _COMMIT_POINT) and not own & _COMMIT_WAITS
+    script = itertools.takewhile(lambda frame: not frame[0].endswith(_SCRIPT_RUNNER), main)
+    shown = [frame for frame in reversed(list(script)) if not stacks.is_own_code(frame[0])]
+    text = "".join(f'  File "{file}", line {line}, in {name}\n' for file, line, name in shown)
+    exception = stacks.pending_exception(dump)[-MAX_EXCEPTION_CHARACTERS:]
+    return {
+        "rank": rank,
+        "text": (text or "  (it did not answer)\n") + (exception and f"while it handles\n{exception}"),
+        "is_blocked": (waits_in_torch or bool(own & _WAITS)) and not (own & _LIMITED_WAITS or is_committing),
+        "is_in_commit_point": is_committing,
+        "has_script_threads": any(stacks.is_user_code(file) for frames in others for file, _, _ in frames),
+    }

@@ -1,0 +1,76 @@
+"""The timeouts of the script's process groups.
+
+The backends never see them while collectives are logged: a survivor waits for as long as a recovery takes. Instead,
+a rank that has waited too long says so in its shared-memory segment, and the controller decides what follows
+(`keepstep.controller.diagnostics.stalls`). It replaces a peer that hangs, and gives more time to one that Keepstep
+itself holds up. Otherwise the timeout expires.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from keepstep.transparent.collectives.calls import MESSAGES
+from keepstep.transparent.collectives.groups import GroupTable
+from keepstep.transparent.collectives.link import Link
+from keepstep.transparent.collectives.log import Log
+from keepstep.wire.shared_memory import WorkerSegment
+
+COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"
+
+
+class Wait(NamedTuple):
+    """Something that this rank waits for. `position` tells it from earlier waits in the same operation."""
+
+    group: str
+    operation: str
+    limit_s: float
+    position: Hashable = None
+
+
+class TimeoutClock:
+    """Times this rank's waits. Call `expired` a few times a second, from one thread.
+
+    Attributes:
+        blocked_in: The key of a group and COMMIT_BARRIER or NEW_GROUP, while the training thread waits there.
+    """
+
+    def __init__(self, log: Log, table: GroupTable, segment: WorkerSegment) -> None:
+        self._log = log
+        self._table = table
+        self._segment = segment
+        self.blocked_in: tuple[str, str] | None = None
+        self._since_s: dict[Wait, float] = {}
+        self._overdue: Wait | None = None
+
+    def expired(self, link: Link | None) -> Wait | None:
+        """Return the wait whose timeout has expired, if any. Pass None during a recovery, which stops the clock."""
+        now_s, segment = time.monotonic(), self._segment
+        waits = [] if link is None else self._waits(link)
+        self._since_s = {wait: self._since_s.get(wait, now_s) for wait in waits}
+        if (overdue := self._overdue) is not None:
+            if overdue in self._since_s and not segment.is_expired:
+                return None
+            self._overdue, segment.overdue_s = None, 0.0
+            return None if self._since_s.pop(overdue, None) is None else overdue
+        self._overdue = next((wait for wait in waits if now_s - self._since_s[wait] > wait.limit_s), None)
+        if self._overdue is not None:
+            segment.overdue_s = self._overdue.limit_s
+        return None
+
+    def _waits(self, link: Link) -> list[Wait]:
+        waits, position, limit_of = [], (link.generation.number, link.barriers), self._table.timeout_s
+        if (blocked_in := self.blocked_in) is not None:
+            waits.append(Wait(*blocked_in, limit_of(blocked_in[0]), position))
+        with self._log.lock:
+            for channel in self._log.channels.values():
+                if (entry := channel.next_pending()) is None or (work := entry.work) is None:
+                    continue
+                name = entry.call.name
+                # gloo only times a send or a receive while it is waited for.
+                if work.is_awaited or name not in MESSAGES or entry.call.device.type == "cuda":
+                    limit_s = work.timeout_s or limit_of(entry.group)
+                    waits.append(Wait(entry.group, name, limit_s, (position, entry.issued_at)))
+        return waits

@@ -1,0 +1,36 @@
+"""A warm-up gets large results of the setup's collectives, or the job is unprotected from its first step."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+from keepstep.transparent.collectives.log import LIMIT_VARIABLE
+from tests.transparent.harness import Job, Kill, Stop, assert_continues, run_baseline, run_protected
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
+
+
+def test_large_setup_results_survive_kills_and_a_checkpoint(tmp_path: Path) -> None:
+    options = ("--checkpoint-every", "8steps")
+    job = Job("shared_setup.py", ["128", "10"], options=options, checkpoints=tmp_path / "checkpoints")
+    baseline = run_baseline(tmp_path / "baseline", job)
+    first = run_protected(tmp_path / "first", job, [Kill(2, at="trained"), Stop(8, saved=True)])
+    job = dataclasses.replace(job, options=())
+    second = run_protected(tmp_path / "second", job, [Kill(17, at="trained")], after=first)
+    assert_continues(baseline, first, second)
+    assert min(seen.step for seen in second.announcements) >= 8
+    for run in (first, second):
+        assert [incident["steps_lost"] for incident in run.incidents] == [0], run.describe()
+
+
+def test_setup_results_above_the_limit_turn_protection_off_at_once(tmp_path: Path) -> None:
+    job = Job("shared_setup.py", ["40", "2"], spares=0, environment={LIMIT_VARIABLE: "16MiB"})
+    outcome = run_protected(tmp_path, job)
+    console = " ".join(outcome.console.split())
+    assert outcome.exit_code == 0, outcome.describe()
+    assert "shared_setup.py:19: a replacement needs the result" in console
+    assert "exceed 40 MiB" in console and LIMIT_VARIABLE in console
+    assert "step 0]: no longer protected" in (outcome.run_dir / "logs" / "worker-0.stderr").read_text()

@@ -1,0 +1,49 @@
+"""Jobs that would wait forever end as under torchrun, and those that only wait for long do not."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.transparent.harness import Job, Outcome, run_protected
+from tests.transparent.harness.servers import prefork_socket
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
+
+FAILING = {
+    "exception": ("mismatched collectives", "ValueError: bad sample", "Stack of rank 0", "Stack of rank 1"),
+    "barrier": ("rank 0 called barrier", "in before_update"),
+    "receives": ("the ranks are deadlocked", "in before_forward"),
+    "loop": ("timeout has expired in rank 1", "in spin", "Timed out after 2 s in allreduce"),
+    "late-loop": ("did not reach optimizer.step()", "Timed out"),
+    "unprotected-hang": ("Timed out",),
+    "new-group": ("Timed out after 2 s in new_group()",),
+}
+
+
+def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempPathFactory) -> None:
+    prefork_socket(())
+    jobs = {
+        case: Job("stuck.py", [case], spares=0, options=("--max-restarts", "0"), timeout_s=200.0)
+        for case in FAILING
+    }
+    jobs |= {case: Job("stuck.py", [case], spares=0, timeout_s=200.0) for case in ("hang", "evaluation")}
+    with ThreadPoolExecutor(len(jobs)) as pool:  # they mostly wait
+        futures = {
+            case: pool.submit(run_protected, tmp_path_factory.mktemp(case), job) for case, job in jobs.items()
+        }
+    faults = [fault for case, future in futures.items() if (fault := _fault(case, future.result()))]
+    assert not faults, "\n".join(faults)
+
+
+def _fault(case: str, outcome: Outcome) -> str:
+    console = " ".join(outcome.console.split())
+    missing = [text for text in FAILING.get(case, ()) if text not in console]
+    causes = [incident["cause"] for incident in outcome.incidents]
+    expected = (1, []) if case in FAILING else (0, ["suspicion"] if case == "hang" else [])
+    if missing or (outcome.exit_code, causes) != expected or "terminate called" in console:
+        return (
+            f"{case}: exit code {outcome.exit_code}, incidents {causes}, no {missing}\n{outcome.describe()}"
+        )
+    return ""
