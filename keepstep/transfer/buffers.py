@@ -6,6 +6,8 @@ import ctypes
 
 import torch
 
+_Memory = ctypes.c_char * (1 << 46)  # one type for all sizes: only the garbage collector frees a type
+
 
 def view(tensor: torch.Tensor, name: str = "tensor") -> memoryview:
     """Return a writable view of the tensor's bytes that keeps its storage alive.
@@ -34,6 +36,6 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
     size = tensor.nbytes
     if size == 0:
         return memoryview(b"")
-    memory = (ctypes.c_char * size).from_address(tensor.data_ptr())
+    memory = _Memory.from_address(tensor.data_ptr())
     memory.owner = tensor.untyped_storage()  # type: ignore[attr-defined]
-    return memoryview(memory).cast("B")
+    return memoryview(memory).cast("B")[:size]
