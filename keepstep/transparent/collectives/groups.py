@@ -215,8 +215,8 @@ def replace_backends(
 
 def patch_set_timeout() -> None:
     """Make PyTorch's function that changes a group's timeout work on groups that have no backend of their own."""
-    original = c10d._set_pg_timeout
-    if hasattr(original, "_sets_logged_groups"):
+    original = getattr(c10d, "_set_pg_timeout", None)
+    if original is None or hasattr(original, "_sets_logged_groups"):
         return
 
     @functools.wraps(original)
