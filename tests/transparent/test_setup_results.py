@@ -31,6 +31,6 @@ def test_setup_results_above_the_limit_turn_protection_off_at_once(tmp_path: Pat
     outcome = run_protected(tmp_path, job)
     console = " ".join(outcome.console.split())
     assert outcome.exit_code == 0, outcome.describe()
-    assert "shared_setup.py:19: a replacement needs the result" in console
+    assert "shared_setup.py:19: a collective: a replacement needs its result" in console
     assert "exceed 40 MiB" in console and LIMIT_VARIABLE in console
     assert "step 0]: no longer protected" in (outcome.run_dir / "logs" / "worker-0.stderr").read_text()

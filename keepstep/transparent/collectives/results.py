@@ -24,7 +24,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 import keepstep
-from keepstep.trainer.runtime.error_origin import caller_location
+from keepstep.trainer.runtime.error_origin import at_script_line
 from keepstep.trainer.state.tensor_bytes import host_bytes
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
@@ -131,7 +131,7 @@ class Results:
             self._beyond_allowance[key] = target
             return True
         site = self._sites.setdefault(key[0], _Site(key[0]))
-        site.location = site.location or caller_location()
+        site.location = site.location or at_script_line("a collective")
         site.omitted.add(target)
         return False
 
@@ -166,7 +166,7 @@ class Results:
         ), None
 
     def _problem(self, site: _Site) -> Problem:
-        reason = "a replacement needs the result of this collective, but the results of "
+        reason = "a replacement needs its result, but the results of "
         if site.stack in self._previous_sites:
             reason += f"collectives that run in every step exceed {ALLOWANCE_BYTES >> 20} MiB"
             reason += f", or {ALLOWANCE_BYTES // SMALL_BYTES} small results"
