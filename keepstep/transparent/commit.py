@@ -180,7 +180,8 @@ class Commits:
         computed_ns = session.groups.waits.take(spent_ns)
         if self._committed_ns:
             session.segment.count_step(spent_ns, computed_ns)
-        self._committed_ns = now_ns
+        # A process group's timeout only counts the script's own time.
+        self._committed_ns = session.segment.phase_since_ns = now_ns
         if self._faults.ordered:
             self._faults.note_block_time()
             self._faults.at("between")

@@ -70,6 +70,12 @@ class _UpdateSkipped(BaseException):
         self.restored = restored
 
 
+@torch.compiler.disable
+def _uncompiled(function: Callable[[object], object], argument: object) -> object:
+    """Call `function` without Dynamo. Decorating it anew in every step would leave a reference cycle each time."""
+    return function(argument)
+
+
 class _Hooks:
     def __init__(self, factory: ObserverFactory) -> None:
         self._factory = factory
@@ -136,7 +142,6 @@ class _Hooks:
         caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
         has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
 
-        @torch.compiler.disable
         def commit(loss: object) -> object:
             nonlocal committed
             if committed:
@@ -153,11 +158,11 @@ class _Hooks:
         try:
             # Lightning runs forward and backward in the closure, so the commit point follows it.
             if args and callable(closure := args[0]):
-                args = (lambda *a, **k: commit(closure(*a, **k)), *args[1:])
+                args = (lambda *a, **k: _uncompiled(commit, closure(*a, **k)), *args[1:])
             elif callable(closure := kwargs.get("closure")):
-                kwargs = {**kwargs, "closure": lambda *a, **k: commit(closure(*a, **k))}
+                kwargs = {**kwargs, "closure": lambda *a, **k: _uncompiled(commit, closure(*a, **k))}
             else:
-                commit(None)
+                _uncompiled(commit, None)
             result = original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
             result = skipped.restored.loss

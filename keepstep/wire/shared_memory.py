@@ -8,6 +8,7 @@ barrier.
 from __future__ import annotations
 
 import enum
+import math
 import mmap
 import os
 import struct
@@ -45,6 +46,7 @@ _WORD_LOOP_EXIT = 23
 # Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
+_WORD_OVERDUE_MS, _WORD_EXPIRED = 43, 44
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
@@ -327,6 +329,25 @@ class WorkerSegment:
     @loop_exit_step.setter
     def loop_exit_step(self, value: int | None) -> None:
         self._words[_WORD_LOOP_EXIT] = 0 if value is None else value + 1
+
+    @property
+    def overdue_s(self) -> float:
+        """The length of a process group's timeout that has passed, or 0. Setting it clears `is_expired`."""
+        return self._words[_WORD_OVERDUE_MS] / 1000
+
+    @overdue_s.setter
+    def overdue_s(self, value: float) -> None:
+        self._words[_WORD_EXPIRED] = 0
+        self._words[_WORD_OVERDUE_MS] = math.ceil(1000 * value)
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the overdue timeout takes effect. This is the only word that the agent sets."""
+        return bool(self._words[_WORD_EXPIRED])
+
+    @is_expired.setter
+    def is_expired(self, value: bool) -> None:
+        self._words[_WORD_EXPIRED] = value
 
     # ---- records ------------------------------------------------------------------------------------
 

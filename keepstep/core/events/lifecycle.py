@@ -21,6 +21,7 @@ class ScriptFailed:
     step: int = 0
     published: int = 0
     internal: bool = False  # raised by Keepstep's own code, not the script's
+    exits: bool = True  # False if the controller has found the worker blocked for good
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,9 +7,10 @@ import contextlib
 import faulthandler
 import os
 import sys
+import threading
 import traceback
 from types import TracebackType
-from typing import NoReturn, TextIO
+from typing import Any, NoReturn, TextIO
 
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
 from keepstep.core.state.launch import TRANSPARENT
@@ -35,9 +36,17 @@ def _register_stacks() -> TextIO | None:
     path = os.environ.get("KEEPSTEP_STACKS")
     if not path:
         return None
-    file = open(path, "w", encoding="utf-8")  # noqa: SIM115 - faulthandler writes to it until the end
+    file = open(path, "w", encoding="utf-8", errors="replace")  # noqa: SIM115 - it is used until the end
     faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)
     return file
+
+
+def _pending_exception() -> str:
+    """Describe the exception that the main thread is handling, as in a `finally` block. Each line starts with "| "."""
+    handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    lines = [] if error is None else "".join(traceback.format_exception(error)).splitlines()
+    return "".join(f"| {line}\n" for line in lines)
 
 
 def _trace_crashes() -> None:
@@ -69,6 +78,9 @@ class ExitHooks:
     def dump_stacks(self) -> None:
         """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""
         if self._stacks is not None:
+            with contextlib.suppress(OSError):
+                self._stacks.write(_pending_exception())
+                self._stacks.flush()
             faulthandler.dump_traceback(self._stacks, all_threads=True)
 
     def _on_exception(

@@ -123,7 +123,7 @@ class Stack:
 
     def problems(self, frames: Sequence[FrameType]) -> list[Problem]:
         """Return the loops in C between the frames, and the other threads that run the user's code."""
-        callees, frame = {}, sys._getframe()
+        callees, frame = {}, sys._getframe(1)  # this frame in its own variable would be a cycle
         while frame.f_back is not None:
             callees[id(frame.f_back)], frame = frame, frame.f_back
         found = [
