@@ -10,8 +10,8 @@ from dataclasses import dataclass
 
 from keepstep.core.events import SelfCheckFailed
 from keepstep.core.recovery.protection import STARTUP
-from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_ENDED
-from keepstep.trainer.runtime import mode, rank_environment, spare_start
+from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
+from keepstep.trainer.runtime import mode, output, rank_environment, spare_start
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class _Launch:
     pid: int
     invocation: Invocation
     spare: bool
-    logs: tuple[int, ...]  # until its warm-up ends, a spare's own descriptors of its log files
+    logs: tuple[int, ...]  # until its warm-up ends, the worker's own descriptors of its log files
 
 
 _launch: _Launch | None = None
@@ -37,6 +37,7 @@ _launch: _Launch | None = None
 def begin(command: Sequence[str], *, spare: bool = False) -> None:
     """Note that this process is about to run `command` as a worker."""
     global _launch
+    output.tolerate_full_disk()
     invocation = Invocation(tuple(command), dict(os.environ), os.getcwd())
     _launch = _Launch(os.getpid(), invocation, spare, (os.dup(1), os.dup(2)) if spare else ())
 
@@ -69,15 +70,27 @@ def report_unavailable(why: str) -> None:
     spare_start.report_once(lambda worker: SelfCheckFailed(worker=worker, check=STARTUP, reason=reason))
 
 
+def begin_warm_up() -> None:
+    """Mark the place in a resuming rank's logs from which the console hides them. A spare's start hidden."""
+    if _launch is not None:
+        _launch.logs = (os.dup(1), os.dup(2))
+        _mark(_launch.logs, WARM_UP_BEGAN)
+
+
 def end_warm_up() -> None:
     """Mark the place in a replacement's logs from which the console shows them."""
     if _launch is None:
         return
+    logs, _launch.logs = _launch.logs, ()
+    _mark(logs, b"\n" + WARM_UP_ENDED)
+    for descriptor in logs:
+        os.close(descriptor)
+
+
+def _mark(logs: Sequence[int], line: bytes) -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    logs, _launch.logs = _launch.logs, ()
     for descriptor in logs:
         with contextlib.suppress(OSError):  # the disk may be full
-            os.write(descriptor, b"\n" + WARM_UP_ENDED + b"\n")
-        os.close(descriptor)
+            os.write(descriptor, line + b"\n")

@@ -10,6 +10,7 @@ import enum
 import logging
 import os
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -20,7 +21,7 @@ from keepstep.agent.tasks import tick
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce
-from keepstep.core.state.launch import WARM_UP_ENDED
+from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
 from keepstep.escaping import for_script_output
 from keepstep.wire.messages import JobSpec
@@ -30,6 +31,7 @@ POLL_INTERVAL_S = 0.2
 HOLD_LIMIT_S = 10.0
 # A larger backlog is skipped on the console but stays in the file.
 MAX_BACKLOG_BYTES = 8 << 20
+FAILED_WARM_UP_LINES = 60
 MAX_LINE_BYTES = 2 << 20
 # How often to print a progress bar that redraws its line with carriage returns.
 BAR_INTERVAL_S = 1.0
@@ -79,6 +81,7 @@ class _Tail:
     def __init__(self, path: Path, *, warms_up: bool = False) -> None:
         self._path = path
         self._warming_up = warms_up
+        self._hidden: deque[bytes] | None = None  # the last lines of a resuming rank's warm-up
         self._name = str(path)
         self._offset = 0
         self._partial = bytearray()
@@ -94,10 +97,18 @@ class _Tail:
         if self._warming_up and self._size() - self._offset > MAX_BACKLOG_BYTES:
             self._warming_up = False  # its end may be among the skipped bytes
         for line in self._all_lines():
-            if not self._warming_up:
-                yield line
+            if line == WARM_UP_BEGAN:
+                self._warming_up, self._hidden = True, deque(maxlen=FAILED_WARM_UP_LINES)
             elif line == WARM_UP_ENDED:
-                self._warming_up = False
+                self._warming_up, self._hidden = False, None
+            elif not self._warming_up:
+                yield line
+            elif self._hidden is not None:
+                self._hidden.append(line)
+
+    def hidden(self) -> list[bytes]:
+        """Return the end of a resuming rank's unfinished warm-up, which tells why it has failed."""
+        return list(self._hidden or ())
 
     def _all_lines(self) -> Iterator[bytes]:
         size = self._size()
@@ -225,6 +236,9 @@ class Console:
         if followed.show is _Visibility.HELD and failed:
             followed.show = _Visibility.SHOWN
         self._flush(followed)
+        if failed and followed.show is _Visibility.SHOWN and self._wanted(followed, "stderr"):
+            for line in followed.tails["stderr"].hidden():
+                self._emit(followed, "stderr", line)
         self._rest(followed)
 
     def poll(self) -> None:

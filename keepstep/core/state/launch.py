@@ -14,6 +14,7 @@ TRANSPARENT_SETUP_STEPS = 1  # see `JobConfig.setup_steps`
 BOOTSTRAP_VARIABLE = "KEEPSTEP_BOOTSTRAP"  # passes `StartWorker.bootstrap` to the worker
 # A line in the logs of a replacement in transparent mode. The console does not show what precedes it.
 WARM_UP_ENDED = b"keepstep: the warm-up has ended"
+WARM_UP_BEGAN = b"keepstep: the warm-up begins"  # only for a rank that resumes from a checkpoint
 
 
 @dataclass(slots=True, kw_only=True)

@@ -48,6 +48,8 @@ def tolerate_full_disk() -> None:
         old = getattr(sys, name)
         if old is not getattr(sys, f"__{name}__") or not isinstance(old, io.TextIOWrapper):
             continue
+        if isinstance(getattr(old.buffer, "raw", old.buffer), _LossyFile):
+            continue
         with contextlib.suppress(OSError):  # it may be full already
             old.flush()
         try:
@@ -56,6 +58,7 @@ def tolerate_full_disk() -> None:
             file = _LossyFile(old.fileno())
         except (OSError, ValueError):
             continue
+        file.name = old.name
         unbuffered = isinstance(old.buffer, io.RawIOBase)
         new = io.TextIOWrapper(
             file if unbuffered else io.BufferedWriter(file),
@@ -65,5 +68,6 @@ def tolerate_full_disk() -> None:
             line_buffering=old.line_buffering,
             write_through=old.write_through,
         )
+        new.mode = "w"  # type: ignore[misc]
         setattr(sys, name, new)
         setattr(sys, f"__{name}__", new)

@@ -77,6 +77,7 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
     _stored = StoredRank(reader, key, header, record, values, history)
     if changes := identity.Observer(launch.original()).changes(header.identity):
         abandon(identity.explain(changes))
+    launch.begin_warm_up()
     try:
         sandbox.enter()
     except (UsageError, OSError) as error:
