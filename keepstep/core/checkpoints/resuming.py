@@ -95,8 +95,11 @@ def choose(state: JobState, now_s: float) -> None:
 def _mismatch(state: JobState, checkpoint: StoredCheckpoint) -> str:
     config = state.config
     if checkpoint.world_size != config.world_size:
+        path = f"{settings(state).directory}/{checkpoint.name}"
         return (
-            f"it was saved by {counted(checkpoint.world_size, 'rank')}, and this job has {config.world_size}"
+            f"it was saved by {counted(checkpoint.world_size, 'rank')}, and this job has {config.world_size}. "
+            "To start a new run from its weights, load them in the script with "
+            f"torch.distributed.checkpoint.load(state_dict, checkpoint_id={path!r})"
         )
     if checkpoint.mode == TRANSPARENT and not config.transparent:
         why = config.not_transparent_because or "the script calls keepstep.init()"
