@@ -21,6 +21,7 @@ from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record,
 from keepstep.trainer.recovery.recovery import report_inexact, report_received
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
+from keepstep.transparent.journal import interception
 from keepstep.transparent.migration import MigrationTarget
 from keepstep.transparent.mirroring.rebuilder import Rebuilder
 from keepstep.transparent.problems import RestoreError
@@ -106,6 +107,7 @@ class Replacement:
     def _take_over(self, point: CommitPoint, record: Record) -> Restored:
         session = self._session
         notices = sandbox.leave()
+        interception.install()
         launch.end_warm_up()
         for notice in notices:
             session.log(notice)

@@ -15,13 +15,14 @@ from keepstep.errors import KeepstepError
 from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.state import serialization
-from keepstep.transparent import loaders, sandbox
+from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.contents import StoredOffering
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
+from keepstep.transparent.journal import interception
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.records import Record
 from keepstep.transparent.recovery import RecoveryThread
@@ -111,7 +112,10 @@ class Resumption:
 
     def _restore(self, point: CommitPoint) -> Restored:
         session, stored, header = self._session, self._stored, self._stored.header
-        for notice in sandbox.leave():
+        notices = sandbox.leave()
+        interception.install()
+        launch.end_warm_up()
+        for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, self._record.state)
         self._check_identity()  # the restore has imported the libraries that the script needed later

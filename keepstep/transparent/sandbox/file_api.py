@@ -5,6 +5,7 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
+import glob
 import io
 import os
 import stat
@@ -65,6 +66,7 @@ class FileApi:
         patches.function(io, "FileIO", self._open)
         patches.function(tempfile, "mkdtemp", self._mkdtemp)
         patches.function(tempfile, "_sanitize_params", self._temporary_place)
+        patch_globbing(patches)
 
     def _unless_library(self, handler: Handler, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Imports look up tens of thousands of installed files, which need no translation."""
@@ -107,7 +109,7 @@ class FileApi:
             return False
 
     def _read(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
-        return original(_like(path, self._find(path, options, follow).location), *args, **options)
+        return original(like(path, self._find(path, options, follow).location), *args, **options)
 
     def _mkdir(self, original: Any, path: Any, mode: int = 0o777, **options: Any) -> None:
         self._view.make_directory(self._view.find(_stripped(path), options.get("dir_fd"), follow=False), mode)
@@ -127,13 +129,13 @@ class FileApi:
             original(location, *args, **options)
 
     def _symlink(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
-        with _named(dst):
+        with named(dst):
             original(src, self._view.for_creation(self._find(dst, options, False)), *args, **options)
 
     def _with_two_paths(
         self, handler: Callable[[Entry, Entry], None], original: Any, /, src: Any, dst: Any, **options: Any
     ) -> None:
-        with _named(src, dst):
+        with named(src, dst):
             source = self._view.find(_stripped(src), options.get("src_dir_fd"), follow=False)
             handler(source, self._view.find(_stripped(dst), options.get("dst_dir_fd"), follow=False))
 
@@ -145,30 +147,30 @@ class FileApi:
 
     def _getcwd(self, original: Any) -> Any:
         location = original()
-        return _like(location, self._view.shadow.visible_path(os.fsdecode(location)))
+        return like(location, self._view.shadow.visible_path(os.fsdecode(location)))
 
     def _folder(self, path: Any) -> Entry:
         return self._view.find(".", path) if isinstance(path, int) else self._view.find(os.fsdecode(path))
 
     def _listdir(self, original: Any, path: Any) -> list[Any]:
-        return [_like(path, name) for name in self._view.names(self._folder(path))]
+        return [like(path, name) for name in self._view.names(self._folder(path))]
 
-    def _scandir(self, original: Any, path: Any) -> _Listing:
+    def _scandir(self, original: Any, path: Any) -> Listing:
         folder = self._folder(path)
         names = self._view.names(folder)
         if not folder.private:
-            visible = {_like(path, name) for name in names}
+            visible = {like(path, name) for name in names}
             with original(path if folder.location == folder.path else folder.location) as entries:
-                return _Listing([entry for entry in entries if entry.name in visible])
+                return Listing([entry for entry in entries if entry.name in visible])
         prefix = "" if isinstance(path, int) else os.fspath(path)
-        children = ((_like(path, name), self._view.shadow.child(folder, name).path) for name in names)
-        return _Listing([_DirEntry(name, os.path.join(prefix, name), full) for name, full in children])
+        children = ((like(path, name), self._view.shadow.child(folder, name).path) for name in names)
+        return Listing([ListedFile(name, os.path.join(prefix, name), full) for name, full in children])
 
     def _temporary_place(self, original: Any, *args: Any, **kwargs: Any) -> Any:
         """Put temporary files in a real directory. Their names are unique, and some are sockets."""
         prefix, suffix, folder, kind = original(*args, **kwargs)
         if os.path.realpath(os.fsdecode(folder)) == os.path.realpath(tempfile.gettempdir()):
-            folder = _like(folder, self._view.places.temporary)
+            folder = like(folder, self._view.places.temporary)
         return prefix, suffix, folder, kind
 
     def _mkdtemp(self, original: Any, *args: Any, **kwargs: Any) -> Any:
@@ -185,18 +187,30 @@ class FileApi:
                     file.flush()
 
 
+def patch_globbing(patches: Patches) -> None:
+    """Make pathlib's globs use the patched functions. From Python 3.13 on, a class holds the originals."""
+    globber: Any = getattr(glob, "_StringGlobber", None)
+    for name in ("scandir", "lstat"):
+        if getattr(globber, name, None) == getattr(os, name):
+            patches.method(globber, name, functools.partial(_current, name))
+
+
+def _current(name: str, original: Any, /, *args: Any) -> Any:
+    return getattr(os, name)(*args)
+
+
 def _with_path(handler: Handler, original: Any, /, path: Any = None, *args: Any, **kwargs: Any) -> Any:
     lists = original.__name__ in ("listdir", "scandir")
     if path is None and (lists or original.__name__ == "listxattr"):
         path = "."
     if not isinstance(path, str | bytes | os.PathLike) and not (lists and isinstance(path, int)):
         return original(path, *args, **kwargs)
-    with _named(path):
+    with named(path):
         return handler(original, path, *args, **kwargs)
 
 
 @contextlib.contextmanager
-def _named(path: Any, second: Any = None) -> Iterator[None]:
+def named(path: Any, second: Any = None) -> Iterator[None]:
     """Report errors with the script's names for the files."""
     try:
         yield
@@ -207,7 +221,7 @@ def _named(path: Any, second: Any = None) -> Iterator[None]:
         raise
 
 
-def _like(model: Any, text: str) -> Any:
+def like(model: Any, text: str) -> Any:
     """Return `text` as bytes if `model` is a path in bytes."""
     return os.fsencode(text) if not isinstance(model, int) and isinstance(os.fspath(model), bytes) else text
 
@@ -217,19 +231,19 @@ def _stripped(path: Any) -> str:
     return text.rstrip("/") or text
 
 
-class _Listing:
+class Listing:
     """The result of `os.scandir`."""
 
     def __init__(self, entries: list[Any]) -> None:
         self._entries = iter(entries)
 
-    def __iter__(self) -> _Listing:
+    def __iter__(self) -> Listing:
         return self
 
     def __next__(self) -> Any:
         return next(self._entries)
 
-    def __enter__(self) -> _Listing:
+    def __enter__(self) -> Listing:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -239,7 +253,7 @@ class _Listing:
         self._entries = iter(())
 
 
-class _DirEntry:
+class ListedFile:
     """An `os.DirEntry` in a directory with changes."""
 
     def __init__(self, name: Any, path: Any, full_path: str) -> None:

@@ -9,7 +9,7 @@ import stat
 from collections.abc import Collection, Iterable, Iterator
 
 from keepstep.transparent.sandbox import paths
-from keepstep.transparent.sandbox.memory_maps import Map
+from keepstep.transparent.sandbox.memory_maps import Map, writable_maps
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.shadow import Entry
 from keepstep.transparent.sandbox.view import View
@@ -49,12 +49,9 @@ class Handover:
                     yield descriptor, entry.path, found
 
     def _find_maps(self) -> Iterator[Map]:
-        with open("/proc/self/maps", "rb") as file:
-            lines = [os.fsdecode(line).rstrip("\n").split(maxsplit=5) for line in file if b" rw-s " in line]
-        for addresses, _, offset, _, _, *name in lines:
-            if name and (entry := self._sandboxed(name[0])) is not None and self._view.has_written(entry):
-                start, end = (int(address, 16) for address in addresses.split("-"))
-                yield Map(entry.path, start, end - start, int(offset, 16))
+        for mapping in writable_maps():
+            if (entry := self._sandboxed(mapping.path)) is not None and self._view.has_written(entry):
+                yield mapping._replace(path=entry.path)
 
     def keep(self, folders: Iterable[str]) -> None:
         """Copy directories of the sandbox to the real file system, while it is active."""

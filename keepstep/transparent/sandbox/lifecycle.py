@@ -39,7 +39,7 @@ class _Sandbox:
         self._files = FileApi(self.view, self._patches)
         self._children = Children(self.view, self._patches, _log) if obstacle else None
         self._patches.spread()
-        native.install(self.view, self._patches)
+        native.install(functools.partial(native.open_in, self.view), self._patches)
         self._private_maps = PrivateMaps(self.view, self._patches)
         self._wrote_bytecode = not sys.dont_write_bytecode
         sys.dont_write_bytecode = True  # the import system does not use the patched functions

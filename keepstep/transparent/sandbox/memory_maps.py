@@ -6,6 +6,7 @@ import contextlib
 import mmap
 import os
 import weakref
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 from keepstep.transparent.sandbox import kernel
@@ -31,6 +32,16 @@ class Map(NamedTuple):
             if os.fstat(file.fileno()).st_size > self.offset + self.length - mmap.PAGESIZE:
                 access, flags = mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED
                 kernel.call("mmap", self.address, self.length, access, flags, file.fileno(), self.offset)
+
+
+def writable_maps() -> Iterator[Map]:
+    """Yield this process's shared, writable maps of files."""
+    with open("/proc/self/maps", "rb") as file:
+        lines = [os.fsdecode(line).rstrip("\n").split(maxsplit=5) for line in file if b" rw-s " in line]
+    for addresses, _, offset, _, _, *name in lines:
+        if name:
+            start, end = (int(address, 16) for address in addresses.split("-"))
+            yield Map(name[0], start, end - start, int(offset, 16))
 
 
 class PrivateMaps:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -78,22 +78,54 @@ _FUNCTIONS: dict[str, Sequence[_Function]] = {
 }
 
 
-def install(view: View, patches: Patches) -> None:
-    """Patch each library once the script has imported it."""
-    patches.on_import({name: functools.partial(_patch, view, patches) for name in _FUNCTIONS})
+#: Gets a path, the flags that describe its use, and the native call. That takes another path, or None.
+Opener = Callable[[str, int, Callable[[str | None], Any]], Any]
 
 
-def _patch(view: View, patches: Patches, module: ModuleType) -> None:
-    for function in _FUNCTIONS[module.__name__]:
+def install(opener: Opener, patches: Patches, *, writers: bool | None = None) -> None:
+    """Patch each library once the script has imported it.
+
+    Args:
+        writers: True for only the functions that always write a new file, and False for only those that always read.
+    """
+    wanted = {
+        module: [
+            function
+            for function in functions
+            if writers is None or (function.flags == (_WRITE if writers else _READ) and not function.mode)
+        ]
+        for module, functions in _FUNCTIONS.items()
+    }
+    patches.on_import(
+        {
+            module: functools.partial(_patch, opener, patches, functions)
+            for module, functions in wanted.items()
+            if functions
+        }
+    )
+
+
+def open_in(view: View, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
+    """The `Opener` of the sandbox."""
+    entry = view.find(path)
+    location = view.for_filling(entry) if flags == _FILL else view.for_open(entry, flags)
+    return original(None if location == entry.path and not view.in_shadow_directory() else location)
+
+
+def _patch(opener: Opener, patches: Patches, functions: Sequence[_Function], module: ModuleType) -> None:
+    spreads = False
+    for function in functions:
         *parents, name = function.name.split(".")
-        handler = functools.partial(_call, view, function)
+        handler = functools.partial(_call, opener, function)
         with contextlib.suppress(AttributeError, TypeError):  # not in this version of the library
             owner: Any = functools.reduce(getattr, parents, module)
             (patches.method if isinstance(owner, type) else patches.function)(owner, name, handler)
-    patches.spread()
+            spreads |= not isinstance(owner, type)
+    if spreads:
+        patches.spread()
 
 
-def _call(view: View, function: _Function, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+def _call(opener: Opener, function: _Function, original: Any, /, *args: Any, **kwargs: Any) -> Any:
     position = function.position
     path = args[position] if position < len(args) else kwargs.get(function.keyword)
     if not isinstance(path, str | os.PathLike) or not _is_local(text := os.fsdecode(path)):
@@ -103,13 +135,15 @@ def _call(view: View, function: _Function, original: Any, /, *args: Any, **kwarg
         mode = args[position + 1] if position + 1 < len(args) else kwargs.get(function.mode)
         if mode not in (None, False, "r", "rb"):
             flags = _WRITE if mode in ("w", "wb") else _UPDATE
-    entry = view.find(text.removeprefix("file://"))
-    location = view.for_filling(entry) if flags == _FILL else view.for_open(entry, flags)
-    if location == entry.path and not view.in_shadow_directory():
-        return original(*args, **kwargs)
-    if position < len(args):
-        return original(*args[:position], location, *args[position + 1 :], **kwargs)
-    return original(*args, **kwargs | {function.keyword: location})
+
+    def call_at(location: str | None) -> Any:
+        if location is None:
+            return original(*args, **kwargs)
+        if position < len(args):
+            return original(*args[:position], location, *args[position + 1 :], **kwargs)
+        return original(*args, **kwargs | {function.keyword: location})
+
+    return opener(text.removeprefix("file://"), flags, call_at)
 
 
 def _is_local(path: str) -> bool:

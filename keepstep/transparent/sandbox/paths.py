@@ -20,6 +20,12 @@ def within(path: str, folder: str) -> bool:
     return path == folder or path.startswith(folder.rstrip("/") + "/")
 
 
+def canonical(path: str) -> str:
+    """Return an absolute path without links, except as its last part. Unlike the rest, this uses `os.path`."""
+    folder, name = os.path.split(path.rstrip("/") or path)
+    return os.path.realpath(path) if name in ("", ".", "..") else os.path.join(os.path.realpath(folder), name)
+
+
 def enclosing(path: str, folders: Iterable[str]) -> str | None:
     """Return the deepest of `folders` that `path` is within."""
     return max((folder for folder in folders if within(path, folder)), key=len, default=None)

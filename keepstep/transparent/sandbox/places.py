@@ -58,16 +58,10 @@ class Places:
         own += [sockets, os.path.dirname(os.environ.get("KEEPSTEP_PAGE", ""))]
         own.append(os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps"))
         self.own = {os.path.realpath(folder) for folder in own if os.path.isdir(folder)}
-        try:
-            user = getpass.getuser()
-        except (KeyError, OSError):
-            user = f"uid_{os.getuid()}"
-        self._inductor = f"{self.system_temporary}/torchinductor_{user}"
 
     def caches(self) -> tuple[str, ...]:
         """Return the shared caches, which may not exist yet. The script can move them at any time."""
-        values = tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
-        return _caches(values, self._inductor, self._start_directory)
+        return _caches(_cache_settings(), self.system_temporary, self._start_directory)
 
     def is_own(self, path: str) -> bool:
         """Whether `path` belongs to Keepstep or the kernel."""
@@ -79,8 +73,33 @@ class Places:
         os.close(self._lock)
 
 
+def is_shared_with_job(path: str) -> bool:
+    """Whether a canonical path belongs to Keepstep, the kernel or a library's cache. Needs no sandbox."""
+    own, temporary, directory = _own_folders()
+    folders = (*own, *_caches(_cache_settings(), temporary, directory))
+    return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in folders)
+
+
+@functools.cache
+def _own_folders() -> tuple[tuple[str, ...], str, str]:
+    """Return Keepstep's directories, the system's temporary one, and the working directory at the first call."""
+    own = [os.path.dirname(os.environ.get(name, "")) for name in ("KEEPSTEP_SOCKET", "KEEPSTEP_PAGE")]
+    if run_dir := os.environ.get("KEEPSTEP_RUN_DIR"):
+        own += [f"{run_dir}/logs", f"{run_dir}/reports"]
+    return tuple(map(os.path.realpath, filter(None, own))), os.path.realpath(_system_temporary()), os.getcwd()
+
+
+def _cache_settings() -> tuple[str, ...]:
+    return tuple(os.environ.get(name, "") for name in (*_BASE_VARIABLES, *_CACHE_VARIABLES))
+
+
 @functools.lru_cache(maxsize=4)
-def _caches(values: tuple[str, ...], inductor: str, start_directory: str) -> tuple[str, ...]:
+def _caches(values: tuple[str, ...], temporary: str, start_directory: str) -> tuple[str, ...]:
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError):
+        user = f"uid_{os.getuid()}"
+    inductor = f"{temporary}/torchinductor_{user}"
     home, cache, hugging_face, torch, *named = values
     home = home or os.path.expanduser("~")
     cache = cache or f"{home}/.cache"

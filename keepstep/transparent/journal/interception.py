@@ -1,0 +1,455 @@
+"""Routes the script's changes of files through the journal, and a replacement's reads through its replay.
+
+A healthy rank pays only for the calls that change a file. The functions that only look at files are patched during
+a replay alone.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+import errno
+import functools
+import io
+import logging
+import os
+import re
+import shutil
+import stat
+import subprocess
+import threading
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple
+
+from keepstep.transparent.journal.operations import (
+    APPENDS,
+    CREATIONS,
+    NEED_PATH,
+    REMOVALS,
+    Effect,
+    JournalWriter,
+)
+from keepstep.transparent.journal.replay import FileReplay, opening_effect
+from keepstep.transparent.sandbox import file_api, kernel, native, paths, places
+from keepstep.transparent.sandbox.originals import posix
+from keepstep.transparent.sandbox.patches import Patches
+from keepstep.transparent.sandbox.view import WRITE_FLAGS
+
+# Caches and locks do not depend on how often they are written, and trackers continue their own files.
+_IGNORED = re.compile(r"/(__pycache__|\.cache|wandb)/|\.lock$|tfevents")
+_RISKY_COMMAND = re.compile(r"(^|[\s;&|(/])(mv|rm|rmdir|ln)\s|>>")
+_MAX_COMMAND_CHARS = 200
+
+
+class _Suspension(threading.local):
+    """Lets one thread's calls through: those inside an intercepted call, and Keepstep's own."""
+
+    depth = 0
+
+    def __enter__(self) -> None:
+        self.depth += 1
+
+    def __exit__(self, *error: object) -> None:
+        self.depth -= 1
+
+
+class _OpenFile(NamedTuple):
+    file: weakref.ref[Any]
+    path: str
+
+
+class Interceptor:
+    """The patches of this process. They journal the calls of the main thread.
+
+    Attributes:
+        writer: Returns the journal of the running segment. None outside segments, where all calls pass.
+        replay: Set while a replacement repeats the lost rank's segment.
+        forgive: Asked whether the removal of a missing file may succeed.
+    """
+
+    def __init__(self) -> None:
+        self.writer: Callable[[], JournalWriter] | None = None
+        self.replay: FileReplay | None = None
+        self.forgive: Callable[[str], bool] = lambda path: False
+        self.suspended = _Suspension()
+        self._thread = threading.main_thread().ident
+        self._appending: list[_OpenFile] = []
+        self._diverted: list[_OpenFile] = []  # opened by a replay under another name
+        self._reads: Patches | None = None
+        patches = Patches()
+        for name, effect in (("remove", Effect.REMOVE), ("unlink", Effect.REMOVE), ("rmdir", Effect.RMDIR)):
+            patches.function(os, name, functools.partial(self._with_path, effect))
+        patches.function(os, "mkdir", functools.partial(self._with_path, Effect.MKDIR))
+        patches.function(shutil, "rmtree", functools.partial(self._with_path, Effect.RMTREE))
+        for name in ("rename", "replace"):
+            patches.function(os, name, self._rename)
+        for name in ("link", "symlink"):
+            patches.function(os, name, self._link)
+        patches.function(os, "open", self._os_open)
+        patches.function(builtins, "open", self._open)
+        patches.function(os, "system", self._system)
+        patches.spread()
+        patches.method(subprocess.Popen, "_execute_child", self._execute_child)
+        patches.method(logging.FileHandler, "handle", self._log)
+        native.install(self._call_native, patches, writers=True)
+        os.register_at_fork(after_in_child=self._stop)
+
+    def _stop(self) -> None:
+        self.writer = self.replay = None
+
+    def _is_journaled(self) -> bool:
+        return self.writer is not None and not self.suspended.depth and threading.get_ident() == self._thread
+
+    def _replay_in_force(self) -> FileReplay | None:
+        """Other threads have no journal, but must find the files where the main thread does."""
+        replay = self.replay
+        return replay if replay is not None and replay.shows_past and not self.suspended.depth else None
+
+    def _locate(self, path: Any, dir_fd: int | None = None, *, follow: bool = False) -> str | None:
+        """Return the canonical form of a path argument, or None if the journal does not cover it."""
+        with self.suspended:
+            try:
+                text = os.fsdecode(path)
+                if not text or text.startswith(("/dev/std", "/dev/fd/", "/proc/")):
+                    return None
+                if dir_fd is not None:
+                    text = os.path.join(posix.readlink(f"/proc/self/fd/{dir_fd}"), text)
+                text = paths.canonical(text)
+                if follow and self.replay is not None:
+                    text = self.replay.resolve(text)
+                elif follow and paths.link_target(text) is not None:
+                    text = os.path.realpath(text)
+            except (OSError, TypeError, ValueError):  # the call itself reports it
+                return None
+            return text if covers(text) else None
+
+    # ---- segments -------------------------------------------------------------------------------
+
+    def begin_segment(self, writer: Callable[[], JournalWriter]) -> None:
+        """Journal from now on."""
+        self.writer = writer
+        for opened in self._appending:
+            self._count_writes(opened)
+
+    def end_segment(self) -> None:
+        """Stop journaling, and leave nothing in the script's objects that a snapshot would find."""
+        if self._appending:
+            self._appending = [opened for opened in self._appending if self._release(opened)]
+        self.writer = None
+
+    def watch(self, file: Any, path: str) -> None:
+        """Journal the writes to a file that is open for appending, for as long as it is."""
+        self._appending = [one for one in self._appending if _raw(one.file()) is not None]
+        self._appending.append(opened := _OpenFile(weakref.ref(file), path))
+        if self.writer is not None:
+            self._count_writes(opened)
+
+    def _count_writes(self, opened: _OpenFile) -> None:
+        if (raw := _raw(opened.file())) is not None:
+            raw.write = functools.partial(self._append, weakref.ref(raw), opened.path)
+
+    def _release(self, opened: _OpenFile) -> bool:
+        if (raw := _raw(file := opened.file())) is None:
+            return False
+        with contextlib.suppress(OSError, ValueError):  # the script's next write reports it
+            file.flush()  # type: ignore[union-attr]
+        vars(raw).pop("write", None)
+        return True
+
+    # ---- changes --------------------------------------------------------------------------------
+
+    def _with_path(self, effect: Effect, original: Any, /, *args: Any, **kwargs: Any) -> Any:
+        given = args[0] if args else kwargs.get("path")
+        if not self._is_journaled() or (path := self._locate(given, kwargs.get("dir_fd"))) is None:
+            return original(*args, **kwargs)
+        try:
+            with file_api.named(given):
+                return self._change(effect, path, "", functools.partial(original, *args, **kwargs))
+        except FileNotFoundError:
+            if effect is Effect.RMTREE and self.replay is not None:  # its options decide about the error
+                with self.suspended, file_api.named(given):
+                    options = {name: value for name, value in kwargs.items() if name != "path"}
+                    if len(args) > 1 or options:
+                        return original(self.replay.missing_path(), *args[1:], **options)
+            if effect not in REMOVALS or not self.forgive(path):
+                raise
+            return None
+
+    def _rename(self, original: Any, /, src: Any, dst: Any, **options: Any) -> None:
+        if not self._is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
+            return original(src, dst, **options)  # type: ignore[no-any-return]
+        with self.suspended:
+            folder = options.get("src_dir_fd")
+            source = self._locate(src, folder) or (
+                paths.canonical(os.fsdecode(src)) if not folder else target
+            )
+        with file_api.named(src, dst):
+            self._change(Effect.RENAME, source, target, functools.partial(original, src, dst, **options))
+        return None
+
+    def _link(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
+        folder = options.get("dir_fd", options.get("dst_dir_fd"))
+        if not self._is_journaled() or (path := self._locate(dst, folder)) is None:
+            original(src, dst, *args, **options)
+            return
+        with file_api.named(src, dst):
+            self._change(Effect.LINK, path, "", functools.partial(original, src, dst, *args, **options))
+
+    def _append(self, raw: weakref.ref[io.FileIO], path: str, data: Any) -> Any:
+        original = functools.partial(io.FileIO.write, raw(), data)  # type: ignore[arg-type]
+        if not self._is_journaled():
+            return original()
+        return self._change(Effect.APPEND, path, "", original, memoryview(data).nbytes)
+
+    def _log(self, original: Any, handler: logging.FileHandler, record: logging.LogRecord) -> Any:
+        if not self._is_journaled() or (path := self._locate(handler.baseFilename, follow=True)) is None:
+            return original(handler, record)
+        # Only one of the two processes may log a line such as a warning, so records are matched by their origin.
+        origin = f"{record.filename}:{record.lineno}"
+        return self._change(Effect.LOG, path, origin, functools.partial(original, handler, record), True)
+
+    def _change(
+        self, effect: Effect, path: str, target: str, original: Callable[[], Any], repeated: Any = None
+    ) -> Any:
+        """Make a change once. Returns `repeated` if the lost rank has made it."""
+        with self.suspended:
+            if self.replay is not None and self.replay.repeat(effect, path, target):
+                return repeated
+            if (effect in NEED_PATH or effect in CREATIONS) and (effect in CREATIONS) == bool(
+                paths.status(path)
+            ):
+                return original()  # it fails, as in `makedirs(exist_ok=True)`
+            return self._journal(effect, path, target, original)
+
+    def _journal(self, effect: Effect, path: str, target: str, original: Callable[[], Any]) -> Any:
+        assert self.writer is not None
+        writer = self.writer()
+        if not writer.announce(effect, path, target) or effect in APPENDS:
+            return original()
+        try:
+            result = original()
+        except OSError as error:
+            writer.conclude(error.errno or errno.EIO)
+            raise
+        writer.conclude(0)
+        return result
+
+    def _system(self, original: Any, /, command: Any) -> Any:
+        self._note_program(command)
+        return original(command)
+
+    def _execute_child(self, original: Any, process: Any, command: Any, *args: Any, **kwargs: Any) -> Any:
+        self._note_program(command)
+        return original(process, command, *args, **kwargs)
+
+    def _note_program(self, command: Any) -> None:
+        if self._is_journaled() and self.writer is not None:
+            text = " ".join(map(str, command)) if isinstance(command, list | tuple) else str(command)
+            if _RISKY_COMMAND.search(text):
+                with self.suspended:
+                    self.writer().announce(Effect.PROGRAM, text[:_MAX_COMMAND_CHARS])
+
+    # ---- opening --------------------------------------------------------------------------------
+
+    def _open(self, original: Any, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
+        reads = mode in ("r", "rb", "rt")
+        if (reads and self.replay is None) or self.suspended.depth or isinstance(file, int):
+            return original(file, mode, *args, **kwargs)
+        has_opener = len(args) > 5 or kwargs.get("opener") is not None  # which calls os.open itself
+        if has_opener or (path := self._locate(file, follow=True)) is None:
+            return original(file, mode, *args, **kwargs)
+        if _is_special(path):
+            return original(file, mode, *args, **kwargs)
+
+        def opener(name: Any, flags: int) -> int:
+            return int(self._open_at(path, flags, lambda at, flags: posix.open(at or name, flags, 0o666)))
+
+        with file_api.named(file):
+            opened = original(file, mode, *args, **kwargs | {"opener": opener})
+        if not reads and self._is_journaled():
+            self._follow(opened, path, appends="a" in mode)
+        return opened
+
+    def _follow(self, opened: Any, path: str, *, appends: bool) -> None:
+        if appends:
+            self.watch(opened, path)
+        if (replay := self._replay_in_force()) is None:
+            return
+        with self.suspended, contextlib.suppress(OSError):
+            if (real := replay.current_path(path)) and posix.stat(real).st_ino != os.fstat(
+                opened.fileno()
+            ).st_ino:
+                self._diverted.append(_OpenFile(weakref.ref(opened), real))
+            if appends and (state := replay.state(path)) is not None:
+                opened.seek(state.size_bytes)  # for `tell`: writes go to the end in any case
+
+    def _os_open(self, original: Any, /, path: Any, flags: int, mode: int = 0o777, **options: Any) -> Any:
+        idle = self.replay is None and not (flags & WRITE_FLAGS and self._is_journaled())
+        if idle or self.suspended.depth or flags & os.O_TMPFILE == os.O_TMPFILE:
+            return original(path, flags, mode, **options)
+        follow = not flags & (os.O_NOFOLLOW | os.O_EXCL)
+        if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):
+            return original(path, flags, mode, **options)
+        appends = (
+            flags & os.O_APPEND
+        )  # writes to a descriptor are not seen, so they count as changes in place
+        with file_api.named(path):
+            return self._open_at(
+                found,
+                flags & ~appends,
+                lambda at, flags: original(at or path, flags | appends, mode, **options),
+            )
+
+    def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
+        if self.suspended.depth or (path := self._locate(given, follow=True)) is None:
+            return original(None)
+        return self._open_at(path, flags, lambda at, flags: original(at))
+
+    def _open_at(self, path: str, flags: int, original: Callable[[str | None, int], Any]) -> Any:
+        """Call `original` with the location of a file, or None for the script's own name, and the flags."""
+        journaled, replay = self._is_journaled(), self.replay
+        with self.suspended:
+            if not flags & WRITE_FLAGS:
+                shows_past = replay is not None and replay.shows_past
+                return original(replay.for_reading(path) if replay and shows_past else None, flags)
+            if replay is not None and (repeated := replay.for_writing(path, flags)) is not None:
+                return original(None if repeated[0] == path else repeated[0], repeated[1])
+            exists = paths.status(path) is not None
+            fails = flags & os.O_EXCL if exists else not flags & os.O_CREAT
+            if not journaled or fails or (effect := opening_effect(flags, exists=exists)) is None:
+                return original(None, flags)
+            return self._journal(effect, path, "", functools.partial(original, None, flags))
+
+    # ---- a replay -------------------------------------------------------------------------------
+
+    def begin_replay(self, replay: FileReplay) -> None:
+        """Answer from `replay`, until `end_replay`."""
+        self.replay = replay
+        patches = self._reads = Patches()
+        patches.function(os, "stat", self._status)
+        patches.function(os, "lstat", functools.partial(self._status, follow_symlinks=False))
+        patches.function(os, "access", self._access)
+        patches.function(os, "readlink", self._readlink)
+        patches.function(os, "listdir", self._listdir)
+        patches.function(os, "scandir", self._scandir)
+        for name in ("chmod", "chown", "utime", "setxattr", "listxattr"):
+            patches.function(os, name, self._metadata)
+        patches.spread()
+        file_api.patch_globbing(patches)
+        native.install(self._call_native, patches, writers=False)
+
+    def end_replay(self) -> None:
+        """Return to the real files."""
+        replay, self.replay = self.replay, None
+        if replay is None or self._reads is None:
+            return
+        self._reads.remove()
+        diverted, self._diverted = self._diverted, []
+        for opened in diverted:
+            if (raw := _raw(file := opened.file())) is not None:
+                with contextlib.suppress(OSError):
+                    file.flush()  # type: ignore[union-attr]
+                    _move_descriptor(raw.fileno(), opened.path)
+        replay.finish()
+
+    @contextlib.contextmanager
+    def _looking_at(self, given: Any, options: dict[str, Any]) -> Iterator[tuple[FileReplay, str] | None]:
+        replay, follow = self._replay_in_force(), options.get("follow_symlinks", True)
+        if replay is None or (path := self._locate(given, options.get("dir_fd"), follow=follow)) is None:
+            yield None
+        else:
+            with self.suspended, file_api.named(given):
+                yield replay, path
+
+    def _status(self, original: Any, /, path: Any, **options: Any) -> Any:
+        with self._looking_at(path, options) as found:
+            if found is not None and (state := found[0].state(found[1])) is not None:
+                return state.as_status()
+        if original.__name__ == "lstat":
+            options.pop("follow_symlinks")
+        elif found is not None:  # a link may have led elsewhere
+            return original(found[1], **options)
+        return original(path, **options)
+
+    def _access(self, original: Any, /, path: Any, mode: int, **options: Any) -> Any:
+        try:
+            with self._looking_at(path, options) as found:
+                if found is not None and found[0].state(found[1]) is not None:
+                    return True
+        except OSError:
+            return False
+        return original(path, mode, **options)
+
+    def _readlink(self, original: Any, /, path: Any, **options: Any) -> Any:
+        with self._looking_at(path, options | {"follow_symlinks": False}) as found:
+            if found is not None and (state := found[0].state(found[1])) is not None:
+                if not stat.S_ISLNK(state.mode):
+                    raise kernel.error(errno.EINVAL)
+                return file_api.like(path, state.contents or "")
+        return original(path, **options)
+
+    def _names(self, path: Any) -> list[str] | None:
+        with self._looking_at("." if path is None else path, {}) as found:
+            return None if found is None else found[0].names(found[1])
+
+    def _listdir(self, original: Any, /, path: Any = None) -> Any:
+        if (names := self._names(path)) is None:
+            return original(path)
+        return [file_api.like(path or ".", name) for name in names]
+
+    def _scandir(self, original: Any, /, path: Any = None) -> Any:
+        if (names := self._names(path)) is None:
+            return original(path)
+        folder = os.fspath(path or ".")
+        entries = [os.path.join(folder, file_api.like(folder, name)) for name in names]
+        return file_api.Listing(
+            [file_api.ListedFile(os.path.basename(entry), entry, os.path.abspath(entry)) for entry in entries]
+        )
+
+    def _metadata(self, original: Any, /, path: Any = None, *args: Any, **options: Any) -> Any:
+        with self._looking_at(path, options) as found:
+            if found is not None and found[0].for_metadata(found[1]) is None:
+                return [] if original.__name__ == "listxattr" else None
+        return original(path, *args, **options)
+
+
+def covers(path: str) -> bool:
+    """Whether changes of the file at a canonical path are journaled."""
+    return not (_IGNORED.search(path) or places.is_shared_with_job(path))
+
+
+def _is_special(path: str) -> bool:
+    """Whether `path` is a pipe or a device, on which a call may block."""
+    found = paths.status(path)
+    return found is not None and not (stat.S_ISREG(found.st_mode) or stat.S_ISDIR(found.st_mode))
+
+
+def _raw(file: Any) -> Any:
+    """Return the `FileIO` under a file object, or None if it is closed or gone."""
+    with contextlib.suppress(ValueError):  # detached
+        file = getattr(file, "buffer", file)
+        file = getattr(file, "raw", file)
+        if isinstance(file, io.FileIO) and not file.closed:
+            return file
+    return None
+
+
+def _move_descriptor(descriptor: int, path: str) -> None:
+    real = posix.open(path, os.O_RDWR)
+    try:
+        os.lseek(real, 0, os.SEEK_END)
+        os.dup2(real, descriptor, inheritable=False)
+    finally:
+        os.close(real)
+
+
+_interceptor: Interceptor | None = None
+
+
+def install() -> Interceptor:
+    """Patch the file functions, once. Call it outside the sandbox and before a restore."""
+    global _interceptor
+    if _interceptor is None:
+        _interceptor = Interceptor()
+    return _interceptor

@@ -1,0 +1,386 @@
+"""Answers a replacement's file operations from the lost rank's journal.
+
+An operation that the journal holds has happened, so it only succeeds or fails as it did then. Until the replacement
+repeats it, it sees the files as they were before. The methods raise OSError like the calls that they stand for.
+"""
+
+from __future__ import annotations
+
+import base64
+import collections
+import contextlib
+import errno
+import itertools
+import os
+import re
+import shutil
+import stat
+import tempfile
+from collections.abc import Callable
+
+from keepstep.transparent.journal.operations import (
+    APPENDS,
+    CREATIONS,
+    MAX_JOURNAL_BYTES,
+    MAX_OPERATIONS,
+    MAX_TREE_ENTRIES,
+    NEED_PATH,
+    Effect,
+    FileOperation,
+    FileState,
+    SegmentJournal,
+)
+from keepstep.transparent.journal.past import Fate, PastFiles, lineage
+from keepstep.transparent.sandbox import checkpoints, kernel, paths
+from keepstep.transparent.sandbox.history import host_identity
+from keepstep.transparent.sandbox.originals import files, posix
+
+MAX_MARKER_BYTES = 256
+_MAX_LINKS = 40
+_TEMPORARY_NAME = re.compile(r"te?mp|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
+_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
+
+FULL = (
+    f"the lost rank made more than {MAX_OPERATIONS} file operations, or {MAX_JOURNAL_BYTES >> 20} MiB of journal, "
+    "since its last step, and the later ones happen twice"
+)
+
+
+class FileReplay:
+    """The repetition of one segment. Paths are canonical. Use it with the interception suspended.
+
+    Args:
+        journal: Is reduced to the operations that have had an effect on the files that this process sees.
+        report: Gets each reason why the result may differ from that of an undisturbed run.
+    """
+
+    def __init__(self, journal: SegmentJournal, report: Callable[[str], None]) -> None:
+        self._report = report
+        if journal.full:
+            report(FULL)
+        operations = journal.operations = self._settle(journal)
+        self._unrepeated: dict[tuple[Effect, str, str], collections.deque[FileOperation]] = {}
+        for operation in operations:
+            key = (operation.effect, operation.path, operation.target)
+            self._unrepeated.setdefault(key, collections.deque()).append(operation)
+        done = [operation for operation in operations if not operation.error]
+        self._markers = _markers(done)
+        self._past = PastFiles([operation for operation in done if operation.path not in self._markers])
+        self._created = {operation.victim for operation in done if _creates(operation)}
+        self._vacated = {
+            operation.path
+            for operation in done
+            if operation.effect in NEED_PATH and paths.status(operation.path) is None
+        }
+        self._own: set[str] = set()  # what only this process has created
+        self._copies: dict[tuple[FileOperation | None, str], str] = {}  # by the destroyer and path of a fate
+        self._scratch = ""
+        self._numbers = itertools.count()
+
+    def _settle(self, journal: SegmentJournal) -> list[FileOperation]:
+        operations = journal.operations
+        for operation in operations:
+            if operation.effect is Effect.PROGRAM:
+                self._report(
+                    f"the lost rank has run `{operation.path}` since its last step, which runs again"
+                )
+        operations = [
+            operation
+            for operation in operations
+            if operation.effect is not Effect.PROGRAM and _has_returned(operation)
+        ]
+        done = [operation for operation in operations if not operation.error]
+        past = PastFiles(done)
+        fates = {operation: past.fate(operation.victim, after=operation) for operation in done}
+        left = [fate.path for one, fate in fates.items() if _creates(one) and fate.destroyer is None]
+        if journal.host != host_identity() and _are_elsewhere(left, done):
+            if moved := [operation for operation in done if operation.effect in NEED_PATH]:
+                self._report(f"the lost rank's files are not on this node, where `{moved[0]}` happens again")
+            return []
+        lost = set()
+        for operation, fate in fates.items():
+            before, now = operation.before[operation.victim], FileState.of(fate.path)
+            if fate.destroyer is not None:
+                continue
+            if operation.effect in APPENDS and _lacks_append(before, now):
+                lost.add(operation)
+            elif operation.effect is Effect.UPDATE and before and now and before[2:4] != now[2:4]:
+                self._report(f"the lost rank has changed {operation.path} in place, which happens again")
+        return [operation for operation in operations if operation not in lost]
+
+    # ---- looking at files -----------------------------------------------------------------------
+
+    @property
+    def shows_past(self) -> bool:
+        """Whether any file may look different from the real one."""
+        return bool(self._past or self._copies)
+
+    def resolve(self, path: str) -> str:
+        """Follow `path` as long as it was a symbolic link."""
+        for _ in range(_MAX_LINKS):
+            state = self._past.fate(path).state
+            if state is None or not stat.S_ISLNK(state.mode) or state.contents is None:
+                return path
+            path = paths.canonical(os.path.join(os.path.dirname(path), state.contents))
+        raise kernel.error(errno.ELOOP, path)
+
+    def state(self, path: str) -> FileState | None:
+        """Return the state of a file, or None if the real one is right."""
+        fate = self._past.fate(path)
+        if (copy := self._copy(path, fate)) is not None and (fate.state is None or not fate.affected):
+            return FileState.of(copy)
+        if fate.state is None and fate.affected:
+            if fate.destroyer is not None and fate.destroyer.truncated:
+                self._report_large_tree(fate.destroyer)
+            raise kernel.error(errno.ENOENT, path)
+        return None if fate.state == FileState.of(path) else fate.state
+
+    def names(self, folder: str) -> list[str] | None:
+        """List a directory, or return None if the real listing is right."""
+        if (state := self.state(folder)) is not None and not stat.S_ISDIR(state.mode):
+            raise kernel.error(errno.ENOTDIR, folder)
+        if (destroyer := self._past.fate(folder).destroyer) is not None and destroyer.truncated:
+            self._report_large_tree(destroyer)
+        return self._past.names(folder)
+
+    def _report_large_tree(self, removal: FileOperation) -> None:
+        self._report(
+            f"the script looks into {removal.path}, which had over {MAX_TREE_ENTRIES} entries when the lost "
+            "rank removed it"
+        )
+
+    def for_reading(self, path: str) -> str:
+        """Return where to read a file."""
+        state, fate = self.state(path), self._past.fate(path)
+        if (copy := self._copy(path, fate)) is not None:
+            return copy
+        if state is None:
+            return fate.path
+        if stat.S_ISDIR(state.mode):
+            return fate.path if paths.is_directory(fate.path) else os.path.dirname(self._new_copy(path))
+        if fate.destroyer is None and not fate.changed:
+            return fate.path
+        kept = fate.destroyer and fate.destroyer.before.get(fate.path)
+        if fate.destroyer is not None and (kept is None or kept.contents is None):
+            self._report(f"the script reads {path}, which the lost rank had replaced or removed by its end")
+            return fate.path
+        copy = self._new_copy(path)
+        if kept and kept.contents is not None:
+            with files.open(copy, "wb") as file:
+                file.write(base64.b64decode(kept.contents))
+        else:
+            paths.copy_file(fate.path, copy)
+        posix.truncate(copy, state.size_bytes)  # without the pending appends
+        return copy
+
+    def for_metadata(self, path: str) -> str | None:
+        """Return where to change a file's mode, owner or times, or None to skip the change."""
+        state, fate = self.state(path), self._past.fate(path)
+        return path if state is None and not fate.affected else None
+
+    def _copy(self, path: str, fate: Fate) -> str | None:
+        return self._copies.get((fate.destroyer, fate.path)) or self._copies.get((None, path))
+
+    def _new_copy(self, path: str) -> str:
+        self._scratch = self._scratch or tempfile.mkdtemp(prefix="keepstep-repeated-")
+        posix.mkdir(folder := f"{self._scratch}/{next(self._numbers)}")
+        return f"{folder}/{os.path.basename(path)}"
+
+    def missing_path(self) -> str:
+        """Return a path that does not exist."""
+        return self._new_copy("missing")
+
+    # ---- changing files -------------------------------------------------------------------------
+
+    def repeat(self, effect: Effect, path: str, target: str = "") -> bool:
+        """Return whether an operation other than opening a file has happened already."""
+        if effect in APPENDS:
+            return self._take(effect, path, target) is not None
+        fate = self._past.fate(path)
+        is_own = not self._own.isdisjoint(lineage(path)) or (None, path) in self._copies
+        exists = fate.state is not None or (None, path) in self._copies
+        if effect in CREATIONS and exists:
+            raise kernel.error(errno.EEXIST, path)
+        if effect in NEED_PATH and not exists:
+            raise kernel.error(errno.ENOENT, path)
+        operation = self._take(effect, path, target)
+        if operation is None and effect is Effect.RENAME and is_own:  # a temporary file with another name
+            operation = self._take_rename(lambda other: other.target == target)
+        if operation is not None:
+            if effect in NEED_PATH and (is_own or path in self._vacated):
+                self._discard(path)  # not the lost rank's file, which has left this name
+            return True
+        if self._copies.pop((None, path), None) is not None and effect is not Effect.RENAME:
+            return True
+        return self._repeat_other(FileOperation(effect, path, target), fate, is_own=is_own)
+
+    def _repeat_other(self, operation: FileOperation, fate: Fate, *, is_own: bool) -> bool:
+        """Handle an operation that the lost rank did not make. Returns False if it can really happen."""
+        path, effect = operation.path, operation.effect
+        if effect in CREATIONS and not fate.affected:
+            self._own.add(path)
+            return False
+        overtaken = fate.affected or (effect is Effect.RENAME and self._past.fate(operation.target).affected)
+        if overtaken or (path in self._markers and not is_own):
+            self._report(f"the replacement does `{operation}`, unlike the lost rank")
+        is_moved = effect is Effect.RENAME and fate.affected and fate.destroyer is None
+        # The lost rank chose another name, such as one with the time. The script will use the new one.
+        if is_moved and self._take_rename(lambda other: other.path == path) is not None:
+            posix.rename(fate.path, operation.target)
+        return fate.affected
+
+    def for_writing(self, path: str, flags: int) -> tuple[str, int] | None:
+        """Return the location and flags with which to open a file, or None if the lost rank did not get here."""
+        fate = self._past.fate(path)
+        if fate.state is not None and flags & os.O_CREAT and flags & os.O_EXCL:
+            raise kernel.error(errno.EEXIST, path)
+        operation = None
+        if (effect := opening_effect(flags, exists=fate.state is not None)) is not None:
+            operation = self._take(effect, path, "")
+        if operation is None and not fate.affected and not self._is_gone(os.path.dirname(path)):
+            if fate.state is None:
+                self._own.add(path)
+            return None
+        fate, flags = self._past.fate(path), flags & ~os.O_EXCL
+        is_there = fate.destroyer is None and paths.status(fate.path) is not None
+        if is_there and (flags & os.O_APPEND or effect is Effect.UPDATE or not fate.affected):
+            return fate.path, flags  # what is still under its name may be incomplete, so it is written again
+        if operation is not None and not fate.affected and not self._is_gone(os.path.dirname(path)):
+            return path, flags
+        key = (fate.destroyer, fate.path) if operation is not None and fate.destroyer else (None, path)
+        if key not in self._copies or operation is not None:
+            copy = self._new_copy(path)
+            if is_there:  # readers find the lost rank's file
+                return copy, flags | os.O_CREAT
+            self._copies[key] = copy
+        return self._copies[key], flags | os.O_CREAT
+
+    def current_path(self, path: str) -> str | None:
+        """Return the real name of a file, or None if a pending operation has destroyed it."""
+        fate = self._past.fate(path)
+        return fate.path if fate.destroyer is None else None
+
+    def _is_gone(self, folder: str) -> bool:
+        """Whether a directory in which the lost rank has worked is no longer under its name."""
+        if paths.is_directory(folder):
+            return self._past.fate(folder).affected
+        return self._past.fate(folder).state is not None or self._past.has_named(folder)
+
+    def _take(self, effect: Effect, path: str, target: str) -> FileOperation | None:
+        """Return the lost rank's next such operation. Raises the OSError that it ended with."""
+        if not (waiting := self._unrepeated.get((effect, path, target))):
+            return None
+        self._past.advance(operation := waiting.popleft())
+        self._markers.discard(path)
+        if operation.error:
+            raise kernel.error(operation.error, path)
+        return operation
+
+    def _take_rename(self, is_wanted: Callable[[FileOperation], bool]) -> FileOperation | None:
+        for key, waiting in self._unrepeated.items():
+            if key[0] is Effect.RENAME and waiting and is_wanted(waiting[0]):
+                return self._take(*key)
+        return None
+
+    def _discard(self, path: str) -> None:
+        self._copies.pop((None, path), None)
+        with contextlib.suppress(OSError):
+            paths.remove_tree(path)
+
+    # ---- the end --------------------------------------------------------------------------------
+
+    def finish(self) -> None:
+        """Report what the lost rank did and the replacement did not. Call it at the end of the segment."""
+        unrepeated = itertools.chain.from_iterable(self._unrepeated.values())
+        if missed := [operation for operation in unrepeated if self._matters(operation)]:
+            more = f" and {len(missed) - 1} more file operations" if len(missed) > 1 else ""
+            self._report(f"the lost rank did `{missed[0]}`{more} since its last step, unlike the replacement")
+        if self._scratch:
+            shutil.rmtree(self._scratch, ignore_errors=True)
+
+    def _matters(self, operation: FileOperation) -> bool:
+        """Whether the files would differ without an operation. Temporary files and log records do not count."""
+        if operation.error or operation.effect is Effect.LOG or operation.path in self._markers:
+            return False
+        for path in lineage(operation.victim):
+            is_temporary = os.path.dirname(path) == os.path.realpath(tempfile.gettempdir())
+            if path in self._created and (is_temporary or _TEMPORARY_NAME.search(os.path.basename(path))):
+                return False
+        if operation.effect is Effect.RENAME:
+            return True
+        is_new = not self._created.isdisjoint(lineage(operation.path))
+        return operation.effect is not Effect.UPDATE and (not is_new or bool(paths.status(operation.path)))
+
+
+def opening_effect(flags: int, *, exists: bool) -> Effect | None:
+    """Return the effect of opening a file for writing. None if only the writes that follow have one."""
+    if flags & os.O_TRUNC or not exists:
+        return Effect.WRITE
+    return None if flags & os.O_APPEND else Effect.UPDATE
+
+
+def _creates(operation: FileOperation) -> bool:
+    return operation.before.get(operation.victim) is None
+
+
+def _are_elsewhere(left: list[str], operations: list[FileOperation]) -> bool:
+    """Whether the files that `operations` have left are on a disk of another node."""
+    if not left or any(map(paths.status, left)):
+        return False
+    # If another rank has only renamed their directory, the directory above it is not new to this node.
+    seen = {path: state for operation in operations for path, state in operation.before.items() if state}
+    folder = os.path.dirname(left[0])
+    if (now := FileState.of(folder)) is not None:
+        return folder not in seen or now.inode != seen[folder].inode
+    parent = paths.status(os.path.dirname(folder))
+    return parent is None or folder not in seen or parent.st_mtime_ns < seen[folder].modified_ns
+
+
+def _has_returned(operation: FileOperation) -> bool:
+    """Decide from the files whether an operation without a result took place. An interrupted one is completed."""
+    if operation.error is not None or operation.effect in APPENDS:
+        return True
+    before, now = operation.before[operation.path], FileState.of(operation.path)
+    if operation.effect is Effect.RMTREE:
+        shutil.rmtree(operation.path, ignore_errors=True)
+    elif operation.effect in NEED_PATH:
+        if before is not None and now is not None and now.inode == before.inode:
+            return False
+    elif now is None:
+        return False
+    operation.error = 0
+    return True
+
+
+def _lacks_append(before: FileState | None, now: FileState | None) -> bool:
+    """Whether an append never happened, or the restore has cut it off. A log may have been rotated since."""
+    if now is None or not now.size_bytes:
+        return True
+    return before is not None and now.inode == before.inode and now.size_bytes <= before.size_bytes
+
+
+def _markers(operations: list[FileOperation]) -> set[str]:
+    """Return the files with which a script tells its successor that something was done or attempted.
+
+    If they were hidden, a replacement would attempt again whatever killed the lost rank. A marker is a new empty
+    file, or a short one that was written last. Checkpoints and tables are none.
+    """
+    changes = [operation for operation in operations if operation.effect is not Effect.LOG]
+    moved = {path for one in changes if one.effect in NEED_PATH for path in (one.path, one.victim)}
+    found = set()
+    for operation in changes:
+        path, is_last = operation.path, operation.path == changes[-1].path
+        is_new = operation.effect is Effect.WRITE and _creates(operation)
+        if not (is_new or operation.effect is Effect.APPEND) or not moved.isdisjoint(lineage(path)):
+            continue
+        state = FileState.of(path)
+        if state is None or state.size_bytes > (MAX_MARKER_BYTES if is_last else 0):
+            continue
+        with contextlib.suppress(OSError):
+            is_note = path.endswith(".json") and checkpoints.is_complete(path)
+            if is_note or not (path.endswith(_TABLE_SUFFIXES) or checkpoints.is_checkpoint(path)):
+                found.add(path)
+    # A new directory that holds only markers is one too.
+    folders = {os.path.dirname(path) for path in found}
+    folders -= {os.path.dirname(one.path) for one in changes if one.path not in found}
+    return found | folders & {one.path for one in changes if one.effect is Effect.MKDIR}

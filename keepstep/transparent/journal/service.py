@@ -1,0 +1,167 @@
+"""A rank's journal of file operations: stored with its record in each segment, and replayed by its replacement."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import gc
+import io
+import logging
+import os
+import sys
+from collections.abc import Iterator, Sequence
+from types import TracebackType
+from typing import Any
+
+from keepstep.trainer.recovery.recovery import report_inexact
+from keepstep.trainer.runtime.session import Session
+from keepstep.transparent import sandbox
+from keepstep.transparent.journal import interception
+from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
+from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.records import Record, RecordStore
+from keepstep.transparent.sandbox import memory_maps, paths
+from keepstep.transparent.sandbox.history import History, host_identity
+
+MAX_FORGIVEN_REMOVALS = 100
+
+RAN_TWICE = (
+    "Keepstep: this code ran twice, because this worker replaces one that was lost since the last "
+    "optimizer.step(). The error may come from an effect of the first run."
+)
+RESUMED = (
+    "Keepstep: the job has resumed from a checkpoint, and the code after it ran twice. The error may come from "
+    "what the first run did to this file."
+)
+
+
+class FileJournal:
+    """Journals each segment of this rank. All calls are on the training thread.
+
+    Args:
+        check: The protection check that fails if the journal cannot be stored, because the record is then lost.
+    """
+
+    def __init__(self, session: Session, store: RecordStore, check: str) -> None:
+        self._session, self._store, self._check = session, store, check
+        self._host = ""
+        self._writer: JournalWriter | None = None
+        self._interceptor: interception.Interceptor | None = None
+        self._repeating = self._resumed = False
+        self._forgiven: set[str] = set()
+        self._excepthook = sys.excepthook
+        if not sandbox.active():
+            interception.install()
+
+    def resume(self, record: Record) -> None:
+        """Prepare to run the segment after `record`, which this worker has restored and stored."""
+        interceptor, generation = self._start(), self._session.machine.generation
+        assert generation is not None
+        history = History.decode(record.route.files)
+        self._resumed = history.pauses is not None
+        # A migration's source has stopped at the commit point.
+        self._repeating = not generation.fresh and not generation.planned
+        if self._repeating or self._resumed:
+            self._excepthook, sys.excepthook = sys.excepthook, self._explain
+        for path in _written_maps(history.started_ns) if self._repeating else ():
+            self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
+        if record.journal:
+            journal = SegmentJournal.decode(record.journal)
+            replay = FileReplay(journal, self._report)
+            self._current_writer().inherit(journal)
+            interceptor.begin_replay(replay)
+
+    def begin_segment(self) -> None:
+        """Journal the script's calls from now on."""
+        (self._interceptor or self._start()).begin_segment(self._current_writer)
+
+    def end_segment(self) -> None:
+        """Call at the commit point or the end of the script, before the barrier. The journal stays stored."""
+        if (interceptor := self._interceptor) is None:
+            return
+        interceptor.end_segment()
+        interceptor.end_replay()
+        if self._repeating and not self._resumed and sys.excepthook == self._explain:
+            sys.excepthook = self._excepthook
+        self._writer, self._repeating = None, False
+
+    def _start(self) -> interception.Interceptor:
+        interceptor = self._interceptor = interception.install()
+        interceptor.forgive, self._host = self._forgive, host_identity()
+        for file, path in _open_for_appending():
+            interceptor.watch(file, path)
+        return interceptor
+
+    def _current_writer(self) -> JournalWriter:
+        if self._writer is None:
+            self._writer = JournalWriter(self._save, self._host)
+        return self._writer
+
+    def _save(self, pages: Sequence[bytes], durable: bool) -> None:
+        session = self._session
+        if self._is_donor():
+            # Its migration's target has taken over in mid-segment, and must find all that this worker did.
+            with session.lock:
+                session.lock.wait_for(lambda: not self._is_donor() or session.released)
+        try:
+            self._store.amend(pages, session.machine.step_count, durable=durable)
+        except OSError as error:
+            reason = f"its journal of file operations cannot be stored: {error}"
+            session.checks.failed(self._check, reason, session.machine.step_count)
+
+    def _is_donor(self) -> bool:
+        generation = self._session.machine.generation
+        return generation is not None and self._session.worker in generation.donors
+
+    def _report(self, reason: str) -> None:
+        report_inexact(self._session, reason)
+
+    def _forgive(self, path: str) -> bool:
+        """Let the rotation of numbered files find one missing after a resume, or the job would always fail there.
+
+        No journal tells what the job did after its checkpoint.
+        """
+        is_numbered = any(map(str.isdigit, os.path.basename(path)))
+        if not (self._resumed and is_numbered) or path in self._forgiven:
+            return False
+        if len(self._forgiven) >= MAX_FORGIVEN_REMOVALS:
+            return False
+        self._forgiven.add(path)
+        self._session.log(f"the script removes {path}, which is gone: it may have done so before the resume")
+        return True
+
+    def _explain(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if self._repeating or (isinstance(error, OSError) and error.filename is not None):
+            error.add_note(RAN_TWICE if self._repeating else RESUMED)
+        self._excepthook(kind, error, trace)
+
+
+def _written_maps(started_ns: int) -> list[str]:
+    """Return the files that this process can write through memory, and that the job has written."""
+    mapped = dict.fromkeys(mapping.path for mapping in memory_maps.writable_maps())
+    return [
+        path
+        for path in mapped
+        if interception.covers(path) and (found := paths.status(path)) and found.st_mtime_ns >= started_ns
+    ]
+
+
+def _open_for_appending() -> Iterator[tuple[Any, str]]:
+    """Yield the outermost object and the path of each file that the setup or a restore has opened to append."""
+    appended = {}
+    handlers = (reference() for reference in logging._handlerList)  # type: ignore[attr-defined]
+    logs = {handler.baseFilename for handler in handlers if isinstance(handler, logging.FileHandler)}
+    for descriptor in map(int, os.listdir("/proc/self/fd")):
+        with contextlib.suppress(OSError):  # closed meanwhile
+            path = os.readlink(f"/proc/self/fd/{descriptor}")
+            appends = descriptor > 2 and fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
+            if appends and path not in logs and os.path.isfile(path) and interception.covers(path):
+                appended[descriptor] = path
+    if not appended:
+        return
+    layers = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom, io.FileIO)
+    opened: list[Any] = [found for found in gc.get_objects() if type(found) in layers]
+    for file in sorted(opened, key=lambda file: layers.index(type(file))):
+        with contextlib.suppress(OSError, ValueError, AttributeError):  # closed, or in memory
+            if (name := appended.pop(file.fileno(), None)) is not None:
+                yield file, name

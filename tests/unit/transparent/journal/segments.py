@@ -1,0 +1,258 @@
+"""Segments that work on files, and a program that kills each between any two of its operations.
+
+`python segments.py FOLDER NAME` prints a JSON list with the differences from an undisturbed run and the reasons
+for which the result was called inexact. Each worker is a forked process, and the journal is a file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import itertools
+import json
+import logging
+import os
+import shutil
+import sys
+import tempfile
+import traceback
+from os import remove
+from pathlib import Path
+
+from keepstep.transparent.journal import interception, operations
+from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
+from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.sandbox.history import host_identity
+
+KILLED = 9
+
+
+def save(path, text="new"):
+    with open(path, "w") as file:
+        file.write(text * 200)
+
+
+def last_to_previous():
+    if os.path.exists("last.pt"):
+        os.replace("last.pt", "previous.pt")
+    save("last.pt")
+
+
+def first_save():
+    if Path("first.pt").is_file():
+        Path("first.pt").rename("second.pt")
+    save("first.pt")
+
+
+def shifted_backups():
+    for number in (3, 2, 1):
+        with contextlib.suppress(FileNotFoundError):
+            os.rename(f"step-{number}.pt", f"step-{number + 1}.pt")
+    shutil.copy2("last.pt", "step-1.pt")
+
+
+def temporary_name():
+    save("last.pt.tmp")
+    os.chmod("last.pt.tmp", 0o644)
+    size = os.path.getsize("last.pt.tmp")
+    os.replace("last.pt.tmp", "last.pt")
+    return size, Path("last.pt").read_text()[:9]
+
+
+def random_temporary_name():
+    shutil.move("last.pt", "previous.pt")
+    with tempfile.NamedTemporaryFile("w", dir=".", delete=False) as file:
+        file.write("new")
+    os.replace(file.name, "last.pt")
+
+
+def oldest_of_a_list():
+    save("step-4.pt")
+    remove("step-1.pt")
+    Path("step-2.pt").unlink()
+
+
+def all_but_the_newest():
+    save("step-4.pt")
+    removed = sorted(glob.glob("step-*.pt"), key=os.path.getmtime)[:-2]
+    for path in removed:
+        os.unlink(path)
+    return removed, sorted(os.listdir())
+
+
+def staged_directory():
+    os.mkdir("out/staged")
+    save("out/staged/model.bin")
+    os.makedirs("out/staged/more", exist_ok=True)
+    save("out/staged/more/state.bin")
+    os.rename("out/staged", "out/checkpoint-3")
+    found = sorted(Path("out").glob("checkpoint-*"), key=lambda path: path.stat().st_mtime)
+    seen = [(str(path), (path / "model.bin").read_text()[:3], sorted(os.listdir(path))) for path in found]
+    for path in found[:-1]:
+        shutil.rmtree(path)
+    return seen, sorted(map(str, Path("out").rglob("*")))
+
+
+def emptied_directory():
+    shutil.rmtree("samples", ignore_errors=True)
+    shutil.rmtree("out")
+    os.mkdir("samples")
+    os.mkdir("out")
+    save("out/a.bin")
+    os.mkdir("empty")
+    os.rmdir("empty")
+
+
+def latest_link():
+    old = os.readlink("latest"), Path("latest").read_text()[:9]
+    save("step-4.pt")
+    if os.path.islink("latest"):
+        os.remove("latest")
+    os.symlink("step-4.pt", "latest")
+    os.link("step-4.pt", "best.pt")
+    return old, Path("latest").read_text()[:9]
+
+
+def rewritten_history():
+    history = json.loads(Path("history.json").read_text())
+    Path("history.json").write_text(json.dumps([*history, len(history)]))
+
+
+def appended_rows():
+    for name in ("old.csv", "new.csv", "old.csv"):
+        is_new = not os.path.exists(name)
+        with open(name, "a") as file:
+            assert is_new == (file.tell() == 0)
+            file.write("header\nrow\n" if is_new else "row\n")
+    with open("old.csv", "ab", buffering=0) as file:
+        file.write(b"one\n")
+        file.write(b"two\n")
+
+
+def log_records():
+    logger = logging.Logger("train")
+    logger.addHandler(logging.FileHandler("old.csv"))
+    for number in range(3):
+        logger.warning("batch %d", number)
+    logger.error("done")
+
+
+def marker():
+    if not os.path.exists("attempted"):
+        Path("attempted").touch()
+        if os.environ.get("DISTURBED"):
+            os._exit(KILLED)
+    last_to_previous()
+
+
+def other_operations():
+    os.remove("step-1.pt" if os.environ.get("WORKER") == "0" else "step-2.pt")
+
+
+def changed_in_place():
+    with open("last.pt", "r+b") as file:
+        file.write(bytes([file.read(1)[0] + 1]))
+
+
+def large_file_read_and_replaced():
+    Path("large.pt").write_text(Path("large.pt").read_text() + "more")
+
+
+def shell_command():
+    os.system("mv last.pt previous.pt 2>/dev/null")
+
+
+def too_many_operations():
+    operations.MAX_OPERATIONS = 1
+    last_to_previous()
+
+
+def prepare(folder):
+    os.makedirs(f"{folder}/out/checkpoint-1")
+    os.makedirs(f"{folder}/out/checkpoint-2")
+    os.chdir(folder)
+    names = ["last.pt", "step-1.pt", "step-2.pt", "step-3.pt", "old.csv"]
+    names += ["out/checkpoint-1/model.bin", "out/checkpoint-2/model.bin"]
+    for name in names:
+        save(name, name)
+    for age, name in enumerate([*names, "out/checkpoint-1", "out/checkpoint-2"]):
+        os.utime(name, (age, age))
+    Path("history.json").write_text("[0]")
+    Path("large.pt").write_text("x" * (operations.MAX_KEPT_FILE_BYTES + 1))
+    os.symlink("step-3.pt", "latest")
+
+
+def files():
+    found = (path for path in Path().rglob("*") if not path.name.startswith("tmp"))  # left by a kill
+    return {str(path): path.is_file() and hash(path.read_text()) for path in found}
+
+
+def work(segment, base, kill_at):
+    """Run `segment` after the stored journal, and exit at its `kill_at`th chance."""
+    chances, stored = itertools.count(), base.with_suffix(".journal")
+
+    def store(pages, durable):
+        if next(chances) == kill_at:
+            os._exit(KILLED)
+        stored.write_bytes(b"".join(pages))
+        if next(chances) == kill_at:
+            os._exit(KILLED)
+
+    def report(reason):
+        with open(base.with_suffix(".reasons"), "a") as file:
+            print(reason, file=file)
+
+    interceptor, writer = interception.install(), JournalWriter(store, host_identity())
+    if stored.exists():
+        journal = SegmentJournal.decode([stored.read_bytes()])
+        replay = FileReplay(journal, report)
+        writer.inherit(journal)
+        interceptor.begin_replay(replay)
+    interceptor.begin_segment(lambda: writer)
+    result = segment()
+    interceptor.end_segment()
+    if next(chances) == kill_at:
+        os._exit(KILLED)
+    interceptor.end_replay()
+    base.with_suffix(".result").write_text(repr(result))
+
+
+def run(segment, base, kills):
+    """Return how many of `kills` happened, the result, the files, and the reasons."""
+    prepare(base)
+    killed = 0
+    for worker, kill_at in enumerate([*kills, None, None]):
+        if (pid := os.fork()) == 0:
+            os.environ |= {"WORKER": str(worker), "DISTURBED": "1" if kills else ""}
+            try:
+                work(segment, base, kill_at)
+            except BaseException:
+                base.with_suffix(".result").write_text(traceback.format_exc())
+            os._exit(0)
+        if os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) != KILLED:
+            break
+        killed += 1
+    reasons = base.with_suffix(".reasons")
+    outcome = base.with_suffix(".result").read_text(), files()
+    return killed, outcome, reasons.read_text() if reasons.exists() else ""
+
+
+def main(folder, name):
+    interception.install()
+    segment, bases = globals()[name], (Path(folder, str(number)) for number in itertools.count())
+    _, expected, _ = run(segment, next(bases), [])
+    assert "Traceback" not in expected[0], expected[0]
+    found = []
+    for first in itertools.count():
+        # In two runs of three, the second worker is killed too: before or after the place of the first.
+        kills = [first, *{1: [first // 2], 2: [first + 3]}.get(first % 3, [])]
+        killed, outcome, reasons = run(segment, next(bases), kills)
+        differs = outcome != expected and [outcome[0], sorted(outcome[1].items() ^ expected[1].items())]
+        found.append({"kills": kills, "differs": differs, "reasons": reasons})
+        if killed < 1 or (first > 12 and segment is marker):
+            break
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

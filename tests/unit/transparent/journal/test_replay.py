@@ -1,0 +1,54 @@
+"""A segment's file operations happen once, wherever its workers are killed, or the result is called inexact."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).resolve().parents[4]
+
+
+def runs_of(name, folder):
+    command = [sys.executable, str(Path(__file__).with_name("segments.py")), str(folder), name]
+    environment = os.environ | {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+    assert done.returncode == 0, done.stderr
+    runs = json.loads(done.stdout)
+    assert len(runs) > 2
+    return runs
+
+
+@pytest.mark.parametrize(
+    "segment",
+    [
+        *("last_to_previous", "first_save", "shifted_backups", "temporary_name", "random_temporary_name"),
+        *("oldest_of_a_list", "all_but_the_newest", "staged_directory", "emptied_directory", "latest_link"),
+        *("rewritten_history", "appended_rows", "log_records", "marker"),
+    ],
+)
+def test_effects_happen_once(tmp_path, segment):
+    assert not [run for run in runs_of(segment, tmp_path) if run["differs"] or run["reasons"]][:2]
+
+
+@pytest.mark.parametrize(
+    ("segment", "reason"),
+    [
+        ("other_operations", "step-1.pt` since its last step, unlike the replacement"),
+        ("changed_in_place", "last.pt in place"),
+        ("large_file_read_and_replaced", "large.pt, which the lost rank had replaced"),
+        ("shell_command", "has run `mv last.pt"),
+        ("too_many_operations", "the later ones happen twice"),
+    ],
+)
+def test_effect_that_may_repeat_is_reported(tmp_path, segment, reason):
+    runs = runs_of(segment, tmp_path)
+    assert any(reason in run["reasons"] for run in runs)
+    if segment != "other_operations":  # whose result depends on the worker
+        assert not [run for run in runs if run["differs"] and not run["reasons"]][:2]
