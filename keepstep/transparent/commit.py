@@ -22,6 +22,7 @@ from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.drill.source import DrillSource
+from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.problems import REPLICA_CHECK, Problem
 from keepstep.transparent.records import Record, RecordStore
@@ -70,6 +71,7 @@ class Commits:
         self._collectives = script.collectives
         self._recovery = recovery
         self._store = store
+        self._files = FileJournal(session, store, RECORD_CHECK)
         self._mirror = mirror
         self._unreplicated: list[Problem] = []  # found by the last capture
         self._census = census
@@ -100,12 +102,14 @@ class Commits:
         self._saver.committed(record)
         self._state_reports.after_update(optimizer, recovering=True)
         self._mirror.after_update(described=self._state_reports.described)
+        self._files.resume(record)
         self._begin_segment()
 
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""
         session = self._session
         self._faults.end_block()
+        self._files.end_segment()
         if self._uses_barriers:
             began_ns, generation = time.monotonic_ns(), session.machine.generation
             self._recovery.start()
@@ -162,6 +166,7 @@ class Commits:
         """Wait until every rank's script has ended, so that the code after the last step is protected too."""
         session = self._session
         steps = session.segment.step
+        self._files.end_segment()
         self._state_reports.at_end()
         self._saver.finish()
         if not (self._uses_barriers and steps):
@@ -182,6 +187,8 @@ class Commits:
             session.segment.count_step(spent_ns, computed_ns)
         # A process group's timeout only counts the script's own time.
         self._committed_ns = session.segment.phase_since_ns = now_ns
+        if self._captures:
+            self._files.begin_segment()
         if self._faults.ordered:
             self._faults.note_block_time()
             self._faults.at("between")

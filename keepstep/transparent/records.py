@@ -23,6 +23,8 @@ _MAGIC = b"KST1"
 _PREFIX = struct.Struct("<4s32s")
 _HEAD = struct.Struct("<I")  # a length. The head is a JSON text with its length, and then the small pages.
 _SMALL_PAGE_BYTES = 16 << 10
+_JOURNAL_PAGE = struct.Struct("<I32s")  # its length and signature. Such pages may follow a record.
+_AMENDMENTS_PER_PRUNING = 256  # a migration's target may be downloading the chunks that they replace
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,10 +72,15 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Everything that a replacement needs, apart from a replica's tensors."""
+    """Everything that a replacement needs, apart from a replica's tensors.
+
+    Attributes:
+        journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
+    """
 
     state: SavedState
     route: Route
+    journal: tuple[bytes, ...] = ()
 
 
 class RecordCodec:
@@ -112,6 +119,10 @@ class RecordCodec:
         signed = b"".join((_HEAD.pack(len(digests)), digests, _HEAD.pack(len(head)), head))
         return [*_split(_PREFIX.pack(_MAGIC, self._sign(signed)) + signed), *large]
 
+    def encode_journal_page(self, page: bytes) -> list[Chunk]:
+        """Return the chunks of a page of the journal, which follow those of `encode`."""
+        return _split(_JOURNAL_PAGE.pack(len(page), self._sign(b"journal" + page)) + page)
+
     def decode(self, data: bytes) -> Record:
         """Return the record in `data`. Raises RestoreError unless this rank of this job encoded it."""
         digests, head, at = self._authenticate(data)
@@ -127,7 +138,7 @@ class RecordCodec:
                 pages.append(page)
                 chunks += page_chunks
                 at += size
-        if at != len(data) or b"".join(chunk.digest for chunk in chunks) != digests:
+        if at > len(data) or b"".join(chunk.digest for chunk in chunks) != digests:
             raise RestoreError("the snapshot does not match its signature")
         waypoints = tuple(
             Waypoint(start=_unpack_state(start, pages), results=pages[results], leads_to=leads_to)
@@ -140,7 +151,17 @@ class RecordCodec:
             sites=tuple(contents["sites"]),
             native_count=contents["native"],
         )
-        return Record(_unpack_state(contents["state"], pages), route)
+        return Record(_unpack_state(contents["state"], pages), route, self._journal(data, at))
+
+    def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:
+        pages = []
+        while at < len(data):
+            start = at + _JOURNAL_PAGE.size
+            size, signature = _JOURNAL_PAGE.unpack(data[at:start].ljust(_JOURNAL_PAGE.size))
+            pages.append(data[start : (at := start + size)])
+            if not hmac.compare_digest(signature, self._sign(b"journal" + pages[-1])):
+                raise RestoreError("the snapshot does not match its signature")
+        return tuple(pages)
 
     def _large_page(self, data: bytes, at: int, size: int) -> tuple[bytes, list[Chunk]]:
         """Return a page of `data` with its chunks. Records share huge pages, such as the setup's results."""
@@ -223,15 +244,19 @@ class RecordStore:
         self._files = ChunkFiles(session.segment)
         self._committed: tuple[int, str, list[Chunk]] | None = None
         self._latest: tuple[int, str, list[Chunk]] | None = None
+        self._journal: list[tuple[bytes, list[Chunk]]] = []  # the pages that follow the committed record
+        self._amendments = 0
 
     def store(self, record: Record, step: int, lineage: str) -> None:
         """Store the record with which the rank will start `step`. Raises OSError if there is no room."""
         if self._latest is not None and self._latest[0] == step and self._committed is not None:
             # Each recovery stores the same step under another lineage, which must not evict the committed one.
-            self._write(*self._committed)
+            self._write(*self._amended())
         self._latest = (step, lineage, self._codec.encode(record))
+        # A replacement's record keeps its predecessor's journal.
+        journal = [chunk for page in record.journal for chunk in self._codec.encode_journal_page(page)]
         try:
-            self._write(*self._latest)
+            self._write(step, lineage, self._latest[2] + journal)
         except OSError as error:
             route = record.route
             results_mib = (
@@ -243,9 +268,31 @@ class RecordStore:
 
     def mark_committed(self) -> None:
         """Note that the last stored record belongs to a committed step."""
-        self._committed = self._latest
+        self._committed, self._journal = self._latest, []
 
-    def _write(self, step: int, lineage: str, chunks: list[Chunk]) -> None:
+    def amend(self, journal: Sequence[bytes], step: int, *, durable: bool) -> None:
+        """Store the record that started `step` again, with `journal`. Raises OSError if there is no room.
+
+        With `durable`, wait for the backup nodes as the commit barrier does.
+        """
+        if self._committed is None or self._committed[0] != step:
+            return
+        while self._journal and self._journal[-1][0] is not journal[len(self._journal) - 1]:
+            self._journal.pop()
+        self._journal += [
+            (page, self._codec.encode_journal_page(page)) for page in journal[len(self._journal) :]
+        ]
+        self._amendments += 1
+        self._write(*self._amended(), prune=not self._amendments % _AMENDMENTS_PER_PRUNING)
+        if durable:
+            self._session.backup.wait_for_backup()
+
+    def _amended(self) -> tuple[int, str, list[Chunk]]:
+        assert self._committed is not None
+        step, lineage, chunks = self._committed
+        return step, lineage, chunks + [chunk for _, page in self._journal for chunk in page]
+
+    def _write(self, step: int, lineage: str, chunks: list[Chunk], *, prune: bool = True) -> None:
         session, index = self._session, pack_index(chunks)
         if len(index) > session.segment.record_bytes:
             raise OSError("its chunk index does not fit into a record: raise --record-limit")
@@ -253,6 +300,7 @@ class RecordStore:
             self._files.add(chunks)
             session.segment.write_record("gate", step, lineage, index)
         finally:
-            self._files.prune()
+            if prune:
+                self._files.prune()
         session.backup.send("gate", step, lineage, index)
         session.segment.count_record(sum(len(chunk.data) for chunk in chunks))

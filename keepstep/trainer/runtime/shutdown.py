@@ -143,10 +143,11 @@ class ExitHooks:
 
     def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
         session = self._session
+        ours = [note for note in getattr(error, "__notes__", ()) if str(note).startswith("Keepstep: ")]
         session.link.deliver(
             ScriptFailed(
                 worker=session.worker,
-                summary=f"{type(error).__name__}: {error}"[:1000],
+                summary=". ".join([f"{type(error).__name__}: {error}"[:1000], *ours]),
                 traceback="".join(traceback.format_exception(error))[-60_000:],
                 hardware=hardware,
                 internal=internal,
