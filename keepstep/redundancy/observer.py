@@ -195,7 +195,7 @@ class Observer:
 
 
 def gradients_of(shard: Shard, names: list[str]) -> dict[str, Tensor]:
-    """Return the local gradients of those of `names` that have one."""
+    """Return the local gradients of those of `names` that have a dense one."""
     return {name: gradient for name in names if (gradient := shard.gradient(name)) is not None}
 
 

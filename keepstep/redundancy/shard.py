@@ -111,9 +111,12 @@ class Shard:
         return found
 
     def gradient(self, name: str) -> Tensor | None:
-        """Return the local part of a parameter's gradient. Raises UnsupportedStateError."""
+        """Return the local part of a parameter's gradient. Raises UnsupportedStateError.
+
+        A sparse gradient counts as none: its update is never replayed, and a transparent snapshot holds it.
+        """
         gradient = self.tensors[name].grad
-        return None if gradient is None else plain(gradient, f"the gradient of {name}")
+        return None if gradient is None or gradient.is_sparse else plain(gradient, f"the gradient of {name}")
 
     def state_bytes(self) -> int:
         contents = self.contents()
