@@ -22,7 +22,7 @@ class StorageStore(Protocol):
         """Return this process's object of that name."""
 
     def owns_gradient(self, tensor: Tensor) -> bool:
-        """Return whether the heap must leave `tensor.grad` alone."""
+        """Return whether the heap must leave `tensor.grad` alone, if that is dense."""
 
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Return a small value from which `materialize` gets the storage back.

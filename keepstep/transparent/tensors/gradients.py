@@ -3,6 +3,8 @@
 Nearly all scripts discard their gradients after the update. To notice the others, each large gradient is
 *watched*: it gets a subclass whose first use copies it. A replacement gets watched zeros for the gradients that
 its replica has discarded, so it notices if it needs one after all.
+
+A sparse gradient has the size of a batch, so the heap holds it like any other tensor.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ _METADATA = frozenset(
     requires_grad requires_grad_ retains_grad shape size storage_offset stride
     """.split()  # noqa: SIM905
 )
+IN_HEAP = "in the heap"  # in place of the dtype of a sparse gradient that the update has left as it was
 _CLEARING = frozenset({"zero_", "_foreach_zero_"})
 
 _watchers: weakref.WeakValueDictionary[int, _Gradient] = weakref.WeakValueDictionary()  # by the tensor's id
@@ -156,6 +159,7 @@ class Gradients:
         self._parameters: Mapping[str, Tensor] = {}
         self._current: dict[str, tuple[Tensor, Tensor, Tensor]] = {}  # parameter, gradient, its dense part
         self._in_snapshot: Collection[str] = ()
+        self._sparse: dict[str, tuple[int, int]] = {}  # the id and version of each, at the commit point
         self._samples = memory.sample(())
 
     # ---- at a commit point ----------------------------------------------------------------------
@@ -163,9 +167,13 @@ class Gradients:
     def before_capture(self, parameters: Mapping[str, Tensor]) -> memory.Reading:
         """Stop watching, and sample the current gradients."""
         self._stop_watching()
-        self._current, self.storages = {}, {}
+        self._current, self.storages, self._sparse = {}, {}, {}
         for name, parameter in parameters.items():
-            if (gradient := parameter.grad) is not None and (dense := _dense(gradient)) is not None:
+            if (gradient := parameter.grad) is None:
+                continue
+            if gradient.is_sparse:
+                self._sparse[name] = id(gradient), _version(gradient)
+            elif (dense := _dense(gradient)) is not None:
                 self._current[name] = (parameter, gradient, dense)
                 storage = dense.untyped_storage()
                 self.storages[id(storage)] = storage
@@ -268,7 +276,11 @@ class Gradients:
         ]
         size_bytes = sum(local_of(gradient).nbytes for _, _, gradient in found if not gradient.is_sparse)
         small = size_bytes <= retention.ALWAYS_COPIED_BYTES
+        before, self._sparse = self._sparse, {}
         for name, parameter, gradient in found:
+            if name in before and before[name] == (id(gradient), _version(gradient)):
+                self._sparse[name] = before[name]
+                continue
             kept = _Gradient(self, name, gradient.dtype, id(parameter) in stepped, name in missing)
             self._kept[name] = kept
             if name in self._in_snapshot and not kept.stepped:
@@ -323,6 +335,7 @@ class Gradients:
                         found[name] = as_bytes(dense.detach())
                         live.append((gradient, kept))
         dtypes = {name: str(kept.dtype) for name, kept in self._kept.items()}
+        dtypes |= dict.fromkeys(self._sparse, IN_HEAP)
 
         def valid() -> bool:
             return all(kept.unused() is one and _version(one) == kept.version for one, kept in live)
@@ -341,7 +354,7 @@ class Gradients:
 
         Gradients that are not in the snapshot are zeroed.
         """
-        self._in_snapshot = set(in_snapshot)
+        self._in_snapshot, self._sparse = set(in_snapshot), {}
         found = {}
         for name, parameter in parameters.items():
             gradient = parameter.grad
@@ -353,7 +366,10 @@ class Gradients:
                     gradient = distribute(geometry.view(storage), placement, [parameter])
             elif name not in dtypes:
                 gradient = None
-            elif gradient is None or str(gradient.dtype) != dtypes[name]:
+            elif dtypes[name] == IN_HEAP:
+                if gradient is not None:
+                    self._sparse[name] = id(gradient), _version(gradient)
+            elif gradient is None or gradient.is_sparse or str(gradient.dtype) != dtypes[name]:
                 gradient = torch.zeros_like(parameter, dtype=dtype_named(dtypes[name]), requires_grad=False)
             else:
                 local_of(gradient).detach().zero_()  # in place: DDP rounds differently outside its buckets

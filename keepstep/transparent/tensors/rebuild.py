@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import Division, mirrored_optimizers, slot_of_region
-from keepstep.transparent.tensors.gradients import Gradients
+from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
 from keepstep.transparent.tensors.layout import Layout, Role, Values, local_of
 from keepstep.transparent.tensors.optimizers import parameters_of
 from keepstep.transparent.tensors.restore import Restore
@@ -69,9 +69,13 @@ def rebuild(
         if id(parameter) in division.logged and id(parameter) in logged and name not in in_snapshot
     }
     missing = restore.record.facts["left out"]
-    gradients.place(
-        layout.parameters, {name: str(one.dtype) for name, one in found.items()} | missing, in_snapshot
-    )
+    dtypes = {
+        name: IN_HEAP
+        for name, parameter in layout.parameters.items()
+        if parameter.grad is not None and parameter.grad.is_sparse
+    }
+    dtypes |= {name: str(gradient.dtype) for name, gradient in found.items()}
+    gradients.place(layout.parameters, dtypes | missing, in_snapshot)
     for name, gradient in found.items():
         placed = layout.parameters[name].grad
         assert placed is not None

@@ -17,7 +17,7 @@ from keepstep.transfer import Manifest
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
-from keepstep.transparent.tensors.gradients import Gradients
+from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD, OVERWRITTEN, Update, is_same_state
 from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
@@ -194,6 +194,7 @@ class Restore:
             and (id(layout.parameters[name]) in stepped or (same_waiting and name not in in_snapshot))
         }
         missing = [name for name in values["gradients"] if name not in usable and name not in in_snapshot]
+        missing = [name for name in missing if values["gradients"][name] != IN_HEAP]
         regions = self._regions(values["regions"], offered)
         overwritten = [name for name in regions if name not in offered]
         targets = {name if name in offered else OVERWRITTEN + name: data for name, data in regions.items()}

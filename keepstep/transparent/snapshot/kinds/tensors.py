@@ -13,6 +13,7 @@ from keepstep.transparent.snapshot.kinds.graphs import pending_graph, with_lost_
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.nodes import Node
 from keepstep.transparent.snapshot.rules import UncopyableError
+from keepstep.transparent.snapshot.storages import StorageStore
 
 _HEAD = 4  # a tensor's first children: its class, its attributes, its gradient and its hooks
 _COMPONENTS = {
@@ -26,10 +27,18 @@ def _torch() -> Any:
     return sys.modules["torch"]
 
 
+def _gradient(leaf: Any, storages: StorageStore) -> Any:
+    """Return the gradient if the heap holds it. It holds all sparse ones."""
+    gradient = leaf.grad
+    if gradient is None or gradient.is_sparse or not storages.owns_gradient(leaf):
+        return gradient
+    return None
+
+
 def _head(tensor: Any, capture: Capture) -> list[Any]:
-    has_gradient = tensor.is_leaf and not capture.storages.owns_gradient(tensor)
+    gradient = _gradient(tensor, capture.storages) if tensor.is_leaf else None
     attributes = cpython.instance_dict(tensor) or None
-    return [type(tensor), attributes, tensor.grad if has_gradient else None, tensor._backward_hooks]
+    return [type(tensor), attributes, gradient, tensor._backward_hooks]
 
 
 def _storage(tensor: Any, capture: Capture) -> Any:
@@ -73,7 +82,7 @@ class Tensors(Kind):
             return None
         if obj.layout is not torch.strided or obj.is_nested or obj.is_meta or obj.is_quantized:
             return None
-        gradient = None if capture.storages.owns_gradient(obj) else obj.grad
+        gradient = _gradient(obj, capture.storages)
         parts = (_storage(obj, capture), obj.__dict__ or None, gradient, obj._backward_hooks)
         capture.held.append(parts)
         flags = (obj.requires_grad, obj.is_conj(), obj.is_neg())
@@ -154,7 +163,7 @@ class Tensors(Kind):
                 cpython.instance_dict(obj).clear()
             if is_leaf and obj.requires_grad != requires_grad:
                 obj.requires_grad_(requires_grad)
-            if is_leaf and not restore.storages.owns_gradient(obj) and obj.grad is not gradient:
+            if is_leaf and _gradient(obj, restore.storages) is not gradient:
                 obj.grad = gradient
             if obj._backward_hooks is not hooks:
                 obj._backward_hooks = hooks
