@@ -1,5 +1,5 @@
 """The census: finds library state that changes outside the snapshot, and has the snapshot adopt it."""
 
-from keepstep.transparent.census.service import Census, prepare
+from keepstep.transparent.census.service import LIBRARY_STATE, Census, prepare
 
-__all__ = ["Census", "prepare"]
+__all__ = ["LIBRARY_STATE", "Census", "prepare"]

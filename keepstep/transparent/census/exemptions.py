@@ -1,6 +1,7 @@
 """State that may change without being part of a snapshot. Every entry gives its reason.
 
-An entry is safe only if a process that lacks the change computes the same results.
+An entry is safe only if a process that lacks the change computes the same results. A counter whose values are
+keys in restored state is not: it belongs in `snapshot/process.py`.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import functools
 import sys
 from types import FunctionType
 
-_COMPILER = "compiler state and caches: a replacement compiles again"
+_COMPILER = "compiler state and caches: a replacement compiles again, for the sizes in snapshot/compiler.py"
+_CARRIED = "restored by snapshot/process.py or snapshot/settings.py"
 _CONSOLE = "console output"
 _TRACKER = "an experiment tracker's connection and buffers, which never feed back into training"
 _CONNECTIONS = "connection pools and caches of file listings"
@@ -27,7 +29,10 @@ NAMES = {
     "torch._guards": _COMPILER,
     "torch._decomp": _COMPILER,
     "torch._higher_order_ops": _COMPILER,
+    "torch.autograd.function.AUTOGRAD_FUNCTION_COUNTER": "numbers the classes that the compiler defines, for its logs",
+    "torch.compiler": _COMPILER,
     "torch.fx": _COMPILER,
+    "torch.utils._sympy": _COMPILER,
     "torch.jit": _COMPILER,
     "torch._jit_internal": _COMPILER,
     "triton": _COMPILER,
@@ -42,7 +47,10 @@ NAMES = {
     "torch.utils._stats": "call counters for debugging",
     "torch.distributed.distributed_c10d": "process groups, which Keepstep rebuilds",
     "torch.distributed.optim.zero_redundancy_optimizer.ZeroRedundancyOptimizer._sync_params": "Keepstep's hook",
-    "torch.utils.hooks.RemovableHandle.next_id": "only has to be unique within the process",
+    "torch.utils.hooks.RemovableHandle.next_id": _CARRIED,
+    "torch._GLOBAL_DEVICE_CONTEXT": _CARRIED,
+    "numpy._core._multiarray_umath._extobj_contextvar": _CARRIED,
+    "numpy._core.printoptions.format_options": _CARRIED,
     **{
         f"torch.{device}.{name}": "calls that are queued for a kind of device that is not in use"
         for device in ("cuda", "xpu", "mtia")
@@ -68,7 +76,7 @@ NAMES = {
 }
 
 # The standard library holds caches, the import machinery, logging, warning registries and handles of the
-# process. These modules are the exceptions.
+# process. Its settings are in snapshot/settings.py. These modules are the exceptions.
 WATCHED_STANDARD_MODULES = frozenset({"random", "builtins"})
 
 # Attributes of any function or object.

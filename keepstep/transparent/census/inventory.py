@@ -5,25 +5,27 @@ from __future__ import annotations
 import gc
 import sys
 import types
+from array import array
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions, objects
 from keepstep.transparent.census.objects import Kind, Probe
 from keepstep.transparent.census.watches import (
     ABSENT,
     Change,
-    DictVersions,
     Namespace,
     NativeState,
     ObjectGroup,
     Variable,
 )
 from keepstep.transparent.snapshot.modules import class_location
+from keepstep.transparent.snapshot.writes import Words
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
-MAX_CONTAINER_ITEMS = 100_000  # of a larger one, only the length is watched
-MAX_OBJECTS = 2_000_000
+MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000
+_MAX_COMPARED_OBJECTS = 20_000  # a larger replacement counts as a change
 
 Watch = Namespace | ObjectGroup | NativeState
 
@@ -37,15 +39,19 @@ class Inventory:
 
     An object belongs to the first variable that leads to it. `sys.modules` is ordered by the end of each import, so
     that is normally a variable of the module that created the object.
+
+    Attributes:
+        too_large: The variables that lead to a container or an array whose contents are not watched.
     """
 
     def __init__(self, covers: Callable[[object], bool]) -> None:
         self._covers = covers
         self.watches: list[Watch] = []
+        self.too_large: list[Variable] = []
         self._modules: dict[int, types.ModuleType] = {}
         self._module_count = 0
         self._globals: list[Namespace] = []
-        self._versions: DictVersions | None = None
+        self._versions = Words(array("q"))  # of the modules' dictionaries
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
         self._classes: dict[int, tuple[Kind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
@@ -85,7 +91,8 @@ class Inventory:
                 self._add_namespace(self._globals[-1])
         self._close_group()
         if len(self._globals) > count:
-            self._versions = DictVersions([one.variables for one in self._globals])
+            tags = (cpython.dict_version_address(namespace.variables) for namespace in self._globals)
+            self._versions = Words(array("q", tags))
 
     def refresh(self, covers: Callable[[object], bool]) -> None:
         """Make the present state the baseline, and leave objects to the snapshot from now on if `covers` says so."""
@@ -140,6 +147,8 @@ class Inventory:
     def _add_objects(self, variable: Variable, start: object) -> None:
         for obj, probe, references in self._walk(start, self._seen, variable):
             if probe is not None:
+                if probe is len or objects.is_too_large(obj, probe):
+                    self.too_large.append(variable)
                 self.watches.append(NativeState(variable, obj, probe))
             if references is not None:
                 self._add_to_group(variable, obj, references)
@@ -206,8 +215,7 @@ class Inventory:
 
     def compare_globals(self) -> list[Change]:
         """Return the module globals that were rebound. This is fast enough for every step."""
-        touched = [] if self._versions is None else self._versions.compare()
-        return [change for index in touched for change in self.compare(self._globals[index])]
+        return [change for index in self._versions.compare() for change in self.compare(self._globals[index])]
 
     def compare(self, watch: Watch) -> list[Change]:
         """Return the changes that `watch` sees and that the last snapshot does not hold."""
@@ -230,8 +238,38 @@ class Inventory:
             if exemptions.is_special(name) or str(variable) in exemptions.NAMES:
                 continue
             if not _is_import(namespace, old, new) and not exemptions.is_step_wrapper(name, new):
-                changes.append(Change(variable))
+                changes.append(Change(variable, old=[old], new=[new]))
         return changes
+
+    def is_equal_replacement(self, change: Change) -> bool:
+        """Return whether a change has only replaced objects by new ones with equal contents."""
+        if not change.old or len(change.old) != len(change.new):
+            return False
+        pending = list(zip(change.old, change.new, strict=True))
+        if any(old is not new and self._covers(old) for old, new in pending):
+            return False  # the script holds it, and could write to it
+        partners: dict[int, object] = {}
+        while pending:
+            old, new = pending.pop()
+            if objects.same_value(old, new) or partners.get(id(new), ABSENT) is old:
+                continue
+            if type(old) is not type(new) or len(partners) == _MAX_COMPARED_OBJECTS:
+                return False
+            # An object that something else holds too differs from its copy as soon as one of them is written.
+            if (id(new) in partners or id(new) in self._seen) and type(new) is not tuple:
+                return False
+            partners[id(new)] = old
+            before, after = objects.comparable_parts(old), objects.comparable_parts(new)
+            if before is None or after is None or len(before) != len(after):
+                return False
+            pending += zip(before, after, strict=True)
+        return True
+
+    def watch_new(self, change: Change) -> None:
+        """Watch the objects that a change has brought in."""
+        for obj in change.new:
+            self._add_objects(change.variable, obj)
+        self._close_group()
 
     def watch_released(self) -> None:
         """Watch the objects that a snapshot held when they were last seen, and no longer does."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import _random
 import array
 import contextvars
-import ctypes
 import enum
 import functools
 import gc
@@ -19,11 +18,13 @@ import torch
 
 from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
+from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import class_location
+from keepstep.transparent.tensors.memory import host_memory
 
 Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
 
-MAX_PROBED_BYTES = 1 << 16
+MAX_PROBED_BYTES = 64 << 20
 SCALARS = (int, float, complex, str, bytes)
 _PLAIN = frozenset(map(id, (*SCALARS, bool, type(None))))
 _ITERATOR_MODULES = ("builtins", "itertools", "_collections", "collections")
@@ -147,9 +148,31 @@ def same_value(old: object, new: object) -> bool:
     return old is new or (cls is type(new) and id(cls) in _PLAIN and old == new)
 
 
+def comparable_parts(obj: Any) -> list[object] | None:
+    """Return what two objects of one class must share to behave alike, or None if `obj` has other state too."""
+    cls: Any = type(obj)
+    if cls is types.FunctionType:
+        module = dict.get(obj.__globals__, "__name__")
+        return [obj.__code__, module, obj.__dict__, obj.__closure__, obj.__defaults__, obj.__kwdefaults__]
+    if cls in (types.CellType, types.MethodType, functools.partial):
+        return gc.get_referents(obj)
+    layout = layout_of(cls)
+    if layout is None or id(cls) in _PLAIN:
+        return None
+    return [*layout.head(obj), *layout.items(obj), None if layout.base is set else layout.shape(obj)]
+
+
+def is_too_large(obj: Any, probe: Probe) -> bool:
+    """Return whether `obj` can be written in ways that its probe does not see, because of its size."""
+    if probe is _probe_array:
+        base = sys.modules["numpy"].ndarray
+        return base.nbytes.__get__(obj) > MAX_PROBED_BYTES and base.flags.__get__(obj).writeable
+    return probe is _probe_buffer and memoryview(obj).nbytes > MAX_PROBED_BYTES
+
+
 def _probe_buffer(buffer: Any) -> object:
     with memoryview(buffer) as view:
-        return zlib.crc32(view.tobytes()) if view.nbytes <= MAX_PROBED_BYTES else view.nbytes
+        return zlib.crc32(view) if view.nbytes <= MAX_PROBED_BYTES else view.nbytes
 
 
 def _probe_array(values: Any) -> object:
@@ -169,7 +192,7 @@ def _probe_tensor(tensor: torch.Tensor) -> object:
         storage = tensor.untyped_storage()
         if not storage.data_ptr() or storage.nbytes() > MAX_PROBED_BYTES:
             return version
-        return version, zlib.crc32(ctypes.string_at(storage.data_ptr(), storage.nbytes()))
+        return version, zlib.crc32(host_memory(storage.data_ptr(), storage.nbytes()))
 
 
 def _probe_bit_generator(generator: Any) -> object:

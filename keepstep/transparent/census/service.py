@@ -10,11 +10,14 @@ from keepstep.transparent.census.inventory import Inventory
 from keepstep.transparent.census.watches import ABSENT, Change, Variable
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.snapshot import Heap
+from keepstep.transparent.snapshot.compiler import count_compilations
 
 FULL_PASSES = frozenset({1, 2, 4, 16})  # commit points after the baseline; most state starts to change early
 SLICE_S = 0.0001  # per step, plus a share of the segment, so that a full pass follows a long evaluation
 SLICE_SHARE = 0.002
 MAX_CREDIT_S = 1.0
+#: What an incident calls the state that is compared in slices.
+LIBRARY_STATE = "the objects that libraries keep in their globals"
 FIX = "Keep this state in the script's own objects"
 
 _prepared: Inventory | None = None
@@ -46,10 +49,11 @@ class Census:
         self._complete_step = 0  # of the last full pass
         self._lacking: dict[Variable, range] = {}  # the snapshots that may lack a variable's change
         self._compared = False
+        self._compilations = 0
         self._cursor = 0
         self._credit_s = 0.0
         self._left_s = 0.0
-        self._unconfirmed: list[Change] = []
+        self._unconfirmed: list[tuple[Change, bool]] = []  # with whether the contents have stayed equal
         self._failure = ""
         self._reported: tuple[bool, str] | None = None
 
@@ -59,12 +63,14 @@ class Census:
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
-            self._adopt(inventory.compare_globals())
+            self._adopt(inventory, inventory.compare_globals())
             inventory.add_new_modules()
-            if step - self._baseline_step in FULL_PASSES:
+            # A compilation takes much longer than a full pass, and sets up state all over PyTorch.
+            before, self._compilations = self._compilations, count_compilations()
+            if step - self._baseline_step in FULL_PASSES or before != self._compilations:
                 self._compare_all(inventory, step, first_holder=step)
             else:
-                self._adopt_late(self._compare_slice(inventory), first_holder=step)
+                self._adopt(inventory, self._compare_slice(inventory), first_holder=step)
             self._left_s = time.perf_counter()
 
     def after_capture(self) -> None:
@@ -93,7 +99,8 @@ class Census:
         """
         if (inventory := self._inventory) is not None:
             with self._guarded():
-                self._adopt(inventory.compare_globals())  # in this segment, which the replacement has run too
+                # Globals have changed in this segment, which the replacement has run too.
+                self._adopt(inventory, inventory.compare_globals())
                 self._compare_all(inventory, step, first_holder=self._step + 1)
         return self._lacked_by(step - 1)
 
@@ -133,7 +140,7 @@ class Census:
 
     def _compare_all(self, inventory: Inventory, step: int, *, first_holder: int) -> None:
         changes = [change for watch in inventory.watches for change in inventory.compare(watch)]
-        self._adopt_late(changes, first_holder=first_holder)
+        self._adopt(inventory, changes, first_holder=first_holder)
         self._compared, self._complete_step = True, step
 
     def _compare_slice(self, inventory: Inventory) -> list[Change]:
@@ -152,34 +159,46 @@ class Census:
         self._credit_s = min(end_s - now_s, 0.0)  # an overrun is paid back
         return changes
 
-    def _adopt_late(self, changes: list[Change], *, first_holder: int) -> None:
-        """Adopt changes that may be as old as the last full pass, for snapshot `first_holder` and later ones."""
-        for change in changes:
-            if not self._is_adopted(change.variable):
-                self._lacking[change.variable] = range(self._complete_step + 1, first_holder)
-        self._adopt(changes)
+    def _adopt(
+        self, inventory: Inventory, changes: Iterable[Change], *, first_holder: int | None = None
+    ) -> None:
+        """Adopt changes.
 
-    def _is_adopted(self, variable: Variable) -> bool:
-        return variable in self._heap.adopted
-
-    def _adopt(self, changes: Iterable[Change]) -> None:
+        Args:
+            first_holder: The first snapshot that holds them, if they may be as old as the last full pass.
+        """
+        heap, adopted = self._heap, set(self._heap.adopted)
         for change in changes:
             variable = change.variable
-            if variable in self._heap.abandoned:
+            if variable in adopted and change.obj is ABSENT:
                 continue
-            if not self._is_adopted(variable):
-                if reason := self._heap.can_adopt(*variable):
+            # No snapshot lacks such a change. It is adopted all the same, in case the script holds the new object.
+            is_equal = inventory.is_equal_replacement(change)
+            if first_holder is not None and variable not in adopted and not is_equal:
+                self._lacking[variable] = range(self._complete_step + 1, first_holder)
+            if variable in heap.abandoned:
+                continue
+            if variable not in heap.adopted and (reason := heap.can_adopt(*variable)):
+                if is_equal:
+                    inventory.watch_new(change)
+                else:
                     self._fail(f"{variable} changes, but cannot be captured: {reason}. {FIX}")
-                    continue
-                self._heap.adopt(*variable)
+                continue
+            heap.adopt(*variable)
             if change.obj is not ABSENT:
-                self._unconfirmed.append(change)
+                self._unconfirmed.append((change, is_equal))
 
     def _confirm(self, inventory: Inventory) -> None:
         """A snapshot only names some objects, such as an `lru_cache`, so adopting one does not cover its contents."""
         changes, self._unconfirmed = self._unconfirmed, []
         for (module, name), reason in self._heap.abandoned.items():
             self._fail(f"{module}.{name} changes, but cannot be captured: {reason}. {FIX}")
-        for change in changes:
-            if inventory.leads_to(change.variable, change.obj):
+        for change, is_equal in changes:
+            if not inventory.leads_to(change.variable, change.obj):
+                continue
+            if is_equal:
+                inventory.watch_new(change)
+            else:
                 self._fail(f"{change.variable} changes inside an object that a snapshot cannot enter. {FIX}")
+        for variable in inventory.too_large[:1]:
+            self._fail(f"{variable} holds more data than the census can watch. {FIX}")

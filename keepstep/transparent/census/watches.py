@@ -6,16 +6,12 @@ reused by new ones.
 
 from __future__ import annotations
 
-import ctypes
 import gc
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from operator import is_
 from typing import Any, NamedTuple
 
-import torch
-
-from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.census.objects import Probe, same_value
 
@@ -36,10 +32,17 @@ class Variable(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A variable was rebound, or `obj`, which it leads to, has changed."""
+    """A variable was rebound, or `obj`, which it leads to, has changed.
+
+    Attributes:
+        old: What the variable or the object referred to. Empty if the change is of another kind.
+        new: What it refers to now.
+    """
 
     variable: Variable
     obj: object = ABSENT
+    old: Sequence[object] = ()
+    new: Sequence[object] = ()
 
 
 def _identical(old: Sequence[object], new: Sequence[object]) -> bool:
@@ -70,27 +73,6 @@ class Namespace:
         return [pair for pair in pairs if not same_value(pair[1], pair[2])]
 
 
-class DictVersions:
-    """Finds the dictionaries that were written to, by their version numbers.
-
-    One gather reads thousands of them several times faster than a loop, because its cache misses overlap.
-    """
-
-    def __init__(self, dictionaries: Sequence[dict[str, Any]]) -> None:
-        self._dictionaries = list(dictionaries)  # keeps the addresses valid
-        addresses = [cpython.dict_version_address(one) for one in self._dictionaries]
-        first = min(addresses)
-        memory = (ctypes.c_char * (max(addresses) + 8 - first)).from_address(first)
-        self._words = torch.frombuffer(memory, dtype=torch.int64)
-        self._indices = torch.tensor([(address - first) // 8 for address in addresses], device="cpu")
-        self._old = self._words.index_select(0, self._indices)
-
-    def compare(self) -> list[int]:
-        """Return the indices of the dictionaries that were written to since the last look."""
-        old, self._old = self._old, self._words.index_select(0, self._indices)
-        return [] if old.equal(self._old) else (old != self._old).nonzero().view(-1).tolist()
-
-
 class ObjectGroup:
     """Objects whose references to other objects are compared in one call."""
 
@@ -99,20 +81,36 @@ class ObjectGroup:
         self._objects: list[object] = [_SEPARATOR] * (2 * len(objects))
         self._objects[::2] = objects
         self._old = gc.get_referents(*self._objects)
+        # The collector skips keys that are strings.
+        self._dicts: list[Any] = [obj for obj in objects if type(obj) is dict]
+        self._keys = list(map(tuple, self._dicts))
 
     def compare(self) -> list[Change]:
         """Return the objects that have changed since the last look."""
         old, new = self._old, gc.get_referents(*self._objects)
-        if _identical(old, new):
+        old_keys, keys = self._keys, list(map(tuple, self._dicts))
+        if _identical(old, new) and _identical(gc.get_referents(*old_keys), gc.get_referents(*keys)):
             return []
-        self._old = new
+        self._old, self._keys = new, keys
+        renamed = {
+            id(obj)
+            for obj, was, now in zip(self._dicts, old_keys, keys, strict=True)
+            if len(was) == len(now)
+            and any(type(a) is str and not same_value(a, b) for a, b in zip(was, now, strict=True))
+        }
         rows = zip(self._variables, self._objects[::2], _split(old), _split(new), strict=True)
-        return [Change(variable, obj) for variable, obj, was, now in rows if _differ(obj, was, now)]
+        return [
+            Change(variable, obj) if id(obj) in renamed else Change(variable, obj, was, now)
+            for variable, obj, was, now in rows
+            if id(obj) in renamed or _differ(obj, was, now)
+        ]
 
     def remove(self, objects: set[int]) -> None:
         """Stop watching the objects with these ids, and release what they held."""
         rows = zip(self._variables, self._objects[::2], _split(self._old), strict=True)
         kept = [row for row in rows if id(row[1]) not in objects]
+        dicts = [pair for pair in zip(self._dicts, self._keys, strict=True) if id(pair[0]) not in objects]
+        self._dicts, self._keys = [obj for obj, _ in dicts], [keys for _, keys in dicts]
         self._variables = [variable for variable, _, _ in kept]
         self._objects = [item for _, obj, _ in kept for item in (obj, _SEPARATOR)]
         self._old = [item for _, _, held in kept for item in (*held, _BOUNDARY)]

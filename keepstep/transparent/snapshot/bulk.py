@@ -1,13 +1,15 @@
 """Tracks large containers as selections from pools, and checks that the pools stay constant.
 
 A container's own length and items are compared at every capture. Pools of immutable items are therefore exact.
-Mutable items are checked whole in the first captures and in rotation after that. Once one has changed, the pool is
-given up and its items are walked like any other objects.
+Mutable items are checked whole at every capture if that is cheap enough, which a guard makes it for most data. Others
+are checked in rotation, and the snapshot lists them as unchecked. Once an item has changed, its pool is given up and
+the items are walked like any other objects.
 """
 
 from __future__ import annotations
 
 import gc
+import time
 from array import array
 from collections.abc import Iterator, Set
 from dataclasses import dataclass
@@ -30,7 +32,8 @@ _ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _MAX_FLAT_DEPTH = 4
 #: A new pool is checked whole by this many captures.
 FULL_CHECKS = 2
-_CHECKED_BYTES_PER_CAPTURE = 32 << 10
+_CHECK_S, _CHECK_SHARE = 0.001, 0.01  # for whole checks: per capture, plus a share of the time since the last
+_ROTATION_BYTES_PER_CAPTURE = 32 << 10
 # Beyond these sizes a snapshot has only the digest, and a replacement must have built the same data itself.
 _MAX_STORED_SETUP_BYTES, _MAX_STORED_BYTES = 4 << 20, 64 << 20
 
@@ -81,6 +84,7 @@ class Bulk:
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[Pool, int]] = iter(())
         self._credit_bytes = 0
+        self._checked_s = time.perf_counter()
 
     def _encode(self, pool: Pool, previous: Pool | None = None) -> Pool:
         pool.encode(_MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES, previous)
@@ -153,17 +157,32 @@ class Bulk:
         return tracked is not None and tracked.columns[0].items[0] is obj
 
     def check_some(self) -> list[int]:
-        """Check new pools whole and a bounded part of the others. Returns the containers that have changed late."""
-        for pool in self._presumed_constant():
-            if pool.checks:
-                pool.checks -= 1
-                if any(map(pool.has_changed, range(len(pool.chunks)))):
-                    self._give_up(pool)
-        pools = [pool for pool in self._presumed_constant() if not pool.checks]
-        remaining = sum(len(pool.chunks) for pool in pools)
-        self._credit_bytes = min(self._credit_bytes, 0) + _CHECKED_BYTES_PER_CAPTURE
+        """Check whole what the step's time allows, and a part of the rest. Returns the containers that changed late."""
+        allowance_s = _CHECK_S + _CHECK_SHARE * (time.perf_counter() - self._checked_s)
         late: list[int] = []
-        while remaining > 0 and self._credit_bytes > 0 and not late:
+        rest: list[Pool] = []
+        for pool in sorted(self._presumed_constant(), key=lambda pool: pool.cost_s):
+            if pool.checks or pool.cost_s <= allowance_s:
+                allowance_s -= 0 if pool.checks else pool.cost_s
+                pool.checks = max(0, pool.checks - 1)
+                late += self._check(pool)
+            else:
+                pool.is_checked = False
+                rest.append(pool)
+        late += self._check_in_rotation(rest)
+        self._checked_s = time.perf_counter()
+        return late
+
+    def _check(self, pool: Pool) -> list[int]:
+        """Check a pool whole. Returns its containers if the last snapshot may lack a change in them."""
+        was_checked, pool.is_checked = pool.is_checked, True
+        changed = self._give_up(pool) if pool.has_changed() else []
+        return [] if was_checked else changed
+
+    def _check_in_rotation(self, pools: list[Pool]) -> list[int]:
+        remaining = sum(len(pool.chunks) for pool in pools)
+        self._credit_bytes = min(self._credit_bytes, 0) + _ROTATION_BYTES_PER_CAPTURE
+        while remaining > 0 and self._credit_bytes > 0:
             turn = next(self._rotation, None)
             if turn is None:
                 self._rotation = ((pool, number) for pool in pools for number in range(len(pool.chunks)))
@@ -171,20 +190,24 @@ class Bulk:
                 pool, number = turn
                 remaining -= 1
                 self._credit_bytes -= pool.chunks[number].size
-                if pool.has_changed(number):
-                    late = self._give_up(pool)
+                if pool.chunk_has_changed(number):
+                    return self._give_up(pool)
         if not pools:
             self._rotation = iter(())
-        return late
+        return []
 
     def check_all(self) -> list[int]:
-        """Check every pool whole. Returns the containers that have changed."""
-        return [
+        """Check the pools that the last capture has not checked whole. Returns the containers that have changed."""
+        unchecked = [pool for pool in self._presumed_constant() if not pool.is_checked]
+        return [key for pool in unchecked if pool.has_changed() for key in self._give_up(pool)]
+
+    def unchecked(self) -> tuple[int, ...]:
+        """Return the containers that the last capture has assumed to be what their digests say."""
+        return tuple(
             key
-            for pool in self._presumed_constant()
-            if any(map(pool.has_changed, range(len(pool.chunks))))
-            for key in self._give_up(pool)
-        ]
+            for key, tracked in self.tracked.items()
+            if any(not column.pool.is_checked or column.pool.is_truncated for column in tracked.columns)
+        )
 
     def aliases(self, keys: Set[int]) -> tuple[tuple[int, int, int], ...]:
         """Return (key, pool's key, index) for each of `keys` that is also an item of a pool."""

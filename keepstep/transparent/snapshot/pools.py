@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import hashlib
 import io
 import pickle
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.pages import DATA
+from keepstep.transparent.snapshot.writes import RecordGuard, UnguardableError
 
 #: Returns what `reducer_override` would, or raises UnpoolableError.
 Reducer = Callable[[Any], Any]
@@ -22,7 +25,10 @@ _MIN_FLAT_CHUNK_ITEMS, _MAX_FLAT_CHUNKS = 2048, 64
 _RECORD_CHUNK_BYTES = 16 << 10
 _SAMPLE_ITEMS = 8
 _MAX_SAMPLE_BYTES = 256 << 20
-_MAX_SEALED_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes
+_MAX_FROZEN_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes
+_MAX_GUARDS = (
+    8  # of one pool. A script that keeps writing equal values would otherwise pay for a new one each time.
+)
 
 
 class UnpoolableError(Exception):
@@ -109,13 +115,19 @@ class Pool:
 
     Attributes:
         items: The objects themselves. The list is the pool's own.
-        checks: How many more captures will check the whole pool.
+        checks: How many more captures will check the whole pool, whatever that costs.
+        is_checked: Whether the last capture has found all items unchanged.
+        cost_s: How long a check of the whole pool takes.
     """
 
     def __init__(self, content: Content, items: list[Any], step: int, reducer: Reducer | None = None) -> None:
         self.content, self.items, self.step = content, items, step
         self.chunks: list[Chunk] = []
         self.checks = 0
+        self.is_checked = True
+        self.cost_s = float("inf")
+        self._guard: RecordGuard | None = None
+        self._guards_left = _MAX_GUARDS if content is Content.RECORDS else 0
         self._reducer = reducer
         self._baseline: list[Chunk] = []
         self._index: dict[int, int] | None = None
@@ -127,6 +139,11 @@ class Pool:
     @property
     def size(self) -> int:
         return sum(chunk.size for chunk in self.chunks)
+
+    @property
+    def is_truncated(self) -> bool:
+        """Whether the digest covers only the beginning."""
+        return self.content is Content.FROZEN and self.chunks[0].size > _MAX_FROZEN_BYTES
 
     @property
     def pages(self) -> tuple[bytes, ...]:
@@ -162,14 +179,36 @@ class Pool:
             keep_bytes -= self.chunks[-1].size
         if keep_bytes < 0:
             self.chunks = [Chunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
+        self._renew_guard()
         return self
 
     def rebase(self) -> None:
         """Take the items as unchanged. Those of a decoded pool may not give the very bytes that they came from."""
         if self.content in (Content.RECORDS, Content.SEALED):
             self._baseline = [self._encode_chunk(number, 0) for number in range(len(self.chunks))]
+            self._renew_guard()
 
-    def has_changed(self, number: int) -> bool:
+    def _renew_guard(self) -> None:
+        """Guard the items as they are now, which must be as they were serialized."""
+        left, self._guard, self._guards_left = self._guards_left, None, 0
+        if left and self._reducer is not None:
+            with contextlib.suppress(UnguardableError):
+                self._guard = RecordGuard(self.items, self._reducer)
+                self.cost_s, self._guards_left = self._guard.cost_s, left - 1
+
+    def has_changed(self) -> bool:
+        """Return whether any item has changed. If so, the pool must not be checked again."""
+        if self._guard is not None and not self._guard.has_fired():
+            return False
+        began_s = time.thread_time()
+        if any(map(self.chunk_has_changed, range(len(self.chunks)))):
+            return True
+        spent_s = time.thread_time() - began_s
+        self.cost_s = min(self.cost_s, spent_s) if self._guard is None else spent_s
+        self._renew_guard()
+        return False
+
+    def chunk_has_changed(self, number: int) -> bool:
         """Return whether the items of a chunk no longer give its digest."""
         try:
             return self._encode_chunk(number, 0).digest != (self._baseline or self.chunks)[number].digest
@@ -178,7 +217,7 @@ class Pool:
 
     def _encode_chunk(self, number: int, keep_bytes: int) -> Chunk:
         frozen = self.content is Content.FROZEN
-        sink = _Sink(keep_bytes, _MAX_SEALED_BYTES if frozen else float("inf"))
+        sink = _Sink(keep_bytes, _MAX_FROZEN_BYTES if frozen else float("inf"))
         pickler = _Pickler(sink, self._reducer, shared=frozen or self.content is Content.SEALED)
         try:
             pickler.dump(self.items[number * self.step : (number + 1) * self.step])

@@ -1,85 +1,71 @@
-"""State that a script can change and that no object holds: global generators, torch's flags, the environment."""
+"""State that a script can change and that no object holds: global generators, native settings, the environment."""
 
 from __future__ import annotations
 
+import decimal
 import os
 import random
 import sys
-from collections.abc import Callable
 from typing import Any
 
+from keepstep.transparent.snapshot.compiler import CompilerState
+from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
+from keepstep.transparent.snapshot.settings import NativeSettings
 
-# The getter and setter of each flag in `torch._C`. A build may lack some.
-_TORCH_FLAGS = (
-    ("is_grad_enabled", "_set_grad_enabled"),
-    ("get_default_dtype", "_set_default_dtype"),
-    ("_get_cudnn_enabled", "_set_cudnn_enabled"),
-    ("_get_cudnn_benchmark", "_set_cudnn_benchmark"),
-    ("_get_cudnn_deterministic", "_set_cudnn_deterministic"),
-    ("_get_cudnn_allow_tf32", "_set_cudnn_allow_tf32"),
-    ("_get_float32_matmul_precision", "_set_float32_matmul_precision"),
-    ("_get_mkldnn_enabled", "_set_mkldnn_enabled"),
-    ("_get_flash_sdp_enabled", "_set_sdp_use_flash"),
-    ("_get_mem_efficient_sdp_enabled", "_set_sdp_use_mem_efficient"),
-    ("_get_math_sdp_enabled", "_set_sdp_use_math"),
-    ("_get_cudnn_sdp_enabled", "_set_sdp_use_cudnn"),
-    ("is_anomaly_enabled", "set_anomaly_enabled"),
-)
+#: The name of the scope whose values are restored, but need not stay equal: Keepstep's own work changes them.
+BOOKKEEPING = "keepstep.bookkeeping"
 _OWN_VARIABLES = b"KEEPSTEP_"
-
-
-def _attempt(getter: Callable[[], Any] | None) -> Any:
-    try:
-        return None if getter is None else getter()
-    except RuntimeError:  # torch refuses the old precision getters once a script has used the new setters
-        return None
-
-
-def _torch_state(torch: Any) -> dict[str, Any]:
-    state = {getter: _attempt(getattr(torch._C, getter, None)) for getter, _ in _TORCH_FLAGS}
-    state["deterministic"] = (
-        torch.are_deterministic_algorithms_enabled(),
-        torch.is_deterministic_algorithms_warn_only_enabled(),
-    )
-    return state
-
-
-def _set_torch_state(torch: Any, state: dict[str, Any]) -> None:
-    own = _torch_state(torch)
-    for getter, setter in _TORCH_FLAGS:
-        if state[getter] is not None and state[getter] != own[getter]:
-            getattr(torch._C, setter)(state[getter])
-    if state["deterministic"] != own["deterministic"]:
-        torch.use_deterministic_algorithms(state["deterministic"][0], warn_only=state["deterministic"][1])
+_UNKNOWN_HOOKS = 1 << 30  # more than the process that wrote a snapshot without the counter has registered
 
 
 class ProcessState:
-    """The environment and the working directory are captured as changes since the first capture.
+    """The settings, the environment and the working directory are captured as changes since the first capture.
 
     What they were until then may differ between nodes, and a replacement has set it up for itself.
     """
 
     def __init__(self) -> None:
+        self.compiler = CompilerState()
+        self._settings: NativeSettings | None = None
         self._environment: dict[bytes, bytes] | None = None
         self._directory = ""
 
     def capture(self) -> dict[str, Any]:
         """Return the state, by labels that are no module's name."""
-        state: dict[str, Any] = {"<random>": random._inst, "<environment>": self._changes()}
+        self._settings = self._settings or NativeSettings()
+        state: dict[str, Any] = {
+            "<random>": random._inst,
+            "<environment>": self._changes(),
+            "<settings>": self._settings.capture(),
+        }
+        if sys.getrefcount(decimal.getcontext()) > 2:  # a variable holds it, and must still be the thread's
+            state["<decimal>"] = decimal.getcontext()
         if (legacy := sys.modules.get("numpy.random.mtrand")) is not None:
             state["<numpy.random>"] = legacy._rand
         if (torch := sys.modules.get("torch")) is not None:
             state["<torch.random>"] = torch.default_generator
-            state["<torch flags>"] = _torch_state(torch)
+            hook_id = torch.utils.hooks.RemovableHandle.next_id
+            state["<torch>"] = Scope(BOOKKEEPING, {"hook id": hook_id, "compiler": self.compiler.capture()})
             if torch.cuda.is_initialized():
                 state["<torch.cuda.random>"] = to_bytes(torch.cuda.get_rng_state())
         return state
 
     def restore(self, state: dict[str, Any]) -> None:
         """Take on a result of `capture`. The generators among it have been restored in place."""
-        if "<torch flags>" in state:
-            _set_torch_state(sys.modules["torch"], state["<torch flags>"])
+        assert self._settings is not None
+        if "<decimal>" in state:
+            decimal.setcontext(state["<decimal>"])
+        # Release 0.2.0 stored all of torch's flags, with None for those that it could not read.
+        flags = {name: value for name, value in state.get("<torch flags>", {}).items() if value is not None}
+        self._settings.restore(state.get("<settings>", flags))
+        if "<torch>" in state:
+            # Hooks are keyed by this counter, so a new one would otherwise replace one that was restored.
+            handles, values = sys.modules["torch"].utils.hooks.RemovableHandle, state["<torch>"].values
+            handles.next_id = max(handles.next_id, values["hook id"])
+            self.compiler.restore(values["compiler"])
+        elif "torch" in sys.modules:
+            sys.modules["torch"].utils.hooks.RemovableHandle.next_id += _UNKNOWN_HOOKS
         if (data := state.get("<torch.cuda.random>")) is not None:
             sys.modules["torch"].cuda.set_rng_state(from_bytes("torch.uint8", (len(data),), data))
         variables, directory = state["<environment>"]

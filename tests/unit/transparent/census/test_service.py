@@ -63,6 +63,9 @@ STATEFUL = {
     "new global": ("", "state = 1"),
     "deleted global": ("state = 1", "del state"),
     "nested container": ("state = {'a': ([],)}", "state['a'][0].append(1)"),
+    "renamed key": ("state = {'a': 1}", "state['b'] = state.pop('a')"),
+    "long list": ("state = [0] * 200_000", "state[777] = 1"),
+    "large array": ("import numpy; state = numpy.zeros(1 << 20)", "state[777] = 1"),
     "moved item": ("state = [[1], []]", "state[1].append(state[0].pop())"),
     "instance": ("class A: pass\nstate = A(); state.n = 0", "state.n = 1"),
     "slot": ("class A: __slots__ = ('n',)\nstate = A(); state.n = 0", "state.n = 1"),
@@ -233,6 +236,61 @@ def test_scan_names_only_changes_that_the_restored_snapshot_may_lack(rank, monke
     assert rank.census.scan(step) == ["library.late"]
     rank.commit(3)
     assert rank.census.scan(rank.step) == []
+
+
+REGISTRY = """
+    import hashlib, types
+    class Entry:
+        def __init__(self, name): self.name, self.modes = name, {"train": (name, [1.5])}
+    def register(name): state["cpu"] = {"entry": Entry(name), "load": lambda: name, "handle": HANDLE}
+    state, spare, HANDLE = {}, [], None
+    register("a")
+"""
+
+
+@pytest.mark.parametrize(
+    ("change", "lacked"),
+    [
+        ("register('a')", []),
+        ("register('b')", ["library.state"]),
+        ("state['cpu']['entry'].modes = {'eval': ('a', [1.5])}", ["library.state"]),
+    ],
+)
+def test_registering_equal_contents_again_is_no_missed_change(rank, monkeypatch, change, lacked):
+    library = rank.install(REGISTRY)
+    rank.commit(20)
+    monkeypatch.setattr(service, "SLICE_S", -1.0)
+    exec(change, vars(library))
+    rank.commit(2)
+    assert rank.census.scan(rank.step) == lacked
+
+
+def test_registry_that_cannot_be_captured_fails_the_census_only_for_other_contents(rank):
+    library = rank.install(REGISTRY.replace("[], None", "[], hashlib.md5()"))
+    rank.commit()
+    library.register("a")
+    rank.commit(2)
+    assert rank.census.passed
+    library.state["cpu"]["entry"].name = "b"
+    rank.commit(2)
+    assert not rank.census.passed
+
+
+def test_switch_to_an_equal_object_that_exists_already_is_a_change(rank, monkeypatch):
+    library = rank.install("first, second = [], []; state = [first]")
+    rank.commit(20)
+    monkeypatch.setattr(service, "SLICE_S", -1.0)
+    library.state[0] = library.second
+    rank.commit(2)
+    assert rank.census.scan(rank.step) == ["library.state"]
+
+
+@pytest.mark.parametrize("value", ["[0] * 2_000_001", "bytearray(65 << 20)", "numpy.zeros(65 << 17)"])
+def test_data_that_is_too_large_to_watch_fails_the_census(rank, value):
+    rank.install(f"import numpy; state = {value}")
+    rank.commit(3)
+    ((passed, reason),) = rank.reports
+    assert not passed and reason.startswith("library.state holds more data")
 
 
 def test_inspection_runs_no_library_code(rank):
