@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
+from keepstep.core.events import RecoveryAssumed
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
@@ -19,7 +20,7 @@ from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
-from keepstep.transparent.census import Census
+from keepstep.transparent.census import LIBRARY_STATE, Census
 from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
@@ -32,6 +33,7 @@ from keepstep.wire.shared_memory import Phase
 
 RECORD_CHECK = "record"
 MAX_LISTED = 3
+MAX_ASSUMED = 32  # variables that an incident names
 
 MISALIGNED = (
     "the ranks call optimizer.step() different numbers of times, so they have no common step to recover to. "
@@ -97,6 +99,7 @@ class Commits:
         lineage = self._session.machine.lineage
         self._routes.resume(record)
         self._census.restored(record.state.step)
+        self._report_assumptions()
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
         self._saver.committed(record)
@@ -104,6 +107,22 @@ class Commits:
         self._mirror.after_update(described=self._state_reports.described)
         self._files.resume(record)
         self._begin_segment()
+
+    def _report_assumptions(self) -> None:
+        """Tell the open incident what the restored snapshot had not checked at its commit point."""
+        session, assumptions = self._session, self._script.heap.assumptions
+        if (generation := session.machine.generation) is not None and not generation.fresh:
+            names = [name[:200] for name in assumptions.constant]
+            if len(names) > MAX_ASSUMED:
+                names[MAX_ASSUMED:] = [f"{len(names) - MAX_ASSUMED} more variables"]
+            session.link.send(
+                RecoveryAssumed(
+                    worker=session.worker,
+                    generation=generation.number,
+                    constant=(*names, LIBRARY_STATE),
+                    unverified=assumptions.unverified[:2000],
+                )
+            )
 
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""

@@ -29,6 +29,7 @@ _OWNED_BY_C = 3
 _GENERATOR_EXCEPTION, _GENERATOR_STATE, _GENERATOR_FRAME = (48, 75, 80) if _MINOR == 11 else (40, 67, 72)
 _ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyTupleObject.ob_item, PyDictObject.ma_version_tag
 _SET_FILL, _SET_MASK, _SET_TABLE, _SET_FINGER, _SET_SMALL_TABLE, _SET_SMALL_SLOTS = 16, 32, 40, 56, 64, 8
+_DICT_VALUES, _MANAGED_DICT, _HAS_MANAGED_DICT = 40, -24, 1 << 4
 _REFERENT = 16  # PyWeakReference.wr_object
 _DECODER, _NEWLINE, _TELLING = 56, 64, 95  # textio
 _DECODED, _DECODED_USED = 120, 128
@@ -127,6 +128,34 @@ def dict_version_address(dictionary: dict[Any, Any]) -> int:
 
 def dict_version(dictionary: dict[Any, Any]) -> int:
     return _word(id(dictionary) + _DICT_VERSION).value
+
+
+def state_offsets(cls: type) -> Sequence[int] | None:
+    """Return the offsets of the words that change with an instance or container, apart from its `item_memory`.
+
+    Returns None if the place of its attribute dict varies.
+    """
+    if cls is dict:
+        return (_DICT_VERSION, _DICT_VALUES) if DICTS_HIDE_VALUES else (_DICT_VERSION,)
+    if cls is list:
+        return (2 * _WORD, _ITEMS)
+    fields = range(_WORD, cls.__basicsize__ - _WORD + 1, _WORD)
+    if cls.__flags__ & _HAS_MANAGED_DICT:
+        return (_MANAGED_DICT, *fields)
+    return fields if cls.__dictoffset__ >= 0 else None
+
+
+def item_memory(obj: Any) -> tuple[int, int]:
+    """Return the address and size of memory outside a container that can change while its own words do not."""
+    cls = type(obj)
+    if issubclass(cls, list):
+        return _word(id(obj) + _ITEMS).value, list.__len__(obj) * _WORD
+    if issubclass(cls, set):
+        return _word(id(obj) + _SET_TABLE).value, (_word(id(obj) + _SET_MASK).value + 1) * 2 * _WORD
+    # An instance writes to the values that it shares with its dict without changing the version tag.
+    if DICTS_HIDE_VALUES and issubclass(cls, dict) and (values := _word(id(obj) + _DICT_VALUES).value):
+        return values, (1 + ctypes.c_uint8.from_address(values).value) * _WORD
+    return 0, 0
 
 
 def native_fields(obj: object) -> bytes:

@@ -33,6 +33,7 @@ RESENT_EVENTS = (
     events.MigrationTargetReady,
     events.MirrorChanged,
     events.ModeChosen,
+    events.RecoveryAssumed,
     events.RecoveryInexact,
     events.RestoreFailed,
     events.Resumed,

@@ -37,6 +37,7 @@ MESSAGE_TYPES: Mapping[str, type] = MappingProxyType(
         "MoveReady": events.MigrationTargetReady,
         "ReplicaChecked": events.ReplicaChecked,
         "SourcesDiverged": events.SourcesDiverged,
+        "RecoveryAssumed": events.RecoveryAssumed,
         "RecoveryInexact": events.RecoveryInexact,
         "KeepPerRank": events.KeepPerRank,
         "ScriptEnded": events.ScriptEnded,

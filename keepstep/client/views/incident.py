@@ -88,6 +88,7 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
         "because": evidence.get(RECOVERY_FAILED),
         "inexact": incident.get("inexact_reason"),
         "unverified": _unverified(incident),
+        "assumed": _assumed_constant(incident),
         "restarted": _restarted_in_place(incident),
         "restore": "; ".join(one["reason"] for one in evidence.get(RESTORE_FAILURES, ())),
         "steps lost": incident.get("steps_lost", 0),
@@ -331,6 +332,11 @@ def _unverified(incident: Mapping[str, Any]) -> str:
     """Return why a recovery is not known to be exact. That is of no interest if there was no recovery."""
     recovered = incident["state"] == "open" or incident.get("resolution") in RECOVERED
     return str(incident.get("unverified", "")) if recovered else ""
+
+
+def _assumed_constant(incident: Mapping[str, Any]) -> str:
+    names = ", ".join(incident.get("assumed_constant", ()))
+    return f"constant since they were last checked: {names}" if names else ""
 
 
 def _restarted_in_place(incident: Mapping[str, Any]) -> str:

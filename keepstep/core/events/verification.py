@@ -93,6 +93,19 @@ class RecoveryInexact:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryAssumed:
+    """A replacement has restored a snapshot that assumed the variables in `constant` to be unchanged.
+
+    `unverified` says why the recovery is therefore not known to be exact, or is empty.
+    """
+
+    worker: int
+    generation: int
+    constant: tuple[str, ...] = ()
+    unverified: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class KeepPerRank:
     """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
 
@@ -100,8 +113,8 @@ class KeepPerRank:
     names: tuple[str, ...]
 
 
-ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact
-REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact)
+ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact | RecoveryAssumed
+REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact, RecoveryAssumed)
 
 # ---- modes ----------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.core.events import NodeRecoveryPlanned, StateReceived
+from keepstep.core.events import NodeRecoveryPlanned, RecoveryAssumed, StateReceived
 from keepstep.core.types import Course, Generation
 
 
@@ -88,6 +88,7 @@ CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback l
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
 WARM_UP = "warm_up"  # key of `evidence`: the connect phase includes a replacement's warm-up
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
+MAX_ASSUMED = 256  # variables in `assumed_constant`
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
 RESOLUTIONS = (
     "rebuilt",
@@ -130,6 +131,7 @@ class Incident:
     The cause "complaint" is a failure report with no known death, and `verdict` explains the recovery plan.
     `unverified` says why a recovery in transparent mode is not known to be exact. The ledger then has
     `bit_exact: false`, and has the key `unverified` unless the recovery is known not to be exact.
+    `assumed_constant` names the variables that a restored rank had not checked in full at its last commit point.
     """
 
     number: int
@@ -158,6 +160,7 @@ class Incident:
     bit_exact: bool = True
     inexact_reason: str = ""
     unverified: str = ""
+    assumed_constant: list[str] = field(default_factory=list)
     restarted_in_place: list[int] = field(default_factory=list)  # ranks, once per restart
     rebuilt_from_mirrors: dict[int, str] = field(default_factory=dict)  # rank -> the mirror's node
     would: dict[str, Any] = field(default_factory=dict)  # observe mode: what would have been done
@@ -215,6 +218,14 @@ class Incident:
                 event.worker, reports | {"bytes": event.bytes, "sources": list(event.sources)}
             )
         self.bit_exact = self.bit_exact and event.bit_exact
+
+    def record_assumptions(self, event: RecoveryAssumed, rank: int) -> None:
+        """Record what the snapshot of `rank` has taken on trust."""
+        self.assumed_constant = list(dict.fromkeys((*self.assumed_constant, *event.constant)))[:MAX_ASSUMED]
+        if event.unverified and event.unverified not in self.unverified:
+            self.unverified = "; ".join(filter(None, (f"rank {rank}: {event.unverified}", self.unverified)))[
+                :4000
+            ]
 
     def mark_inexact(self, reason: str) -> None:
         """Withhold the bit-exact label. The first reason is kept."""
@@ -294,6 +305,7 @@ class Incident:
             "steps_recomputed": self.steps_recomputed,
             "bit_exact": self.bit_exact and not self.unverified,
             **({"unverified": self.unverified} if self.unverified and self.bit_exact else {}),
+            **({"assumed_constant": list(self.assumed_constant)} if self.assumed_constant else {}),
             **({"restarted_in_place": list(self.restarted_in_place)} if self.restarted_in_place else {}),
             **({"rebuilt_from_mirrors": mirrors} if mirrors else {}),
             **({"inexact_reason": self.inexact_reason} if self.inexact_reason else {}),
@@ -326,6 +338,7 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         steps_recomputed=int(body["steps_recomputed"]),
         bit_exact=bool(body["bit_exact"]) or "unverified" in body,
         unverified=str(body.get("unverified", "")),
+        assumed_constant=[str(name) for name in body.get("assumed_constant", ())],
         restarted_in_place=[int(rank) for rank in body.get("restarted_in_place", ())],
         rebuilt_from_mirrors={
             int(rank): str(node) for rank, node in body.get("rebuilt_from_mirrors", {}).items()

@@ -165,6 +165,9 @@ class InlineStorages:
     def resolve(self, name: Any) -> object:
         return self._objects[name]
 
+    def is_assumed_constant(self, description: Any) -> bool:
+        return False
+
     def owns_gradient(self, tensor: torch.Tensor) -> bool:
         return False
 

@@ -16,6 +16,7 @@ from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.snapshot import standard_rules
+from keepstep.transparent.snapshot.assumptions import Assumptions, assumptions_of
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
 from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode, without_roots
@@ -23,7 +24,7 @@ from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.origins import assign_origins
 from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
-from keepstep.transparent.snapshot.process import ProcessState
+from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
@@ -49,11 +50,13 @@ class Heap:
     Attributes:
         adopted: The library globals that are roots, as (module, name).
         abandoned: Those that were adopted and can no longer be captured, with the reason.
+        assumptions: What the last restore has taken on trust.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool = False) -> None:
         self.adopted: set[tuple[str, str]] = set()
         self.abandoned: dict[tuple[str, str], str] = {}
+        self.assumptions = Assumptions()
         self._storages, self._isolated = storages, isolated
         self._walker = Walker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
@@ -160,7 +163,13 @@ class Heap:
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys())
         header = Header(
-            self._root, self._site, walker.number, self._established, capture.bulk.unstored, aliases
+            self._root,
+            self._site,
+            walker.number,
+            self._established,
+            capture.bulk.unstored,
+            aliases,
+            capture.bulk.unchecked(),
         )
         data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
         self._pages, self._image = (
@@ -264,6 +273,8 @@ class Heap:
         if not self._isolated:
             self._stack.write(frames, roots)
             self._process.restore(roots)
+            is_assumed = self._storages.is_assumed_constant
+            self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)
             for module, name in adoptions(image):
                 _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
         builder.retire_unused()
@@ -273,7 +284,8 @@ class Heap:
         walker.capture.bulk.unstored = image.header.unstored
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
-        if found := compare(image, self.image(), after_restore=True):
+        found = compare(image, self.image(), after_restore=True)
+        if found := [difference for difference in found if BOOKKEEPING not in difference.owners]:
             listed = "; ".join(
                 f"{one.path}: {one.left!r:.80} became {one.right!r:.80}" for one in found[:_MAX_REPORTED]
             )

@@ -39,6 +39,7 @@ class Header(NamedTuple):
         established: The last capture whose objects are restored in place.
         unstored: How many pools that were too large to store have been built since the first capture.
         aliases: (key, pool's key, index) for each node that is also an item of a pool.
+        unchecked: The keys of the containers whose pools this capture has not checked whole.
     """
 
     root: int
@@ -47,6 +48,7 @@ class Header(NamedTuple):
     established: int
     unstored: int
     aliases: tuple[tuple[int, int, int], ...]
+    unchecked: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)

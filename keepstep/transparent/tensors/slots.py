@@ -17,6 +17,7 @@ from torch import Tensor, UntypedStorage
 
 from keepstep.trainer.state.tensors import version
 from keepstep.trainer.state.value_format import Segment
+from keepstep.transparent.snapshot.page_guards import PageGuards, Span
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.pages import PAGE_BYTES, Row
@@ -25,6 +26,9 @@ INLINE_BYTES = 64 << 20  # of storages that a replacement could not get otherwis
 SPARE_INLINE_BYTES = 4 << 20  # of those that it probably could
 _MAX_CONSTANT_BYTES = 1 << 20  # a larger constant is never inline
 _YOUNG_CAPTURES = 2  # a new storage is read in full this often, before the guard is trusted
+_UNGUARDED_READ_BYTES = (
+    4 << 20
+)  # of arrays that are read in full at each step if their pages cannot be guarded
 _GROUP_SLOTS = 64
 
 
@@ -33,6 +37,7 @@ class Flag(enum.IntFlag):
     CHANGING = 2  # written in place at least once
     UNVERSIONED = 4  # written without moving a version counter: read in full at every step
     SHARED = 8  # a replica was seen to hold the same content
+    ASSUMED = 16  # the last capture has relied on its version counter and its sample
 
 
 @dataclass(slots=True, eq=False)
@@ -91,6 +96,7 @@ class Slots:
         self._inline: list[Entry] = []
         self._guarded: list[Entry] = []
         self._readings: list[Reading] = []
+        self._page_guards = PageGuards[Entry]()
         self._turn = 0
         self._room_bytes = 0  # of INLINE_BYTES, in this capture
 
@@ -200,7 +206,7 @@ class Slots:
             if young or moved or entry.flags & Flag.UNVERSIONED:
                 suspects.append(entry)
             entry.sample = value
-        suspects += self._probe(set(suspects))
+        suspects += self._check_trusted(set(suspects))
         suspects += [entry for entry in compared if not entry.fingerprint]
         suspects = list(dict.fromkeys(suspects))
         self._fingerprint(suspects)
@@ -235,9 +241,31 @@ class Slots:
         flags = entry.flags if entry.flags & Flag.CHANGING else int(Flag.CHANGING)
         entry.flags = flags | (int(Flag.UNVERSIONED) if self._reached[entry][1] == entry.version else 0)
 
-    def _probe(self, read_anyway: Collection[Entry]) -> list[Entry]:
-        """Check one chunk, in rotation, for a write that the guard has missed. Returns its entry if it changed."""
+    def _check_trusted(self, read_anyway: Collection[Entry]) -> list[Entry]:
+        """Look for writes that move no version counter. Returns the entries that must be read in full."""
         trusted = [entry for entry in self._guarded if entry not in read_anyway]
+        on_host = {entry: self._reached[entry][0] for entry in trusted if entry.device_type == "cpu"}
+        # NumPy writes without a version counter. Memory that it can reach cannot be resized.
+        arrays = [entry for entry, data in on_host.items() if not data.untyped_storage().resizable()]
+        spans = {entry: Span(on_host[entry].data_ptr(), entry.size_bytes) for entry in (*arrays, *on_host)}
+        unchanged, suspects = self._page_guards.check(spans)
+        room_bytes = _UNGUARDED_READ_BYTES
+        for entry in arrays:
+            if entry not in unchanged and entry.size_bytes <= room_bytes:
+                room_bytes -= entry.size_bytes
+                suspects.add(entry)
+        assumed = dict.fromkeys(
+            entry for entry in trusted if entry not in unchanged and entry not in suspects
+        )
+        flag = int(Flag.ASSUMED)
+        for entry in self._reached:
+            if bool(entry.flags & flag) != (entry in assumed):
+                entry.flags ^= flag
+                self._dirty.add(entry.slot // _GROUP_SLOTS)
+        return [*suspects, *self._probe(list(assumed))]
+
+    def _probe(self, trusted: list[Entry]) -> list[Entry]:
+        """Check one chunk, in rotation, for a write that the guard has missed. Returns its entry if it changed."""
         if not trusted:
             return []
         self._turn += 1

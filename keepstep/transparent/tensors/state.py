@@ -35,6 +35,7 @@ from keepstep.transparent.tensors.layout import Layout, Role, Values, has_storag
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
+from keepstep.transparent.tensors.slots import Flag
 from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
 from keepstep.wire.shared_memory import Phase
 
@@ -298,6 +299,12 @@ class TensorState:
             entry = slots.find(storage)
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
         return slots.reach(storage, tensor).description
+
+    def is_assumed_constant(self, description: Any) -> bool:
+        """During a restore: return whether the lost rank might have overlooked a write to the storage."""
+        assert self._restore is not None
+        row = self._restore.record.rows.get(description[1]) if description[0] == "slot" else None
+        return row is not None and bool(row.flags & Flag.ASSUMED)
 
     def materialize(self, description: Any, existing: UntypedStorage | None) -> UntypedStorage:
         """Return the storage for a description. Its contents may arrive later, in `receive`."""

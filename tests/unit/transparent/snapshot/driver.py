@@ -32,6 +32,9 @@ class InlineStorages:
     def describe(self, storage, tensor):
         return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if storage.nbytes() else b""
 
+    def is_assumed_constant(self, description):
+        return False
+
     def materialize(self, description, existing):
         if existing is None or existing.nbytes() != len(description):
             existing = sys.modules["torch"].UntypedStorage(len(description))

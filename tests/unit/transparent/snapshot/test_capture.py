@@ -163,10 +163,10 @@ def test_changes_to_objects_that_have_long_been_constant_are_captured(tmp_path, 
 @pytest.mark.parametrize("captures_until_scan", [0, 3])
 def test_a_late_change_to_large_data_is_surfaced(tmp_path, captures_until_scan):
     script = f"""
-        data = [{{"ids": [i]}} for i in range(2000)]
+        data = [{{"ids": [i], "raw": bytearray(8000)}} for i in range(2000)]
         for _ in range(4): commit()
         before = heap.scan_all()
-        data[1500]["ids"].append(0)
+        data[5]["ids"].append(0)
         for _ in range({captures_until_scan}): commit()
         found = heap.scan_all()
         commit()
