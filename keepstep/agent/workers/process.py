@@ -1,5 +1,6 @@
-"""A process in its own session, monitored through a pidfd and killed together with its group.
+"""A process in its own session, monitored until it exits and killed together with its group.
 
+A pidfd reports the exit at once. Where the kernel refuses pidfds, the process is polled instead.
 An adopted process is not a child of this agent, so the kernel does not report its exit status.
 """
 
@@ -13,13 +14,14 @@ import subprocess
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
-from keepstep.agent.workers import procfs
+from keepstep.agent.workers import pidfd, procfs
 from keepstep.agent.workers.forkserver import ForkServer
 from keepstep.agent.workers.signals import group_members, signal_children
 
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
 STOPPED_CHECK_S = 0.1
+EXIT_POLL_S = 0.05
 
 
 class Process:
@@ -49,6 +51,7 @@ class Process:
         self._on_exit = on_exit
         self._ended = asyncio.Event()
         self._pidfd = -1
+        self._timer: asyncio.TimerHandle | None = None
 
     @classmethod
     def start(
@@ -81,7 +84,7 @@ class Process:
         found = procfs.stat(child.pid)
         started = 0 if found is None else found.started
         process = cls(child.pid, started, on_exit, child, kill_group_on_exit)
-        process._watch(os.pidfd_open(child.pid))
+        process._watch()
         return process
 
     @classmethod
@@ -101,7 +104,7 @@ class Process:
         pid = server.fork(command, environment, directory=directory, stdout=stdout, stderr=stderr, cpus=cpus)
         found = procfs.stat(pid)
         process = cls(pid, 0 if found is None else found.started, on_exit, forked_by=server)
-        process._watch(os.pidfd_open(pid))
+        process._watch()
         return process
 
     @classmethod
@@ -110,16 +113,12 @@ class Process:
 
         `on_exit()` runs in the event loop when it exits.
         """
-        try:
-            pidfd = os.pidfd_open(pid)
-        except OSError:
-            return None
+        process = cls(pid, started, on_exit)
+        process._watch()
         # Check after opening the pidfd, to rule out PID reuse in between.
         if not _is_leader(pid, started):
-            os.close(pidfd)
+            process.release()
             return None
-        process = cls(pid, started, on_exit)
-        process._watch(pidfd)
         return process
 
     @classmethod
@@ -141,9 +140,15 @@ class Process:
 
     def send(self, number: int) -> None:
         """Signal only the leader, unless it has exited."""
-        if self.alive:
+        if not self.alive:
+            return
+        if self._pidfd >= 0:
+            with contextlib.suppress(OSError):  # it has exited, or a sandbox refuses this call
+                pidfd.send_signal(self._pidfd, number)
+                return
+        if not self._has_exited():
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, number)
+                os.kill(self.pid, number)
 
     def forward(self, number: int, grace_s: float, *, wrapper: bool) -> None:
         """Send a stop signal to the leader and its children, at most once.
@@ -194,33 +199,53 @@ class Process:
 
     def release(self) -> None:
         """Stop monitoring the process and leave it running."""
+        if self._timer is not None:
+            self._timer.cancel()
         if self._pidfd >= 0:
             asyncio.get_running_loop().remove_reader(self._pidfd)
             os.close(self._pidfd)
             self._pidfd = -1
 
-    def _watch(self, pidfd: int) -> None:
-        self._pidfd = pidfd
-        asyncio.get_running_loop().add_reader(pidfd, self._handle_exit)
+    def _watch(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            self._pidfd = pidfd.open_process(self.pid)
+        except OSError:
+            self._timer = loop.call_later(EXIT_POLL_S, self._poll)
+        else:
+            loop.add_reader(self._pidfd, self._handle_exit)
+
+    def _poll(self) -> None:
+        if self._has_exited():
+            self._handle_exit()
+        else:
+            self._timer = asyncio.get_running_loop().call_later(EXIT_POLL_S, self._poll)
+
+    def _has_exited(self) -> bool:
+        """Return whether all threads have ended, which is when the process has given up its GPU."""
+        if self._child is not None:
+            return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+        if (found := procfs.stat(self.pid)) is None:  # also when this agent is out of descriptors
+            return not os.path.exists(f"/proc/{self.pid}")
+        return found.started != self.started or (found.state in "ZX" and found.threads <= 1)
 
     def _stopped(self) -> bool:
         found = procfs.stat(self.pid)
         return found is not None and found.state in "Tt"
 
     def _handle_exit(self) -> None:
-        if self._pidfd < 0:
-            return
         if time.monotonic() < self._group_deadline_s and group_members(self.pid):
             loop = asyncio.get_running_loop()
-            loop.remove_reader(self._pidfd)
-            loop.call_later(STOPPED_CHECK_S, self._handle_exit)
+            if self._pidfd >= 0:
+                loop.remove_reader(self._pidfd)
+            self._timer = loop.call_later(STOPPED_CHECK_S, self._handle_exit)
             return
         # Kill the group first. DataLoader workers hold the dead process's sockets open, hiding its exit from
         # peers.
         if self._kill_group_on_exit:
             self.kill()
         if self._child is not None:
-            result = os.waitid(os.P_PIDFD, self._pidfd, os.WEXITED)
+            result = os.waitid(os.P_PID, self.pid, os.WEXITED)
             if result is None:  # not possible without WNOHANG; the loop will call again
                 return
             self.status = result.si_status if result.si_code == os.CLD_EXITED else -result.si_status

@@ -28,6 +28,7 @@ class Stat:
     children_ticks: int = 0
     exit_code: int = 0
     ending: bool = False
+    threads: int = 1
 
 
 def read(pid: int, name: str, limit: int = 64 << 10) -> bytes | None:
@@ -60,6 +61,7 @@ def stat(pid: int) -> Stat | None:
         children_ticks=int(fields[13]) + int(fields[14]),
         exit_code=int(fields[49]) if len(fields) > 49 else 0,
         ending=bool(int(fields[6]) & _PF_EXITING),
+        threads=int(fields[17]),
     )
 
 

@@ -13,7 +13,6 @@ import platform
 import resource
 import select
 import shutil
-import signal
 import socket
 import statistics
 import subprocess
@@ -26,6 +25,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 from keepstep import __version__
+from keepstep.agent.workers import pidfd
+from keepstep.agent.workers.process import EXIT_POLL_S
 from keepstep.core.replicas.formatting import size
 
 Outcome = Literal["ok", "warning", "failed"]
@@ -33,7 +34,7 @@ Outcome = Literal["ok", "warning", "failed"]
 SHARED_MEMORY = Path("/dev/shm")
 SOCKETS = Path("/tmp")
 YAMA = Path("/proc/sys/kernel/yama/ptrace_scope")
-MIN_KERNEL = (5, 4)  # waitid(P_PIDFD)
+FULL_KERNEL = (5, 9)  # close_range for the liveness socket, and seccomp descriptors for the sandbox
 MIN_PYTHON = (3, 11)
 RECORD_SLOTS = 5  # state records per worker in shared memory
 MIN_SEGMENT_BYTES = 256 << 10
@@ -65,30 +66,34 @@ def versions() -> Iterator[Check]:
     )
     release = platform.release()
     numbers = tuple(int(part) for part in release.split("-")[0].split(".")[:2] if part.isdecimal())
-    yield Check(
-        "kernel",
-        "ok" if platform.system() == "Linux" and numbers >= MIN_KERNEL else "failed",
-        f"{platform.system()} {release}",
-        f"Keepstep needs Linux {'.'.join(map(str, MIN_KERNEL))} or newer (pidfd)",
+    found = f"{platform.system()} {release}"
+    if platform.system() != "Linux":
+        yield Check("kernel", "failed", found, "Keepstep needs Linux")
+        return
+    fix = (
+        f"before Linux {'.'.join(map(str, FULL_KERNEL))}, crashes are detected later, and the sandbox cannot "
+        "redirect the files of programs that a script starts"
     )
+    yield Check("kernel", "ok" if numbers >= FULL_KERNEL else "warning", found, fix)
 
 
 def process_watching() -> Check:
-    """Check that a child's exit can be detected through a pidfd, independently of its sockets."""
-    fix = "use a kernel and seccomp profile that allow pidfd_open and waitid(P_PIDFD), which workers require"
+    """Check whether a child's exit can be detected through a pidfd. Otherwise agents poll their workers."""
     try:
         with subprocess.Popen([sys.executable, "-S", "-c", ""]) as child:
-            descriptor = os.pidfd_open(child.pid)
+            descriptor = pidfd.open_process(child.pid)
             try:
                 seen = bool(select.select([descriptor], [], [], 10.0)[0])
-                signal.pidfd_send_signal(descriptor, 0)
-            except ProcessLookupError:
-                pass
             finally:
                 os.close(descriptor)
-    except (OSError, AttributeError) as error:
-        return Check("pidfd", "failed", f"cannot monitor a process: {error}", fix)
+    except OSError as error:
+        found = (
+            f"unavailable ({error.strerror}): workers are polled every {1000 * EXIT_POLL_S:.0f} ms instead"
+        )
+        fix = "jobs run; for immediate detection, use Linux 5.3 and a seccomp profile that allows pidfd_open"
+        return Check("pidfd", "warning", found, fix)
     if not seen:
+        fix = "refuse pidfd_open in the seccomp profile, so that workers are polled instead"
         return Check("pidfd", "failed", "a process exit was not detected within 10 s", fix)
     return Check("pidfd", "ok", "process exits are detected immediately")
 

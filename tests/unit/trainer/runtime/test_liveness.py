@@ -14,6 +14,7 @@ import time
 from pathlib import Path
 
 from keepstep.agent.watchdog.liveness import detect_fatal_signal
+from keepstep.agent.workers import pidfd
 
 HEAVY_BYTES = 1 << 30
 HEAVY = f"""
@@ -41,7 +42,7 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
             assert not select.select(connections, [], [], 0.1)[0]
             assert asyncio.run(detect_fatal_signal(heavy.pid)) is None, "the process is still alive"
 
-            gone = os.pidfd_open(heavy.pid)
+            gone = pidfd.open_process(heavy.pid)
             killed_s = time.monotonic()
             heavy.kill()
             assert select.select(connections, [], [], 10)[0]

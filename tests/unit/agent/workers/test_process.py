@@ -1,0 +1,73 @@
+"""A process is signalled and its exit is seen, whichever of the pidfd calls the kernel refuses."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+import subprocess
+import sys
+from typing import NoReturn
+
+import pytest
+
+from keepstep.agent.workers import pidfd, procfs
+from keepstep.agent.workers.process import EXIT_POLL_S, Process
+
+WAIT_S = 30.0
+# The main thread ends, which makes the process look like a zombie. Another thread waits for the end of stdin.
+HALF_ENDED = "import ctypes, os, threading; threading.Thread(target=os.read, args=(0, 1)).start(); ctypes.CDLL(None).pthread_exit(0)"
+
+
+@pytest.fixture(autouse=True, params=[None, "open_process", "send_signal"])
+def _refused_call(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*arguments: int) -> NoReturn:
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
+
+    for module, name in ((os, "pidfd_open"), (os, "P_PIDFD"), (signal, "pidfd_send_signal")):
+        monkeypatch.delattr(module, name, raising=False)  # as in conda's builds
+    if request.param:
+        monkeypatch.setattr(pidfd, request.param, refuse)
+
+
+def start(script: str, exits: list[str]) -> Process:
+    streams = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    return Process.start(
+        ["sh", "-c", script], os.environ, directory=None, on_exit=lambda: exits.append(script), **streams
+    )
+
+
+def test_child_reports_its_exit_code_or_signal_once() -> None:
+    async def scenario() -> None:
+        exits: list[str] = []
+        failing, sleeping = start("exit 7", exits), start("exec sleep 60", exits)
+        assert await failing.wait(WAIT_S) and sleeping.alive
+        sleeping.send(signal.SIGTERM)
+        assert await sleeping.wait(WAIT_S)
+        await asyncio.sleep(2 * EXIT_POLL_S)
+        assert (failing.status, sleeping.status, len(exits)) == (7, -signal.SIGTERM, 2)
+
+    asyncio.run(scenario())
+
+
+def test_adopted_process_is_alive_until_its_last_thread_ends() -> None:
+    async def scenario(pid: int) -> None:
+        started = procfs.stat(pid).started
+        assert Process.adopt(pid, started + 1, pytest.fail) is None  # an earlier owner of the PID
+        process = Process.adopt(pid, started, lambda: None)
+        assert process is not None
+        child.stdin.write(b"\n")
+        async with asyncio.timeout(WAIT_S):
+            while procfs.stat(pid).state != "Z":
+                await asyncio.sleep(0.01)
+        assert not await process.wait(2 * EXIT_POLL_S)
+        process.send(signal.SIGTERM)
+        assert await process.wait(WAIT_S)
+
+    command = [sys.executable, "-S", "-c", f"input(); {HALF_ENDED}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True) as child:
+        try:
+            asyncio.run(scenario(child.pid))
+        finally:
+            child.kill()
