@@ -67,6 +67,7 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     """
     sys.orig_argv = list(command)
     _reseed()
+    _forget_own_command()
     words = list(command[2:])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
     vars(main).update(__annotations__={}, __builtins__=builtins, __loader__=BuiltinImporter)
@@ -90,6 +91,13 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     sys.argv = words
     _set_first_path(os.path.dirname(os.path.realpath(script)))
     _guarded(lambda: _execute(source, script, main), on_end)
+
+
+def _forget_own_command() -> None:
+    """Python 3.13 keeps the code after `-c`, and would quote it in tracebacks through the script's `exec` calls."""
+    if (linecache := sys.modules.get("linecache")) is not None:
+        linecache.cache.pop("<string>", None)
+        getattr(linecache, "_interactive_cache", {}).clear()  # where later patch releases keep it
 
 
 def _set_first_path(directory: str) -> None:
