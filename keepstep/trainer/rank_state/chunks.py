@@ -9,6 +9,7 @@ import shutil
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 
+from keepstep.core.replicas.formatting import size
 from keepstep.trainer.state.value_format import VIEW_BYTES, Segment
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, chunk_directory, digests_of
 from keepstep.wire.shared_memory import WorkerSegment
@@ -98,8 +99,8 @@ class ChunkFiles:
         if usage.total and usage.free - size_bytes < reserved_bytes:  # an unlimited tmpfs reports 0
             raise OSError(
                 errno.ENOSPC,
-                f"per-rank state needs {size_bytes / 2**20:.1f} MiB more shared memory; {usage.free >> 20} MiB are "
-                f"free and {reserved_bytes >> 20} MiB are reserved for the script. Enlarge /dev/shm",
+                f"per-rank state needs {size(size_bytes)} more shared memory; {size(usage.free)} are "
+                f"free and {size(reserved_bytes)} are reserved for the script. Enlarge /dev/shm",
             )
 
     def _remove(self, digests: set[bytes]) -> None:
