@@ -11,10 +11,26 @@ CUDA_VENV ?= build/venv-cuda
 CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
+# The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
+PYTHONS ?= 3.12 3.13
+CONDA_TORCH_3.11 := 2.13.0
+CONDA_TORCH_3.12 := 2.13.0
+CONDA_TORCH_3.13 := 2.14.1
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
 BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed control scaling peers replica_check cuda_path transparent clocks localise collector sharded dashboard
+
+# `make test-all` runs the first lanes in one pytest session, so that they share imports and baseline runs. The
+# background lanes run one test at a time and often wait, so they overlap with the second lanes.
+# tests/support/lanes.py says which tests each lane has.
+FIRST_LANES := quick slow recovery cluster operations compat chaos
+SECOND_LANES := schedulers transparent
+BACKGROUND_LANES := wheel cuda pythons
+JUNIT := build/junit
+# Arguments: the name of the JUnit file, the lanes, the number of processes.
+RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
+	  -m "not soak" -n $(3) --durations=15 --junitxml=$(JUNIT)/$(1).xml $(TEST_FLAGS)
 
 # Debian and Ubuntu package venv separately. Install it if that is possible without a password.
 AS_ROOT = $(if $(filter 0,$(shell id -u)),,sudo -n)
@@ -25,18 +41,27 @@ VENV_PACKAGE = { rm -rf $(VENV); $(AS_ROOT) apt-get update -qq && \
 # Many containers set this, which would make every test process recompile Keepstep.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help venv venv-cuda kubernetes demo demo-network test test-schedulers test-transparent retest test-wheel test-cuda test-torch check docs format soak fuzz bench clean
+.PHONY: help venv venv-cuda pythons kubernetes demo demo-network test test-all test-first $(addprefix test-,$(FIRST_LANES) \
+	$(SECOND_LANES) $(BACKGROUND_LANES)) retest test-torch check docs format soak fuzz bench clean
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
-	@echo "make test    run the test suite"
-	@echo "make test-schedulers  only the tests on real Slurm and Kubernetes (root)"
-	@echo "make kubernetes  install the Kubernetes control plane for these tests (needs micromamba)"
-	@echo "make test-transparent  kill unmodified scripts and compare them with torchrun"
-	@echo "make test-wheel  install a wheel outside the checkout and run real jobs with it"
-	@echo "make test-cuda   the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
+	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
+	@echo "make test-all  make test and these lanes (about an hour; durations in $(JUNIT)):"
+	@echo "  make test-slow         slow unit tests, the simulator and the model check"
+	@echo "  make test-recovery     model-aware recovery, training features and checkpoints"
+	@echo "  make test-cluster      launchers, agents and several nodes"
+	@echo "  make test-operations   commands, the dashboard and the fleet monitor"
+	@echo "  make test-compat       released checkpoints; an ordinary user, an old kernel, other locales"
+	@echo "  make test-chaos        random and combined faults"
+	@echo "  make test-transparent  kill unmodified scripts and compare them with torchrun"
+	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
+	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
+	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
+	@echo "  make test-pythons      recover jobs under conda-forge's Python $(PYTHONS) (needs micromamba)"
+	@echo "make kubernetes  install the Kubernetes control plane for test-schedulers (needs micromamba)"
 	@echo "make test-torch  a short recovery matrix on another PyTorch (TORCH=2.11.0)"
 	@echo "make check   ruff, mypy, import rules and the documentation build"
 	@echo "make docs    update the generated reference and build the manual in build/site"
@@ -62,18 +87,31 @@ demo: venv
 demo-network: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.integration.network.demo build/demo-network
 
-test: venv
-	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests --ignore tests/transparent $(TEST_FLAGS) -m "not soak" -n 3 --durations=15
+test: test-quick
 
-# Part of `make test`. CI runs it separately.
-test-schedulers: venv
-	$(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/schedulers -n 2 --durations=15
+test-quick test-compat test-schedulers test-transparent: test-%: venv
+	$(call RUN_LANES,$*,$*,2)
+
+test-slow test-recovery test-cluster test-operations test-chaos: test-%: venv
+	$(call RUN_LANES,$*,$*,3)
+
+test-first: venv
+	$(call RUN_LANES,first,$(FIRST_LANES),3)
+
+# A lane that fails does not stop the others.
+test-all: venv
+	@rm -rf $(JUNIT) && mkdir -p $(JUNIT)
+	@status=0; \
+	$(MAKE) test-first || status=1; \
+	$(MAKE) -k $(BACKGROUND_LANES:%=test-%) >build/background-lanes.log 2>&1 & background=$$!; \
+	$(MAKE) -k $(SECOND_LANES:%=test-%) || status=1; \
+	wait $$background || status=1; \
+	cat build/background-lanes.log; \
+	$(RUN)/python -m tests.support.durations $(JUNIT); \
+	exit $$status
 
 kubernetes:
 	micromamba create -y -q -p "$(abspath $(KUBERNETES))" --override-channels -c conda-forge $(KUBERNETES_PACKAGES)
-
-test-transparent: venv
-	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests/transparent -n 2 --durations=15
 
 # For debugging only: CI never retries.
 retest: venv
@@ -81,13 +119,26 @@ retest: venv
 
 # --confcutdir keeps tests/conftest.py, and with it tests/prefork, out of this stage.
 test-wheel: venv
-	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py --durations=5
+	CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest --confcutdir tests/wheel tests/wheel/check_installation.py \
+	  --durations=5 --junitxml=$(JUNIT)/wheel.xml
 
 venv-cuda:
 	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS)
 
 test-cuda: venv-cuda
-	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5
+	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5 --junitxml=$(JUNIT)/cuda.xml
+
+pythons: $(PYTHONS:%=python-%)
+
+python-%:
+	$(PYTHON) tests/torch_versions/make_venv.py --conda $* build/python-$* $(CONDA_TORCH_$*)
+
+test-pythons: $(PYTHONS:%=test-python-%)
+
+test-python-%: python-%
+	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
+	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
+	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py
 
 test-torch:
 	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))
@@ -102,7 +153,6 @@ check: venv
 	$(RUN)/mypy --strict --follow-imports=silent keepstep/core keepstep/wire
 	$(RUN)/mypy
 	$(RUN)/lint-imports --no-cache
-	$(RUN)/python -m pytest -q tests/test_architecture.py
 	$(RUN)/python docs/generate.py --check
 	$(RUN)/mkdocs build --strict
 

@@ -1,4 +1,4 @@
-"""Shared test setup: the Hypothesis profile, a clean environment, prefork servers and test ordering."""
+"""Shared test setup: the Hypothesis profile, a clean environment, prefork servers, lanes and test ordering."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.prefork.session import preforked, use_sitecustomize
+from tests.support import lanes
 from tests.support.distribution import scheduler, sort_longest_first
 
 settings.register_profile(
@@ -64,8 +65,31 @@ def prefork(session_dir: Path) -> Iterator[None]:
         yield
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--lane",
+        action="append",
+        choices=list(lanes.PATHS),
+        help="run only the tests of this lane (repeatable)",
+    )
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import the files of other lanes."""
+    if (wanted := config.getoption("lane")) and collection_path.match("test_*.py"):
+        return not lanes.may_have_tests(str(collection_path.relative_to(config.rootpath)), wanted) or None
+    return None
+
+
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    wanted, selected, others = config.getoption("lane"), [], []
+    for item in items:
+        lane = lanes.lane_of(item.nodeid, (marker.name for marker in item.iter_markers()))
+        item.user_properties += [("lane", lane), ("nodeid", item.nodeid)]  # for tests/support/durations.py
+        (selected if not wanted or lane in wanted else others).append(item)
+    config.hook.pytest_deselected(items=others)
+    items[:] = selected
     sort_longest_first(items)
 
 

@@ -1,4 +1,4 @@
-"""Random faults in real DDP and HSDP jobs: a few in `make test`, many in `make soak`."""
+"""Random faults in real DDP and HSDP jobs: a few in `make test-chaos`, many in `make soak`."""
 
 from __future__ import annotations
 

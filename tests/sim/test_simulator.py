@@ -24,7 +24,7 @@ from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.run import run_seed
 from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, Fault, Scenario, generate_scenario
 
-SEEDS, PARTS = 10_000, 3  # one part per `make test` process; together they take under a minute
+SEEDS, PARTS = 10_000, 3  # one part per `make test-slow` process; together they take under a minute
 MUTANT_SEEDS = 2_000
 
 

@@ -1,6 +1,7 @@
 """Skip tests that lack a system package, or fail them if the package is required.
 
-KEEPSTEP_TEST_NEEDS lists the required Debian packages, and `kubernetes` for its control plane.
+KEEPSTEP_TEST_NEEDS lists the required Debian packages, `kubernetes` for its control plane, and
+`stored-checkpoints` for the Python and PyTorch that tests/compat was recorded with.
 `.ci/run` installs them and sets it.
 """
 

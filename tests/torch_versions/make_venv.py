@@ -1,5 +1,6 @@
 """Create a test environment with another PyTorch version: `python make_venv.py DIRECTORY VERSION [PACKAGE ...]`.
 
+With `--conda PYTHON`, that Python version and PyTorch's CPU build come from conda-forge, through micromamba.
 Everything else is pinned by constraints.txt. Keepstep itself is not installed, so several checkouts can share one
 environment through PYTHONPATH.
 """
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import re
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -24,17 +26,31 @@ def main() -> int:
     parser.add_argument("directory", type=Path)
     parser.add_argument("version")
     parser.add_argument("packages", nargs="*")
+    parser.add_argument("--conda", metavar="PYTHON")
     args = parser.parse_args()
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     requirements = [line for line in project["dependencies"] if not UNPINNED.match(line)]
-    requirements += [f"torch=={args.version}", *TEST_TOOLS, *args.packages]
+    requirements += [*TEST_TOOLS, *args.packages]
     pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not UNPINNED.match(line)]
+    from_conda = [f"python={args.conda}", f"pytorch={args.version}=cpu*", "pip"] if args.conda else []
+    if from_conda:
+        pins = [
+            line for line in pins if not line.startswith("numpy=")
+        ]  # conda-forge's PyTorch brings its own
+    else:
+        requirements.append(f"torch=={args.version}")
 
-    stamp, wanted = args.directory / ".installed", "\n".join([*requirements, *pins])
+    stamp, wanted = args.directory / ".installed", "\n".join([*from_conda, *requirements, *pins])
     if stamp.exists() and stamp.read_text() == wanted:
         return 0
-    if not (args.directory / "bin" / "pip").exists():
+    if from_conda:
+        if shutil.which("micromamba") is None:
+            sys.exit(f"Python {args.conda} comes from conda-forge: install micromamba and put it on PATH")
+        create = "micromamba create -y -q --no-pyc --override-channels -c conda-forge -p"
+        if status := subprocess.call([*create.split(), args.directory.absolute(), *from_conda]):
+            return status
+    elif not (args.directory / "bin" / "pip").exists():
         venv.create(args.directory, with_pip=True, symlinks=True)
     constraints = args.directory / "constraints.txt"
     constraints.write_text("\n".join(pins))

@@ -1,0 +1,69 @@
+"""Assigns every test to one lane. `make test` runs the lane `quick`, and `make test-NAME` any other."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Collection, Iterable
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+SLOW_LIST = Path(__file__).with_name("slow.txt")  # written by durations.py
+SLOW_MARKERS = frozenset({"slow", "integration", "chaos"})
+
+# The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
+PATHS = {
+    "quick": ("unit", "scenarios", "sim", "support", "test_architecture.py"),
+    "slow": ("model",),
+    "recovery": ("integration/recovery", "integration/training", "integration/checkpoints", "torch_versions"),
+    "cluster": ("integration/cluster", "integration/agent", "integration/multi_agent", "integration/launch"),
+    "operations": ("integration/operations", "integration/network", "browser"),
+    "compat": ("compat", "environments/test_restricted.py"),
+    "chaos": ("chaos",),
+    "transparent": ("transparent",),
+    "schedulers": ("schedulers",),
+    "wheel": ("wheel",),
+    "cuda": ("cuda",),
+    "pythons": ("environments/check_interpreter.py",),
+}
+# These run in `quick` instead of their own lane: a sample of real jobs in both modes, and of the model check.
+SMOKE = (
+    "tests/transparent/test_loops.py::test_module_level_loop",
+    "tests/transparent/test_launch.py::test_a_lost_node_is_recovered_and_reported_as_unverified",
+    "tests/transparent/test_mirrors.py::test_zero_is_rebuilt_with_and_without_a_survivor",
+    "tests/compat/test_checkpoints.py::test_stored_checkpoint_resumes_and_survives_a_kill[transparent-ddp]",
+    "tests/compat/test_released.py",
+    "tests/model/test_model.py::test_invariants_hold_in_every_state[recovery-a zombie]",
+)
+
+
+def lanes_of_path(path: str) -> list[str]:
+    """Return the lanes that list a test file or its folder. `path` is relative to the checkout."""
+    return [
+        lane for lane, paths in PATHS.items() if any(f"{path}/".startswith(f"tests/{one}/") for one in paths)
+    ]
+
+
+def lane_of(nodeid: str, markers: Iterable[str] = ()) -> str:
+    """Return the lane of a test. That of an unlisted file is `slow`, so that it runs while test_lanes.py fails."""
+    path = nodeid.partition("::")[0]
+    names = {path, nodeid.partition("[")[0], nodeid}
+    if names.intersection(SMOKE):
+        return "quick"
+    lane = next(iter(lanes_of_path(path)), "slow")
+    return (
+        "slow" if lane == "quick" and (names & slow_tests() or SLOW_MARKERS.intersection(markers)) else lane
+    )
+
+
+def may_have_tests(path: str, lanes: Collection[str]) -> bool:
+    """Return whether a file must be imported to find the tests of `lanes`."""
+    possible = {lane_of(path), lane_of(path, SLOW_MARKERS)}
+    if any(nodeid.startswith(f"{path}::") for nodeid in SMOKE):
+        possible.add("quick")
+    return not possible.isdisjoint(lanes)
+
+
+@functools.cache
+def slow_tests() -> frozenset[str]:
+    """Return the files and functions that are slow without being marked."""
+    return frozenset(line for line in SLOW_LIST.read_text().splitlines() if not line.startswith("#"))
