@@ -12,11 +12,13 @@ import enum
 import functools
 import json
 import math
+import re
 import types
 import typing
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, Union
+from typing import Any, Literal, NewType, Union
 
+from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.errors import WireError
 from keepstep.wire import messages
 from keepstep.wire.registry import MESSAGE_TYPES, TAGS
@@ -25,6 +27,18 @@ Convert = Callable[[Any], Any]
 
 _MAX_SHOWN = 80
 _MAX_DEPTH = 64
+
+# Paths, arguments and variables must reach the operating system byte for byte, whatever the locale.
+_OsText = NewType("_OsText", str)
+_OS_TEXT_FIELDS: dict[type, dict[str, Any]] = {
+    messages.JobSpec: {
+        "script": _OsText,
+        "args": tuple[_OsText, ...],
+        "working_dir": _OsText,
+        "env": Mapping[str, _OsText],
+    },
+    CheckpointSpec: {"directory": _OsText},
+}
 
 
 def encode(message: object) -> bytes:
@@ -85,7 +99,7 @@ class _Schema:
     def __init__(self, cls: type) -> None:
         self._cls = cls
         self._name = TAGS.get(cls, cls.__name__)
-        hints = typing.get_type_hints(cls)
+        hints = typing.get_type_hints(cls) | _OS_TEXT_FIELDS.get(cls, {})
         names = [f.name for f in dataclasses.fields(cls)]
         self._fields = {name: _converters(hints[name]) for name in names}
 
@@ -197,6 +211,21 @@ def _write_str(value: Any) -> str:
     return value.encode("utf-8", "backslashreplace").decode()
 
 
+def _write_os_text(value: Any) -> str:
+    """Write each byte that the locale could not decode as NUL and two hex digits. NUL is in no valid path."""
+    if isinstance(value, str):
+        value = re.sub(r"[\x00\udc80-\udcff]", lambda found: f"\0{ord(found[0]) & 0xFF:02x}", value)
+    return _write_str(value)
+
+
+def _read_os_text(value: Any) -> str:
+    return re.sub(
+        r"\x00(00|[89a-f][0-9a-f])",
+        lambda found: bytes.fromhex(found[1]).decode("ascii", "surrogateescape"),
+        _read_str(value),
+    )
+
+
 def _write_bytes(value: Any) -> str:
     if not isinstance(value, bytes):
         raise _type_error("bytes", value)
@@ -222,6 +251,7 @@ _SCALARS: dict[Any, tuple[Convert, Convert]] = {
     float: (_float, _float),
     bool: (_bool, _bool),
     str: (_write_str, _read_str),
+    _OsText: (_write_os_text, _read_os_text),
     bytes: (_write_bytes, _read_bytes),
     type(None): (_none, _none),
 }

@@ -45,7 +45,7 @@ def _may_have_other_writers(descriptor: int) -> bool:
     """Return whether another process has the file open, or could have from another node."""
     status = os.fstat(descriptor)
     device = f"{os.major(status.st_dev)}:{os.minor(status.st_dev)}"
-    mounts = [line.split() for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+    mounts = [line.split() for line in os.fsdecode(Path("/proc/self/mountinfo").read_bytes()).splitlines()]
     if not any(mount[2] == device and mount[mount.index("-") + 1] in _LOCAL_FILE_SYSTEMS for mount in mounts):
         return True
     path, own = os.readlink(f"/proc/self/fd/{descriptor}"), f"/proc/{os.getpid()}/"
