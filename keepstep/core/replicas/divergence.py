@@ -7,7 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from keepstep.core.events import KeepPerRank, RecoveryInexact, ReplicaChecked, ReplicaEvent, SourcesDiverged
+from keepstep.core.events import (
+    KeepPerRank,
+    RecoveryAssumed,
+    RecoveryInexact,
+    ReplicaChecked,
+    ReplicaEvent,
+    SourcesDiverged,
+)
 from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.recovery.protection import unprotected
 from keepstep.core.recovery.worker_loss import member_lost
@@ -30,6 +37,11 @@ def handle_replica_event(state: JobState, event: ReplicaEvent, now_s: float) -> 
             _replica_checked(state, event, now_s)
         case SourcesDiverged():
             _diverged(state, event.step, event.names, event.sources, event.outvoted, now_s)
+        case RecoveryAssumed():
+            # The generation does not matter: a later failure in the same incident does not undo the restore.
+            if state.incident and event.generation in state.incident.generations:
+                state.incident.record_assumptions(event, state.member_ranks[event.worker])
+                state.persist("incident_phase", state.incident.body())
         case RecoveryInexact():
             incident, reason = state.incident, f"rank {state.rank_of(event.worker)}: {event.reason}"
             if (
