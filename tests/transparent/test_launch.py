@@ -144,5 +144,11 @@ def test_an_error_in_a_wrapped_call_is_attributed_to_the_script(tmp_path: Path, 
     assert outcome.ledger("end")[0]["reason"].startswith("the script failed in rank")
 
 
+def test_a_rank_that_leaves_early_gets_fitting_advice(tmp_path: Path) -> None:
+    outcome = run_protected(tmp_path, Job("small.py", ["leave"], spares=0))
+    assert outcome.exit_code not in (0, None), outcome.describe()
+    assert "the script has ended on this rank while other ranks" in outcome.console
+
+
 def test_a_process_group_that_pytorch_initializes_itself_is_protected(tmp_path: Path) -> None:
     check(tmp_path, Job("mesh_only.py"), [Kill(5)])

@@ -3,6 +3,7 @@
 hash: keep an object that no snapshot can hold.
 inference: never step the optimizer.
 crash: rank 1 is killed before its first step, unless the job has been restarted.
+leave: rank 0 ends its script early, as after catching an exception.
 bad-update, bad-collective: PyTorch raises an error inside a call that Keepstep wraps.
 """
 
@@ -38,6 +39,8 @@ def main(options):
         optimizer.zero_grad()
         if digest is not None:
             digest.update(bytes(step))
+        if "leave" in options and rank == 0 and step == 3:
+            return
         if "bad-update" in options and step == 3:
             optimizer.param_groups[0]["betas"] = None
         if "bad-collective" in options and step == 3:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -45,3 +46,8 @@ def test_script_errors_keep_their_location_whatever_the_path(path: str, line: st
 )
 def test_errors_below_keepstep_frames(line: str, internal: bool) -> None:
     assert is_internal(raised_by(line)) is internal
+
+
+def test_a_message_has_no_location_if_no_frame_is_the_scripts() -> None:
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(at_script_line, "why").result() == "why"

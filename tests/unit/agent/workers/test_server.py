@@ -1,0 +1,24 @@
+"""The socket on which an agent admits its workers."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from keepstep.agent.workers.server import WorkerServer
+
+
+def test_a_worker_that_dies_before_its_first_message_causes_no_warning(tmp_path, monkeypatch, caplog):
+    monkeypatch.chdir(tmp_path)  # the path of a socket is short
+
+    async def connect_and_leave():
+        server = WorkerServer("socket", "token", None, None)
+        await server.open()
+        reader, writer = await asyncio.open_unix_connection("socket")
+        writer.write_eof()
+        assert await reader.read() == b""
+        writer.close()
+
+    with caplog.at_level(logging.WARNING):
+        asyncio.run(connect_and_leave())
+    assert not caplog.records
