@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 
-from keepstep.agent.workers.server import WorkerServer
+from keepstep.agent.workers.server import WorkerSocket
 
 
 def test_a_worker_that_dies_before_its_first_message_causes_no_warning(tmp_path, monkeypatch, caplog):
     monkeypatch.chdir(tmp_path)  # the path of a socket is short
 
     async def connect_and_leave():
-        server = WorkerServer("socket", "token", None, None)
+        server = WorkerSocket("socket", "token", None, None)
         await server.open()
         reader, writer = await asyncio.open_unix_connection("socket")
         writer.write_eof()
