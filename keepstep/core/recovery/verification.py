@@ -192,8 +192,11 @@ def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
     found = state.verification
     if found.running is not None:
         return [found.running.until_s]
-    # A drill that is overdue waits for an event, such as a spare becoming idle.
-    return [found.next_drill_s] if found.next_drill_s is not None and found.next_drill_s > now_s else []
+    if found.next_drill_s is None:
+        return []
+    # A drill that is overdue and cannot start waits for an event, such as a spare becoming idle.
+    is_awaited = found.next_drill_s > now_s or (_may_drill(state) and _next_rank(state) is not None)
+    return [found.next_drill_s] if is_awaited else []
 
 
 def _may_drill(state: JobState) -> bool:

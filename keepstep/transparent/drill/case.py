@@ -32,6 +32,8 @@ OFFER_TIMEOUT_S = 1800.0  # a segment may include an evaluation
 COPY_TIMEOUT_S = 600.0
 # The rank's refusal if its two snapshots have different roots. That is common early on, and the drill asks again.
 ADOPTED_MEANWHILE = "the census adopted more state meanwhile"
+# It also asks again after this refusal, which it sees if it was slow to confirm a complete copy.
+GAVE_UP = "the rank had stopped waiting for the copy"
 MAX_REQUESTS = 5
 _REFUSAL = "refusal"  # in place of the manifest's lineage
 
@@ -85,7 +87,9 @@ def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext
             break
         except (NoCaseError, TransferError) as error:
             # A rank stops waiting for a drill that makes no progress, and is more patient the next time.
-            if not requests_left or (isinstance(error, NoCaseError) and str(error) != ADOPTED_MEANWHILE):
+            if not requests_left or (
+                isinstance(error, NoCaseError) and str(error) not in (ADOPTED_MEANWHILE, GAVE_UP)
+            ):
                 raise
             log(f"asking again: {error}")
             tensors = []

@@ -108,8 +108,9 @@ class Drill:
             self._step += 1
             captured = self._script.capture(point, self._step)
             if self._step == self._case.last.state.step:
-                self._player.check_exhausted()
-                self._compare(captured.state)
+                with self._guarded(as_replacement=False):
+                    self._player.check_exhausted()
+                    self._compare(captured.state)
             self._script.tensors.before_update(point.optimizer)
             return None
 
@@ -147,7 +148,8 @@ class Drill:
         restored = self._warm_up.restore(point, self._case.first.state)
         for (module, name), reason in self._script.heap.abandoned.items():
             self._finish("failed", f"a replacement would lack {module}.{name}: {reason}")
-        self._check_restore()
+        with self._guarded(as_replacement=False):
+            self._check_restore()
         if mirror_copy.is_copy(self._case.manifest):
             self._rebuilding = mirror_copy.source(self._case.manifest, self._case.tensors)
             self._script.tensors.rebuild(self._rebuilding)
@@ -157,7 +159,8 @@ class Drill:
         self._case.tensors.clear()
         if inexact := loaders.after_restore():
             self._finish("failed", inexact)
-        self._process_values = verdict.ProcessValues()
+        with self._guarded(as_replacement=False):
+            self._process_values = verdict.ProcessValues()
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
@@ -227,7 +230,8 @@ class Drill:
         self._reporter.finish(Outcome(result, detail, self._case.first.state.step))
 
     @contextlib.contextmanager
-    def _guarded(self) -> Iterator[None]:
+    def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:
+        """End the drill on an exception. One in code that no replacement runs says nothing about the rank."""
         try:
             yield
         except Exception as error:
@@ -239,10 +243,10 @@ class Drill:
                 is_certain = not any(isinstance(cause, OSError) for cause in causes(error))
                 result: DrillOutcome = "unrestorable" if is_certain else "crashed"
             else:
-                # A replacement runs the same code, except for the comparison and the copy within this process.
-                is_shared = self._step < self._case.last.state.step and not isinstance(error, TransferError)
-                result, detail = "crashed" if is_shared else "skipped", f"Keepstep raised {error!r}"
-            self._finish("skipped" if lacks_resources(error) else result, detail)
+                result, detail = "crashed", f"Keepstep raised {error!r}"
+            # The tensors are copied within this process, which a replacement does not do either.
+            counts = as_replacement and not (lacks_resources(error) or isinstance(error, TransferError))
+            self._finish(result if counts else "skipped", detail)
 
 
 def _log_differences(heading: str, differences: Sequence[Difference]) -> None:

@@ -109,6 +109,8 @@ class DrillSource:
                 adoptions = len(self._script.heap.adopted)
                 self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
                 self._script.collectives.tap = recorder
+            else:
+                self._offer_segments(server, case.pack_refusal(record.state.step, case.GAVE_UP))
         except Exception:
             self._give_up()
 
@@ -167,6 +169,9 @@ class DrillSource:
         else:
             records = [self._encode(recording.first), self._encode(record)]
             offer = case.pack_segments(step, self._session.link.welcome, records, recording.recorder.calls)
+        self._offer_segments(server, offer)
+
+    def _offer_segments(self, server: StateServer, offer: tuple[Manifest, list[memoryview]]) -> None:
         self._withdraw_s = time.monotonic() + KEEP_OFFER_S
         server.offer(case.SEGMENTS, *offer)
 

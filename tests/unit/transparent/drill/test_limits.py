@@ -1,0 +1,146 @@
+"""A drill that lacks memory or time has no result and says why. One whose process fails has crashed."""
+
+import queue
+import subprocess
+import sys
+import threading
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from keepstep.core.actions import StartDrill
+from keepstep.inputs.host_memory import HostMemory
+from keepstep.transfer import Manifest, StateServer, TensorSpec
+from keepstep.transparent.drill import case, launcher, outcome, room, source
+
+MIB = 1 << 20
+TOKEN = "token"
+
+
+def limit_memory(monkeypatch, *available_mib):
+    """Have the readings of a container of 2 GiB give these values, and the last one from then on."""
+    left = list(available_mib)
+
+    def read():
+        return HostMemory((left.pop(0) if len(left) > 1 else left[0]) * MIB, 2048 * MIB)
+
+    monkeypatch.setattr(room, "read_host_memory", read)
+
+
+def drill(monkeypatch, code, timeout_s=60.0):
+    """Run `code` in place of a drill, and return the report."""
+
+    def spawn(order, descriptor):
+        return subprocess.Popen(
+            [sys.executable, "-S", "-c", code], pass_fds=(descriptor,), start_new_session=True
+        )
+
+    monkeypatch.setattr(launcher, "_spawn", spawn)
+    reports = queue.Queue()
+    launcher.DrillLauncher(reports.put).start(
+        StartDrill(worker=2, drill=1, rank=0, address="", timeout_s=timeout_s)
+    )
+    return reports.get(timeout=90)
+
+
+@pytest.mark.parametrize(
+    ("code", "timeout_s", "result", "detail"),
+    [
+        ("import os; os.abort()", 60, "crashed", "died (Aborted)"),
+        ("import os, time; os.fork() or time.sleep(600); os._exit(3)", 60, "crashed", "exited with code 3"),
+        ("import os; os.kill(os.getpid(), 9)", 60, "skipped", "SIGKILL, perhaps for lack of memory"),
+        ("import time; time.sleep(600)", 0.01, "skipped", "did not finish within"),
+    ],
+)
+def test_a_process_that_gives_no_outcome(monkeypatch, code, timeout_s, result, detail):
+    limit_memory(monkeypatch, 1 << 20)
+    report = drill(monkeypatch, code, timeout_s)
+    assert report.outcome == result and detail in report.detail
+
+
+def test_no_drill_starts_in_a_container_that_is_nearly_full(monkeypatch):
+    limit_memory(monkeypatch, 260)
+    report = drill(monkeypatch, "import os; os.abort()")
+    assert report.outcome == "skipped" and "has 260 MiB available of 2,048 MiB" in report.detail
+
+
+def test_a_drill_is_stopped_before_the_container_is_full(monkeypatch):
+    limit_memory(monkeypatch, 1 << 20, 1000, 100)
+    report = drill(monkeypatch, "import time; time.sleep(600)")
+    assert report.outcome == "skipped" and "only 100 MiB" in report.detail
+
+
+@pytest.mark.parametrize(
+    ("error", "result"),
+    [
+        (TypeError("'NoneType' object is not subscriptable"), "crashed"),
+        (MemoryError(), "skipped"),
+        (torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB"), "skipped"),
+        (OSError(28, "No space left on device"), "skipped"),
+    ],
+)
+def test_an_error_of_the_script_counts_unless_resources_were_lacking(error, result):
+    wrapped = ValueError("the model cannot be loaded")
+    wrapped.__cause__ = error
+    assert outcome.of_error(error, "").result == outcome.of_error(wrapped, "").result == result
+
+
+def tensors_offer():
+    spec = TensorSpec("weights", "uint8", (MIB,), MIB)
+    return Manifest(tensors=(spec,), values=b"", step=3, lineage=str(time.time_ns())), [
+        memoryview(bytearray(MIB))
+    ]
+
+
+def test_a_drill_that_would_not_fit_copies_nothing_and_releases_the_rank(monkeypatch):
+    limit_memory(monkeypatch, 1000)
+    monkeypatch.setattr(room, "own_bytes", lambda peak: (1200 if peak else 300) * MIB)
+    notes = []
+    server = StateServer("127.0.0.1", TOKEN, on_note=lambda *note: notes.append(note))
+    try:
+        server.offer(case.NEEDS, *case.pack_needs(3))
+        server.offer(case.START, *tensors_offer())
+        with pytest.raises(
+            case.NoCaseError, match="needs 901 MiB of host memory, but the spare's node has 1,000 MiB"
+        ):
+            case.download(server.address, TOKEN, None, None)
+    finally:
+        server.close()
+    assert notes == [(case.START, None)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("delayed", ["receive", "notify_source"])
+def test_a_drill_that_is_slow_to_get_the_cpu_asks_again_and_the_rank_waits_longer(monkeypatch, delayed):
+    monkeypatch.setattr(source, "FIRST_STALL_S", 0.1)
+    monkeypatch.setattr(source.DrillSource, "_export", lambda *_, **__: tensors_offer())
+    monkeypatch.setattr(
+        source, "start_state_server", lambda session, **hooks: StateServer("127.0.0.1", TOKEN, **hooks)
+    )
+    call = getattr(case, delayed)
+    monkeypatch.setattr(case, delayed, lambda *args, **options: time.sleep(0.3) or call(*args, **options))
+    session = Mock(
+        interrupted=False, generation_number=0, link=SimpleNamespace(welcome=Mock(drill_interval_s=1))
+    )
+    rank = source.DrillSource(session, Mock(heap=Mock(adopted=())), 0)
+    address, record, errors = rank.address(), Mock(state=Mock(step=3)), []
+    monkeypatch.setattr(rank._constants, "publish", lambda record: None)
+
+    def download():
+        try:
+            case.download(address, TOKEN, None, None)
+        except Exception as error:
+            errors.append(error)
+
+    (drilling := threading.Thread(target=download, daemon=True)).start()
+    while drilling.is_alive() and rank._recording is None:
+        rank.committed(record)
+        rank.updated(covered=False)
+        time.sleep(0.4)
+    rank.committed(None)  # ends the recording, which only a complete copy starts
+    drilling.join(60)
+    rank._server.close()
+    assert [str(error) for error in errors] == ["a step could not be captured"]
