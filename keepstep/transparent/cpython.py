@@ -5,6 +5,7 @@ The offsets are those of 64-bit CPython 3.11 to 3.13 with a GIL. Call `self_test
 
 from __future__ import annotations
 
+import contextvars
 import ctypes
 import dis
 import functools
@@ -15,7 +16,9 @@ import sys
 import sysconfig
 import types
 import weakref
+import zlib
 from array import array
+from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -31,6 +34,9 @@ _ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyTupleObject.ob_item, PyDi
 _SET_FILL, _SET_MASK, _SET_TABLE, _SET_FINGER, _SET_SMALL_TABLE, _SET_SMALL_SLOTS = 16, 32, 40, 56, 64, 8
 _DICT_VALUES, _MANAGED_DICT, _HAS_MANAGED_DICT = 40, -24, 1 << 4
 _REFERENT = 16  # PyWeakReference.wr_object
+_CONTEXT_DEFAULT, _TOKEN_OLD_VALUE = 24, 32  # PyContextVar.var_default, PyContextToken.tok_oldval
+_ORDERED_ITERATOR_KIND = 16  # odictiterobject.kind
+_BUFFER_WORDS, _ANY_BUFFER = 10, 0x11C  # Py_buffer, PyBUF_FULL_RO
 _DECODER, _NEWLINE, _TELLING = 56, 64, 95  # textio
 _DECODED, _DECODED_USED = 120, 128
 
@@ -108,6 +114,65 @@ def replace_field(obj: object, old: object, new: object) -> None:
     _write(next(field for field in fields if _word(field).value == id(old)), new)
 
 
+def swap_fields(first: object, second: object) -> None:
+    """Exchange the C fields of two objects of one type that has neither attributes nor weak references."""
+    assert type(first) is type(second)
+    ours, theirs = native_fields(first), native_fields(second)
+    ctypes.memmove(id(first) + object.__basicsize__, theirs, len(theirs))
+    ctypes.memmove(id(second) + object.__basicsize__, ours, len(ours))
+
+
+def buffer_address(exporter: object) -> int:
+    """Return where the memory of an object that supports the buffer protocol starts."""
+    buffer = array("Q", bytes(_BUFFER_WORDS * _WORD))
+    at = buffer.buffer_info()[0]
+    _api("PyObject_GetBuffer", ctypes.c_int, _object, _SIZE, ctypes.c_int)(_object(exporter), at, _ANY_BUFFER)
+    address = buffer[0]
+    _api("PyBuffer_Release", None, _SIZE)(at)
+    return address
+
+
+def is_struct_sequence(cls: type) -> bool:
+    """Return whether `cls` is a named tuple that is defined in C."""
+    return (
+        cls.__base__ is tuple
+        and type(vars(cls).get("__repr__")) is types.WrapperDescriptorType
+        and "n_fields" in vars(cls)
+    )
+
+
+def read_tuple_item(items: tuple[Any, ...], index: int) -> Any:
+    """Return an item, which in a struct sequence may lie beyond the length."""
+    return _read(id(items) + _ITEMS + _WORD * index)
+
+
+def write_tuple_item(items: tuple[Any, ...], index: int, value: object) -> None:
+    _write(id(items) + _ITEMS + _WORD * index, value)
+
+
+def ordered_iterator_kind(iterator: object) -> tuple[str, bool]:
+    """Return which view of an OrderedDict an iterator runs over, and whether it runs backwards."""
+    kind = ctypes.c_int.from_address(id(iterator) + _ORDERED_ITERATOR_KIND).value
+    return ("keys", "values", "items")[(kind >> 1) - 1], bool(kind & 1)
+
+
+def read_context_default(variable: contextvars.ContextVar[Any]) -> Any:
+    return _read(id(variable) + _CONTEXT_DEFAULT)
+
+
+def write_context_default(variable: contextvars.ContextVar[Any], value: object) -> None:
+    _write(id(variable) + _CONTEXT_DEFAULT, value)
+
+
+def read_token(token: contextvars.Token[Any]) -> Any:
+    """Return the value that a reset with `token` sets, or EMPTY if it removes the value."""
+    return _read(id(token) + _TOKEN_OLD_VALUE)
+
+
+def write_token(token: contextvars.Token[Any], value: object) -> None:
+    _write(id(token) + _TOKEN_OLD_VALUE, value)
+
+
 def read_cache(wrapper: object) -> tuple[Any, object, dict[Any, Any], list[Any]]:
     """Return the function, keyword mark and dict of an `lru_cache`, and a bounded one's keys and results in turn."""
     _, *links, cache, function, mark, _, _, _ = gc.get_referents(wrapper)
@@ -119,6 +184,16 @@ def read_batched(batched: object) -> tuple[Any, int, bool]:
     """Return the iterator (or EMPTY), the size and `strict` of an `itertools.batched`, which cannot be pickled."""
     iterator, size, strict = (id(batched) + _WORD * i for i in (2, 3, 4))
     return _read(iterator), _word(size).value, _MINOR >= 13 and ctypes.c_bool.from_address(strict).value
+
+
+def read_pairwise(pairs: object) -> tuple[Any, Any]:
+    """Return the iterator and the last item of an `itertools.pairwise`, which cannot be pickled. Both may be EMPTY."""
+    return _read(id(pairs) + 2 * _WORD), _read(id(pairs) + 3 * _WORD)
+
+
+def write_pairwise(pairs: object, source: object, last: object) -> None:
+    _write(id(pairs) + 2 * _WORD, source)
+    _write(id(pairs) + 3 * _WORD, last)
 
 
 def dict_version_address(dictionary: dict[Any, Any]) -> int:
@@ -187,8 +262,10 @@ def same_items(sequence: Any, items: list[Any]) -> bool:
 
 # ---- sets ---------------------------------------------------------------------------------------
 
-#: Where `pop` looks next, and for each slot of the hash table: whether it has been used, and its hash.
-SetTable = tuple[int, bytes, bytes]
+#: Where `pop` looks next, the state of each slot of the hash table, and the checksum of the items' hashes.
+#: Release 0.2.0 wrote whether each slot has been used, and the hash in each.
+SetTable = tuple[int, bytes, int | bytes]
+_UNUSED, _LIVE, _REMOVED = range(3)
 
 
 def _set_slots(items: object) -> array[int]:
@@ -203,35 +280,46 @@ def _set_slots(items: object) -> array[int]:
 def read_set_table(items: object) -> SetTable:
     """Return what decides the order of a set, which depends on all that it has ever held."""
     slots = _set_slots(items)
-    return _word(id(items) + _SET_FINGER).value, bytes(map(bool, slots[::2])), slots[1::2].tobytes()
+    return _set_table(_word(id(items) + _SET_FINGER).value, bytes(map(bool, slots[::2])), slots[1::2])
+
+
+def _set_table(finger: int, used: bytes, hashes: array[int]) -> SetTable:
+    states, present = bytearray(used), array("q", itertools.compress(hashes, used))
+    if -1 in present:
+        for place in itertools.compress(itertools.count(), map((-1).__eq__, hashes)):
+            states[place] = _REMOVED
+        present = array("q", filter((-1).__ne__, present))
+    return finger, bytes(states), zlib.crc32(present)
 
 
 def write_set_table(items: object, ordered: list[Any], table: SetTable) -> None:
     """Move the items of a set, all of which are in `ordered`, to their slots, unless their hashes have changed."""
-    finger, used, hashes = table[0], table[1], array("q", table[2])
+    if isinstance(table[2], bytes):
+        table = _set_table(table[0], table[1], array("q", table[2]))
+    finger, states, checksum = table
     old = _set_slots(items)
     own = {
         address: hashed
         for address, hashed in zip(old[::2], old[1::2], strict=True)
         if address and hashed != -1
     }
-    places = [i for i, hashed in enumerate(hashes) if used[i] and hashed != -1]
-    if own.keys() != set(map(id, ordered)) or [own[id(one)] for one in ordered] != [
-        hashes[i] for i in places
-    ]:
+    places = [place for place, state in enumerate(states) if state == _LIVE]
+    if len(places) != len(ordered) or own.keys() != set(map(id, ordered)):
+        return
+    if zlib.crc32(array("q", [own[id(item)] for item in ordered])) != checksum:
         return
     removed = _SIZE.in_dll(ctypes.pythonapi, "_PySet_Dummy").value
-    slots = array("q", [word for i, hashed in enumerate(hashes) for word in (used[i] and removed, hashed)])
-    for place, one in zip(places, ordered, strict=True):
-        slots[2 * place] = id(one)
+    slots = array("q", [word for state in states for word in ((removed, -1) if state else (0, 0))])
+    for place, item in zip(places, ordered, strict=True):
+        slots[2 * place], slots[2 * place + 1] = id(item), own[id(item)]
     built_in, previous = id(items) + _SET_SMALL_TABLE, _word(id(items) + _SET_TABLE).value
     size_bytes = len(slots) * _WORD
-    memory = built_in if len(used) == _SET_SMALL_SLOTS else _api("PyMem_Malloc", _SIZE, _SIZE)(size_bytes)
+    memory = built_in if len(states) == _SET_SMALL_SLOTS else _api("PyMem_Malloc", _SIZE, _SIZE)(size_bytes)
     if not memory:
         raise MemoryError
     ctypes.memmove(memory, slots.buffer_info()[0], size_bytes)
     fields = (_SIZE * 4).from_address(id(items) + _SET_FILL)
-    fields[:] = [sum(used), len(ordered), len(used) - 1, memory]
+    fields[:] = [len(states) - states.count(_UNUSED), len(ordered), len(states) - 1, memory]
     _word(id(items) + _SET_FINGER).value = finger
     if previous != built_in:
         _api("PyMem_Free", None, _SIZE)(previous)
@@ -442,6 +530,7 @@ def self_test() -> str:
         _check_caches,
         _check_sets,
         _check_iterators,
+        _check_context_variables,
     ):
         try:
             passed = check()
@@ -528,10 +617,27 @@ def _check_text_files() -> bool:
     return list(second) == ["b\r\n"] and text_newline(first) == "\r\n"
 
 
+def _check_context_variables() -> bool:
+    default, old = [1], [2]
+    variable = contextvars.ContextVar("sample", default=default)
+    context = contextvars.Context()
+    context.run(variable.set, old)
+    token = context.run(variable.set, [3])
+    fields = _word(id(variable) + _CONTEXT_DEFAULT).value, _word(id(token) + _TOKEN_OLD_VALUE).value
+    return fields == (id(default), id(old))
+
+
 def _check_iterators() -> bool:
+    ordered = OrderedDict(a=1)
+    kinds = [ordered_iterator_kind(iterator) for iterator in (iter(ordered), reversed(ordered.items()))]
+    if kinds != [("keys", False), ("items", True)]:
+        return False
+    source: Any = iter(["a", "b", "c"])
+    _, last = next(pairs := itertools.pairwise(source))
+    if [_word(id(pairs) + _WORD * i).value for i in (2, 3)] != [id(source), id(last)]:
+        return False
     if _MINOR == 11:
         return True
-    source = iter(range(9))
     batched = itertools.batched(source, 7)  # type: ignore[attr-defined]
     return _word(id(batched) + 2 * _WORD).value == id(source) and read_batched(batched) == (source, 7, False)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import sys
 from array import array
@@ -19,12 +20,21 @@ from keepstep.transparent.snapshot import standard_rules
 from keepstep.transparent.snapshot.assumptions import Assumptions, assumptions_of
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
-from keepstep.transparent.snapshot.image import Header, Image, Snapshot, decode, without_roots
-from keepstep.transparent.snapshot.kinds.base import Scope
+from keepstep.transparent.snapshot.image import (
+    VERSION,
+    Header,
+    Image,
+    Snapshot,
+    decode,
+    in_version_of,
+    without_roots,
+)
+from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.origins import assign_origins
 from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
 from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
+from keepstep.transparent.snapshot.referents import write_held
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
@@ -57,6 +67,8 @@ class Heap:
         self.adopted: set[tuple[str, str]] = set()
         self.abandoned: dict[tuple[str, str], str] = {}
         self.assumptions = Assumptions()
+        self._omissions: tuple[str, ...] = ()
+        self._omission_reasons: set[str] = set()
         self._storages, self._isolated = storages, isolated
         self._walker = Walker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
@@ -92,7 +104,7 @@ class Heap:
                 if not self._isolated and len(native) > self._most_native.get(self._site, -1):
                     self._most_native[self._site] = len(native)
                     self._set_origins(assign_origins(self.image()))
-                return Snapshot(self._pages, self._site, tuple(problems), native)
+                return Snapshot(self._pages, self._site, tuple(problems), native, self._omissions)
         except Exception as error:
             problem = Problem(
                 "the script", f"its capture has failed ({error!r})", "Report this to Keepstep's maintainers."
@@ -162,6 +174,7 @@ class Heap:
             capture.unread, capture.bulk.in_setup = dict, False
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys())
+        self._update_omissions()
         header = Header(
             self._root,
             self._site,
@@ -170,6 +183,8 @@ class Heap:
             capture.bulk.unstored,
             aliases,
             capture.bulk.unchecked(),
+            VERSION,
+            self._omissions,
         )
         data = {id(page): page for page in chain.from_iterable(walker.data_pages.values())}
         self._pages, self._image = (
@@ -177,6 +192,16 @@ class Heap:
             None,
         )
         return alive
+
+    def _update_omissions(self) -> None:
+        """Name one object for each reason. Finding a path takes long, so only when the reasons have changed."""
+        keys = {reason: key for key, reason in self._walker.omissions.items()}
+        if keys.keys() != self._omission_reasons:
+            where = paths(self._root, self._walker.node, keys.values())
+            self._omissions = tuple(
+                sorted(f"{where[key]}: {reason}" for reason, key in keys.items() if key in where)
+            )
+            self._omission_reasons = set(keys)
 
     def _roots(self, frames: Sequence[FrameType], extra: object) -> dict[str, Any]:
         if self._isolated:
@@ -203,12 +228,15 @@ class Heap:
             elif unread := self._stack.unread.intersection(holders) - self._stack.disposable:
                 self._stack.disposable |= unread
                 changed = True
-            else:
-                for holder in reversed(cpython.objects_at(array("Q", holders))):
-                    rule = rule_for(type(holder))
-                    if rule is not None and not rule.applies(holder) and rule.take_over(holder):
-                        changed = True
-                        break
+            elif any(map(_take_over, reversed(cpython.objects_at(array("Q", holders))))):
+                changed = True
+            elif held := _held_steps(route, walker):
+                holder, name = held[-1]
+                walker.uncopyable_held[walker.node(holder).name, name], changed = (
+                    walker.problems[key][0],
+                    True,
+                )
+                walker.invalidate({holder})
         return changed
 
     # ---- adoption -------------------------------------------------------------------------------
@@ -238,7 +266,7 @@ class Heap:
         """After a capture: return why `image` cannot be restored now."""
         if image.site != self._site:
             return ["the script is at another call of optimizer.step()"]
-        return Matching(image, self.image()).obstacles(adopted=False)
+        return self._matching(image).obstacles(adopted=False)
 
     def restore(self, image: Image, stack: Sequence[FrameType]) -> object:
         """Take on `image` at a commit point with the same site, and return its `extra`.
@@ -254,22 +282,26 @@ class Heap:
         except Exception as error:
             raise RestoreError(f"the restore has failed: {error!r}") from error
 
+    def _matching(self, image: Image) -> Matching:
+        return Matching(image, in_version_of(self.image(), image))
+
     def _restore(self, image: Image, frames: Sequence[FrameType]) -> object:
         if image.site != self._stack.site(frames):
             raise RestoreError("the script is at another call of optimizer.step()")
         self._import_roots(image)
         walker = self._walker
         alive = self._walk(frames, None, with_storages=False)
-        matching = Matching(image, self.image())
+        matching = self._matching(image)
         while blocked := matching.blocked_adoptions():  # often a cache, which must not cost the recovery
             self.adopted.difference_update(blocked)
             self.abandoned.update(blocked)
             image = without_roots(image, {f"{ADOPTED}{module}:{name}" for module, name in blocked})
-            matching = Matching(image, self.image())
+            matching = self._matching(image)
         if obstacles := matching.obstacles():
             raise RestoreError("; ".join(obstacles[:_MAX_REPORTED]))
         builder = Builder(matching, self._storages, walker.capture.bulk, walker.capture.script_globals)
         roots = builder.build().values
+        _restore_held(builder, matching.own)
         if not self._isolated:
             self._stack.write(frames, roots)
             self._process.restore(roots)
@@ -277,6 +309,9 @@ class Heap:
             self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)
             for module, name in adoptions(image):
                 _set_adopted(module, name, roots[f"{ADOPTED}{module}:{name}"])
+        if image.header.omissions:
+            reasons = filter(None, (*image.header.omissions, self.assumptions.unverified))
+            self.assumptions = dataclasses.replace(self.assumptions, unverified="; ".join(reasons))
         builder.retire_unused()
         del alive
 
@@ -284,7 +319,7 @@ class Heap:
         walker.capture.bulk.unstored = image.header.unstored
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
-        found = compare(image, self.image(), after_restore=True)
+        found = compare(image, in_version_of(self.image(), image), after_restore=True)
         if found := [difference for difference in found if BOOKKEEPING not in difference.owners]:
             listed = "; ".join(
                 f"{one.path}: {one.left!r:.80} became {one.right!r:.80}" for one in found[:_MAX_REPORTED]
@@ -303,6 +338,30 @@ class Heap:
         for module in (*variables, *(module for module, _ in self.adopted)):
             if module not in sys.modules:
                 load(module)
+
+
+def _take_over(holder: object) -> bool:
+    rule = rule_for(type(holder))
+    return rule is not None and not rule.applies(holder) and rule.take_over(holder)
+
+
+def _held_steps(route: list[tuple[int, Any]], walker: Walker) -> list[tuple[int, str]]:
+    """Return the steps of a route that follow an entry of `Node.held`."""
+    return [(holder, label) for holder, label in route if label in (walker.node(holder).held or ())]
+
+
+def _restore_held(builder: Builder, own: Image) -> None:
+    """Give the objects that have been built their `Node.held`. Those of classes are set with their variables."""
+    for key, node in builder.image.table.items():
+        obj, held = builder.built[key], node.held or {}
+        before = own.table[id(obj)].held if id(obj) in own.table else None
+        if not (held or before) or node.kind in ("class", "variables"):
+            continue
+        for name in (before or {}).keys() - held.keys():
+            write_held(obj, node.kind, name, EMPTY)
+        for name, child in held.items():
+            if (value := builder.value(child)) is not UNREAD:
+                write_held(obj, node.kind, name, value)
 
 
 def _adopted_value(module: str, name: str) -> object:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
@@ -11,6 +11,8 @@ from keepstep.transparent.snapshot.nodes import Node, Table, links
 from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, unpack
 
 DIGEST_BYTES = 16
+#: Version 1, of release 0.2.0, has no `Node.held`, and takes more objects for process-local.
+VERSION = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,12 +24,14 @@ class Snapshot:
         site: Identifies the call stack. Equal across processes.
         problems: If there are any, the snapshot cannot be restored.
         native: Keys, stable within this process, of the reachable objects that a restore cannot build.
+        omissions: What a restore would lose, with the paths. It would then not be known to be exact.
     """
 
     pages: tuple[bytes, ...]
     site: str
     problems: tuple[Problem, ...]
     native: frozenset[int]
+    omissions: tuple[str, ...] = ()
 
 
 class Header(NamedTuple):
@@ -40,6 +44,7 @@ class Header(NamedTuple):
         unstored: How many pools that were too large to store have been built since the first capture.
         aliases: (key, pool's key, index) for each node that is also an item of a pool.
         unchecked: The keys of the containers whose pools this capture has not checked whole.
+        omissions: `Snapshot.omissions`.
     """
 
     root: int
@@ -49,6 +54,8 @@ class Header(NamedTuple):
     unstored: int
     aliases: tuple[tuple[int, int, int], ...]
     unchecked: tuple[int, ...] = ()
+    version: int = 1
+    omissions: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -116,6 +123,19 @@ def without_roots(image: Image, labels: Collection[str]) -> Image:
     return Image(image.header, table, image.data, origins)
 
 
+def in_version_of(own: Image, image: Image) -> Image:
+    """Return `own` as the release that wrote `image` would have captured it, so that the two can be matched."""
+    if image.header.version == VERSION:
+        return own
+    local = {node.name for node in image.table.values() if node.kind == "local"}
+    table = {}
+    for key, node in own.table.items():
+        name = f"{node.name} {node.meta[1]}" if node.kind == "array" else node.name
+        is_local = name in local and node.kind in ("array", "reduced")
+        table[key] = Node("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
+    return without_roots(replace(own, table=table), ())
+
+
 def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
     table: Table = {}
     pending = [root]
@@ -129,4 +149,8 @@ def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
         table = {key: node for key, node in table.items() if key not in plain}
         for node in table.values():
             node.children[:] = [plain.get(c[0], c) if type(c) is list else c for c in node.children]
+            if node.held:
+                node.held.update(
+                    {name: plain.get(c[0], c) for name, c in node.held.items() if type(c) is list}
+                )
     return table

@@ -29,7 +29,6 @@ _CONTAINERS = (OrderedDict, defaultdict, dict, list, set, deque, tuple, frozense
 BASES: dict[str, Any] = {base.__name__: base for base in (*_CONTAINERS, *_SCALAR_BASES, object)}
 _VARIABLE_SIZE = (tuple, int, bytes)
 _POINTER_BYTES = 8
-_MAX_ORDERED_SET_ITEMS = 1 << 18
 _SIMPLE_KEYS = frozenset({str, int})
 
 
@@ -48,6 +47,10 @@ class Layout:
         return issubclass(self.base, dict)
 
     @property
+    def is_set(self) -> bool:
+        return self.base is set or self.base is frozenset
+
+    @property
     def is_immutable(self) -> bool:
         return self.base in (tuple, frozenset) or self.base in _SCALAR_BASES
 
@@ -56,8 +59,8 @@ class Layout:
 
     def shape(self, obj: Any) -> Any:
         """Return what the items do not tell: a deque's `maxlen`, or the hash table of a set."""
-        if self.base is set:
-            return cpython.read_set_table(obj) if 0 < set.__len__(obj) <= _MAX_ORDERED_SET_ITEMS else None
+        if self.is_set:
+            return cpython.read_set_table(obj) if self.base.__len__(obj) else None
         return vars(deque)["maxlen"].__get__(obj) if self.base is deque else None
 
     def head(self, obj: Any) -> list[Any]:
@@ -68,7 +71,7 @@ class Layout:
             head = [None, obj.__dict__]  # not for empty ones: each module has a dozen of those
         else:
             head = [None, None]
-        return head + [_read_slot(slot, obj) for slot in self.slots] if self.slots else head
+        return head + [read_slot(slot, obj) for slot in self.slots] if self.slots else head
 
     def items(self, obj: Any) -> list[Any]:
         """Return the items, in one step that no other thread can interrupt. A mapping's keys and values alternate."""
@@ -105,7 +108,7 @@ class Layout:
         for slot, value in zip(self.slots, head[2:], strict=True):
             if value is not EMPTY:
                 slot.__set__(obj, value)
-            elif _read_slot(slot, obj) is not EMPTY:
+            elif read_slot(slot, obj) is not EMPTY:
                 slot.__delete__(obj)
         if self.base is not object and not self.is_immutable:
             self._fill_items(obj, items)
@@ -131,7 +134,8 @@ def _same_keys(old: list[Any], new: list[Any]) -> bool:
     return _SIMPLE_KEYS.issuperset(map(type, old)) and old == new
 
 
-def _read_slot(slot: Any, obj: Any) -> Any:
+def read_slot(slot: Any, obj: Any) -> Any:
+    """Return the value of a slot, given its descriptor, or EMPTY."""
     try:
         return slot.__get__(obj)
     except AttributeError:

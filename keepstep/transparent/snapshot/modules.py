@@ -59,6 +59,11 @@ def is_user_module(module: object) -> bool:
     return issubclass(type(module), ModuleType) and is_user_namespace(namespace_of(module))
 
 
+def is_user_class(cls: type) -> bool:
+    """Return whether `cls` is defined in one of the user's modules."""
+    return is_user_module(sys.modules.get(class_location(cls)[0]))
+
+
 def namespace_of(owner: Any) -> Any:
     """Return the attributes that a module, class or instance holds itself."""
     cls = type(owner)

@@ -26,6 +26,7 @@ class Node(NamedTuple):
         children: What the object refers to: plain values, and `[key]` for other nodes.
         born: The number of the first capture that held the object.
         home: The library global that holds the object, as (module, name), if one is known.
+        held: More children, by name: attributes and fields that are set once all objects have been built.
     """
 
     kind: str
@@ -34,6 +35,7 @@ class Node(NamedTuple):
     children: list[Any]
     born: int
     home: tuple[str, str] | None
+    held: dict[str, Any] | None = None
 
 
 Table = dict[int, Node]
@@ -66,7 +68,8 @@ def split_children(children: Iterable[Any]) -> tuple[list[Any], list[int]]:
 
 def links(node: Node) -> list[int]:
     """Return the keys of the nodes that `node` refers to."""
-    return [child[0] for child in node.children if type(child) is list]
+    children = [*node.children, *node.held.values()] if node.held else node.children
+    return [child[0] for child in children if type(child) is list]
 
 
 def is_address(value: object, table: Table) -> bool:
@@ -93,6 +96,11 @@ def edges(node: Node, table: Table) -> dict[Any, Any]:
 
     A label is a variable's name, a position, `("key", key)` for an item of a dict, or another tagged tuple.
     """
+    labelled = _labelled_children(node, table)
+    return labelled | node.held if node.held else labelled
+
+
+def _labelled_children(node: Node, table: Table) -> dict[Any, Any]:
     if node.kind in SCOPES:
         return dict(zip(node.meta, node.children, strict=True))
     if node.kind not in BOXES:

@@ -52,7 +52,9 @@ class Rule:
         """Return the object's state, without changing the object.
 
         The state is captured like any other value, so it may refer to the script's objects. Tuples of plain
-        values and existing objects are the cheapest. The object's own attributes are not captured.
+        values and existing objects are the cheapest. Attributes that the type's own methods assign are not
+        captured, and are reported as an omission unless they are in the state or are plain values. Those that
+        a subclass or the script adds are captured.
 
         Raises:
             UncopyableError: If the object cannot be restored.
@@ -91,13 +93,15 @@ def register_rule(cls: type | str, rule: Rule) -> None:
     _nearest_rule.cache_clear()
 
 
+def ruled_base(cls: type) -> type | None:
+    """Return the nearest base class that has a rule."""
+    return next((base for base in cls.__mro__ if base in _rules or type_name(base) in _rules), None)
+
+
 @functools.cache
 def _nearest_rule(cls: type) -> Rule | None:
-    for base in cls.__mro__:
-        rule = _rules.get(base) or _rules.get(type_name(base))
-        if rule is not None:
-            return rule
-    return None
+    base = ruled_base(cls)
+    return None if base is None else _rules.get(base) or _rules[type_name(base)]
 
 
 #: Returns the rule of the nearest base class that has one.

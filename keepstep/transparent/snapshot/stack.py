@@ -34,7 +34,8 @@ from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_o
 _MAX_OUTPUT_FIELDS = 64
 # Native code or a library may hold such an object and use it, although the variable is never read.
 _SHAREABLE = [
-    KINDS[kind] for kind in ("cell", "class", "function", "local", "marker", "method", "named", "value")
+    KINDS[kind]
+    for kind in ("accumulator", "cell", "class", "function", "local", "marker", "method", "named", "value")
 ]
 # C functions that call Python code once, and so have no progress of their own.
 _CALL_ONCE = (builtins.exec, builtins.eval, builtins.__import__, operator.call, Context.run)

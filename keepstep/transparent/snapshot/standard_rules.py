@@ -15,6 +15,7 @@ import sys
 import threading
 import weakref
 from array import array
+from collections import OrderedDict, deque
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,7 +25,7 @@ from keepstep.transparent.snapshot import files
 from keepstep.transparent.snapshot.caches import CachedFunctions
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
-from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import Rule, UncopyableError, register_rule
 
 _DIALECT = (
     "delimiter",
@@ -36,6 +37,14 @@ _DIALECT = (
     "skipinitialspace",
     "strict",
 )
+_NAMESPACE_KEYS = ("__spec__", "__module__", "__builtins__")
+_ORDERED_ITERATOR = type(iter(OrderedDict()))
+#: The view and the direction of each type of iterator.
+_ITERATORS: dict[type, tuple[str, bool]] = {
+    type(start(getattr({}, view)() if view else deque())): (view, start is reversed)  # type: ignore[operator]
+    for view in ("keys", "values", "items", "")
+    for start in (iter, reversed)
+}
 
 
 class _PythonGenerators(Rule):
@@ -106,6 +115,8 @@ class _ThreadLocals(Rule):
 
 
 class _ContextVariables(Rule):
+    """The state is the name and the value. The default is one of the fields in `referents`."""
+
     def capture(self, obj: Any) -> object:
         return obj.name, contextvars.copy_context().get(obj, EMPTY)
 
@@ -115,6 +126,57 @@ class _ContextVariables(Rule):
     def restore(self, obj: Any, state: Any) -> None:
         if state[1] is not EMPTY:
             obj.set(state[1])
+        elif obj in contextvars.copy_context():
+            token = obj.set(None)  # only a reset can remove a value
+            cpython.write_token(token, EMPTY)
+            obj.reset(token)
+
+
+class _ContainerIterators(Rule):
+    """An iterator over a dict or deque, which yields the values that the container has when it gets there.
+
+    The state is (container, view, whether it runs backwards, number of remaining items).
+    """
+
+    restores_last = True
+
+    def applies(self, obj: Any) -> bool:
+        container = self._container(obj)
+        # A restore does not build all variables of a module or class, so positions among them would shift.
+        if isinstance(container, dict) and any(
+            dict.__contains__(container, name) for name in _NAMESPACE_KEYS
+        ):
+            return False
+        return container is not None
+
+    @staticmethod
+    def _container(obj: Any) -> Any:
+        return next((part for part in gc.get_referents(obj) if issubclass(type(part), (dict, deque))), None)
+
+    def capture(self, obj: Any) -> object:
+        if type(obj) is _ORDERED_ITERATOR:
+            return self._container(obj), *cpython.ordered_iterator_kind(obj), len(obj.__reduce__()[1][0])
+        return self._container(obj), *_ITERATORS[type(obj)], obj.__length_hint__()
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return self._start(cls, self._base(cls, state[1])(), *state[1:3])  # its container may still be empty
+
+    def restore(self, obj: Any, state: Any) -> None:
+        container, view, backwards, remaining = state
+        iterator = self._start(type(obj), container, view, backwards)
+        passed = self._base(type(obj), view).__len__(container) - remaining
+        deque(itertools.islice(iterator, max(passed, 0)), 0)
+        cpython.swap_fields(obj, iterator)
+
+    @staticmethod
+    def _base(cls: type, view: str) -> Any:
+        return OrderedDict if cls is _ORDERED_ITERATOR else dict if view else deque
+
+    def _start(self, cls: type, container: Any, view: str, backwards: bool) -> Any:
+        if not view:
+            return deque.__reversed__(container) if backwards else deque.__iter__(container)
+        items = getattr(self._base(cls, view), view)(container)
+        return reversed(items) if backwards else iter(items)
 
 
 class _WeakContainers(Rule):
@@ -201,21 +263,6 @@ class _SharedValues(Rule):
         ctypes.memmove(ctypes.addressof(obj), state, min(len(state), ctypes.sizeof(obj)))
 
 
-class _ReadOnlyMemory(KeepOwn):
-    """A mapped file that is only read by index."""
-
-    def applies(self, obj: Any) -> bool:
-        try:
-            with memoryview(obj) as view:
-                return (
-                    view.readonly
-                    and type(view.obj) is not bytes
-                    and (type(obj) is memoryview or obj.tell() == 0)
-                )
-        except ValueError:  # it is closed
-            return True
-
-
 class _Unfinished(Rule):
     """A future or a child process. Once it has finished, its attributes tell all."""
 
@@ -290,7 +337,7 @@ def register() -> None:
         "_csv.writer": _CsvWriters(),
         "_csv.reader": _CsvReaders(),
         **dict.fromkeys((ctypes._SimpleCData, ctypes.Array, ctypes.Structure), _SharedValues()),
-        **dict.fromkeys((memoryview, "mmap.mmap"), _ReadOnlyMemory()),
+        **dict.fromkeys((*_ITERATORS, _ORDERED_ITERATOR), _ContainerIterators()),
         "concurrent.futures._base.Future": _Unfinished(
             lambda future: future["_state"] not in ("PENDING", "RUNNING")
         ),

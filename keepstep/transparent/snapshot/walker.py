@@ -7,6 +7,7 @@ followed after its parent has been seen to still refer to it.
 
 from __future__ import annotations
 
+import functools
 import weakref
 from array import array
 from collections.abc import Callable, Collection
@@ -14,11 +15,12 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Bulk
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Validity
+from keepstep.transparent.snapshot.kinds.base import UNREAD, Capture, Description, Kind, Validity
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
-from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.nodes import Node, split_children
 from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
+from keepstep.transparent.snapshot.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.watch import Batch, referents
@@ -72,20 +74,26 @@ class Walker:
     Attributes:
         number: The number of the capture in progress.
         problems: The reason and the fix for each object that cannot be captured.
+        omissions: What a restore would lose, for each object that is captured only in part.
+        uncopyable_held: Why an entry of `Node.held` is left out, by the names of the node and of the entry.
         native: The name of each object that a restore cannot build.
         data_pages: The pages of bulk data that each node needs.
         known: Addresses that are not entered, because another walker has them.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
-        self.capture = Capture(storages, Bulk(None if isolated else reduce_record), isolated, self._has_grown)
+        self._entries: dict[int, _Entry] = {}
+        has_grown = functools.partial(_has_grown, self._entries)  # a method would make a reference cycle
+        self.capture = Capture(storages, Bulk(None if isolated else reduce_record), isolated, has_grown)
         self.nodes = NodePages()
         self.number = 0
         self.problems: dict[int, tuple[str, str]] = {}
+        self.omissions: dict[int, str] = {}
+        self.uncopyable_held: dict[tuple[str, str], str] = {}
         self.native: dict[int, str] = {}
         self.data_pages: dict[int, tuple[bytes, ...]] = {}
         self.known: Collection[int] = ()
-        self._entries: dict[int, _Entry] = {}
+        self._referent_check = ReferentCheck()
         self._batches: dict[int, list[Batch]] = {}  # by distance from the root
 
     def keys(self) -> Any:
@@ -181,15 +189,26 @@ class Walker:
                 # Before the description, so that a change by another thread is noticed by the next walk.
                 if kind.watches(obj, self.capture) and rule_for(type(obj)) is None:
                     watched = referents(obj)
-                description = kind.describe(obj, self.capture)
+                description = self._completed(obj, kind.describe(obj, self.capture))
                 if entry is not None and (value := kind.stamp(obj, self.capture)) is not None:
                     stamp = kind, value
             if entry is None or entry.name != description.name:
                 entry = _Entry(description.name, births.get(key, self.number))
             stored, links = split_children(description.children)
-            node = pack(
-                (description.kind, description.name, description.meta, stored, entry.born, description.home)
+            fields = (
+                description.kind,
+                description.name,
+                description.meta,
+                stored,
+                entry.born,
+                description.home,
             )
+            if description.held:
+                held, held_links = split_children(description.held.values())
+                node = pack((*fields, dict(zip(description.held, held, strict=True))))
+                stored, links = stored + held, links + held_links
+            else:
+                node = pack(fields)
         except Exception as error:
             known = isinstance(error, UncopyableError)
             why = (error.reason, error.fix) if known else (f"it cannot be captured ({error!r})", _REPORT_BUG)  # type: ignore[attr-defined]
@@ -199,10 +218,20 @@ class Walker:
         self._entries[key], entry.links, entry.stamp = entry, links, stamp
         entry.kind, entry.type_address = description.kind, id(type(obj))
         self.nodes.put(key, node)
-        self.capture.held.append(description.children)
+        self.capture.held += description.children, description.held
         self._note(key, description)
         self._set_validity(entry, obj, description, stored, watched)
         return entry
+
+    def _completed(self, obj: Any, description: Description) -> Description:
+        """Add what the kind has left out of `description`, or else name it as an omission."""
+        description = with_held(obj, description)
+        omission = description.omission or self._referent_check.omission(obj, description)
+        if description.held and self.uncopyable_held:
+            for name in description.held:
+                if reason := self.uncopyable_held.get((description.name, name)):
+                    description.held[name], omission = UNREAD, f"its {name} is left out, because {reason}"
+        return description._replace(omission=omission) if omission else description
 
     def _describe_stored(self, obj: Any) -> Description:
         is_tensor = kind_of(type(obj)) is KINDS["tensor"]
@@ -215,6 +244,10 @@ class Walker:
             self.problems[key] = description.meta
         elif self.problems:
             self.problems.pop(key, None)
+        if description.omission:
+            self.omissions[key] = description.omission
+        elif self.omissions:
+            self.omissions.pop(key, None)
         if description.native:
             self.native[key] = description.name
         else:
@@ -232,11 +265,13 @@ class Walker:
         if validity is Validity.CAPTURE:
             return
         if validity is Validity.PINNED:
-            entry.pinned, entry.pins = True, (obj, description.children)
-        elif validity is Validity.LIFETIME:
+            entry.pinned, entry.pins = True, (obj, description.children, description.held)
+        elif validity in (Validity.LIFETIME, Validity.ATTRIBUTES):
             entry.pins = description.children
             if type(obj).__weakrefoffset__:
                 entry.token = weakref.ref(obj)
+                if validity is Validity.ATTRIBUTES:
+                    entry.token = functools.partial(_if_unextended, entry.token, len(namespace_of(obj)))
         elif watched is not None and set(map(id, watched)).issuperset(entry.links):
             entry.signature, entry.pins = cpython.item_addresses(watched), (stored, description.meta)
             entry.patience = min(_MAX_PATIENCE, 4 * entry.patience + 4 if changed else entry.patience)
@@ -260,6 +295,7 @@ class Walker:
         self.capture.bulk.forget(keys)
         tables: tuple[dict[int, Any], ...] = (
             self.problems,
+            self.omissions,
             self.native,
             self.data_pages,
             self.capture.class_dicts,
@@ -271,8 +307,14 @@ class Walker:
         for key in keys:
             del self._entries[key]
 
-    def _has_grown(self, key: int) -> bool:
-        return key in self._entries and len(self._entries[key].links) >= LARGE // 4
+
+def _has_grown(entries: dict[int, _Entry], key: int) -> bool:
+    return key in entries and len(entries[key].links) >= LARGE // 4
+
+
+def _if_unextended(reference: Callable[[], object], attribute_count: int) -> object:
+    obj = reference()
+    return obj if len(namespace_of(obj)) == attribute_count else None
 
 
 def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> Batch | None:

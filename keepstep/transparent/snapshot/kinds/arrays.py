@@ -11,13 +11,23 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Tracked
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore, process_local
+from keepstep.transparent.snapshot.kinds.base import (
+    Capture,
+    Description,
+    Kind,
+    Restore,
+    by_name,
+    process_local,
+)
 from keepstep.transparent.snapshot.kinds.containers import describe_columns, restore_columns
+from keepstep.transparent.snapshot.kinds.homes import home_of
+from keepstep.transparent.snapshot.kinds.mappings import is_from_setup
 from keepstep.transparent.snapshot.modules import load, type_name
 from keepstep.transparent.snapshot.nodes import Node
 
 _MAX_INLINE_BYTES = 4 << 10
 _MAX_COPIED_FOREIGN_BYTES = 16 << 20
+_BYTES = ctypes.c_char * (1 << 46)  # an array type for each length would be cyclic garbage
 _HEAD = 3  # an array's first children: its class, its dtype and its attributes
 
 
@@ -31,11 +41,30 @@ def _is_dense(array: Any) -> bool:
     return bool(array.transpose(axes).flags.c_contiguous)
 
 
+def _base(array: Any) -> Any:
+    """Return the object whose memory `array` views. `as_strided` puts an object of its own in between."""
+    ndarray = _numpy().ndarray
+    chain = [ndarray.base.__get__(array)]
+    while type(chain[-1]) is ndarray or type(chain[-1]).__name__ == "DummyArray":
+        chain.append(chain[-1].base)
+    arrays = [part for part in chain if issubclass(type(part), ndarray)]
+    is_direct = all(type(part) is ndarray for part in chain[:-1]) and (not arrays or _is_dense(arrays[0]))
+    return chain[0] if is_direct or not arrays else arrays[-1]
+
+
 def _byte_tensor(array: Any) -> Any:
-    memory = (ctypes.c_char * array.nbytes).from_address(_address(array))
+    memory = _BYTES.from_address(_address(array))
     memory.owner = array
     torch = sys.modules["torch"]
-    return torch.frombuffer(memory, dtype=torch.uint8)
+    return torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
+
+
+def _mapped_owner(base: Any) -> Any:
+    """Return the read-only memory map or the array whose memory `base` is, or None."""
+    owner = base.obj if type(base) is memoryview else base
+    if type(owner) is mmap.mmap:
+        return owner if memoryview(owner).readonly else None
+    return owner if type(owner) is _numpy().memmap and owner.flags.c_contiguous else None
 
 
 @functools.cache
@@ -46,17 +75,22 @@ def _numpy() -> Any:
 class Arrays(Kind):
     """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
 
-    Its form is "view" (of an array), "tensor" (a view of one), "file", "objects", "pooled" (many objects), "bytes"
-    or "stored" (by the `StorageStore`).
+    Its form is "view" (of an array), "tensor" or "buffer" (a view of one), "file", "objects", "pooled" (many
+    objects), "bytes" or "stored" (by the `StorageStore`).
     """
 
     def describe(self, obj: Any, capture: Capture) -> Description:
         numpy, cls = _numpy(), type(obj)
-        array, base = numpy.ndarray.view(obj, numpy.ndarray), numpy.ndarray.base.__get__(obj)
+        array, base = numpy.ndarray.view(obj, numpy.ndarray), _base(obj)
+        if cls is not numpy.ndarray and (home := home_of(obj)) is not None and not array.flags.writeable:
+            return by_name(*home)  # a constant that is compared by identity, like `numpy.ma.masked`
         strides, pages = array.strides, ()
         torch = sys.modules.get("torch")
         details: Any = None
         parts: list[Any] = []
+        is_foreign = (
+            base is not None and not array.flags.writeable and array.nbytes > _MAX_COPIED_FOREIGN_BYTES
+        )
         if issubclass(type(base), numpy.ndarray) and _is_dense(base):
             form, details, parts = "view", _address(array) - _address(base), [base]
         elif torch is not None and type(base) is torch.Tensor:
@@ -67,8 +101,11 @@ class Arrays(Kind):
             form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
         elif array.dtype.hasobject:
             form, details, parts, pages = self._objects(id(obj), array, capture)
-        elif base is not None and not array.flags.writeable and array.nbytes > _MAX_COPIED_FOREIGN_BYTES:
-            return process_local(obj, f"{array.shape}")  # a file that was mapped by other means
+        elif is_foreign and is_from_setup(obj, capture):
+            return process_local(obj, f"{array.shape}")  # usually a file that was mapped by other means
+        elif is_foreign and (owner := _mapped_owner(base)) is not None:
+            form = "buffer" if type(owner) is mmap.mmap else "view"
+            details, parts = _address(array) - cpython.buffer_address(owner), [owner]
         elif (
             array.nbytes > _MAX_INLINE_BYTES
             and torch is not None
@@ -84,7 +121,7 @@ class Arrays(Kind):
         else:
             form, parts = "bytes", [array.tobytes()]
         if form in ("objects", "pooled", "bytes") and not _is_dense(array):
-            strides = None
+            strides = numpy.empty(array.shape, array.dtype).strides  # those of its copy
         attributes = cpython.instance_dict(obj) if cls.__dictoffset__ and cls is not numpy.memmap else None
         meta = (form, array.shape, strides, bool(array.flags.writeable), details)
         return Description("array", type_name(cls), meta, [cls, array.dtype, attributes, *parts], pages=pages)
@@ -102,7 +139,9 @@ class Arrays(Kind):
         return "objects", None, array.ravel().tolist(), ()
 
     def needs(self, node: Node) -> Sequence[Any]:
-        return node.children[: _HEAD + 1] if node.meta[0] in ("view", "tensor") else node.children[:2]
+        return (
+            node.children[: _HEAD + 1] if node.meta[0] in ("view", "tensor", "buffer") else node.children[:2]
+        )
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
         numpy = _numpy()
@@ -111,6 +150,10 @@ class Arrays(Kind):
         if form == "file":
             order = "F" if len(shape) > 1 and strides[0] < strides[-1] else "C"
             return numpy.memmap(details[0], dtype, details[1], details[2], shape, order)
+        if form == "buffer":
+            return numpy.ndarray.__new__(
+                cls, shape, dtype, restore.value(node.children[_HEAD]), details, strides
+            )
         same = existing is not None and (type(existing), existing.dtype, existing.shape) == (
             cls,
             dtype,
@@ -119,11 +162,13 @@ class Arrays(Kind):
         same = same and strides in (None, existing.strides)
         if form in ("view", "tensor"):
             base = restore.value(node.children[_HEAD])
-            if form == "tensor":
-                torch = sys.modules["torch"]
-                base = torch.empty(0, dtype=torch.uint8, device="cpu").set_(base).numpy()
-            if same and _address(existing) == _address(base) + details:
+            if (
+                same
+                and _address(existing) == (base.data_ptr() if form == "tensor" else _address(base)) + details
+            ):
                 return existing
+            if form == "tensor":
+                return _tensor_view(base, dtype, shape, strides, details)
             return _view(cls, base, dtype, shape, strides, details)
         if same and existing.flags.owndata:
             return existing
@@ -164,6 +209,13 @@ class Arrays(Kind):
         columns = restore_columns(node.meta[4], node.children[_HEAD:], restore)
         restore.bulk.tracked[key] = Tracked(columns)
         return columns[0].items
+
+
+def _tensor_view(storage: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:
+    """Return a view of a storage as `Tensor.numpy` makes it, with a tensor as its base."""
+    tensor, size = sys.modules["torch"].from_numpy(_numpy().empty(0, dtype)), dtype.itemsize
+    tensor = tensor.new_empty(0).set_(storage, offset // size, shape, [stride // size for stride in strides])
+    return tensor.numpy()
 
 
 def _view(cls: Any, base: Any, dtype: Any, shape: Any, strides: Any, offset: int) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, NamedTuple, Protocol
@@ -21,6 +22,7 @@ class Validity(enum.Enum):
     REFERENTS = enum.auto()  # while the object refers to the same objects
     PINNED = enum.auto()  # for ever. The object is kept alive, so it must be small and have no finalizer.
     LIFETIME = enum.auto()  # while the object lives
+    ATTRIBUTES = enum.auto()  # while the object lives and has the same number of attributes
 
 
 class Description(NamedTuple):
@@ -29,6 +31,8 @@ class Description(NamedTuple):
     Attributes:
         pages: Pages of bulk data that the node needs.
         native: Whether a restore needs the replacement's own object.
+        held: `Node.held`.
+        omission: What a restore would lose, although the object can be built.
     """
 
     kind: str
@@ -39,6 +43,13 @@ class Description(NamedTuple):
     home: tuple[str, str] | None = None
     pages: tuple[bytes, ...] = ()
     native: bool = False
+    held: dict[str, Any] | None = None
+    omission: str = ""
+
+
+def reduced(name: str, function: Callable[..., object], *arguments: object) -> Description:
+    """Describe an object that a call builds."""
+    return Description("reduced", name, None, [None, None, None, function, *arguments])
 
 
 def process_local(obj: object, detail: str = "") -> Description:
@@ -86,6 +97,7 @@ class Capture:
         held: Objects that must live until the walk ends.
         viewers: A tensor that views it, by the address of each storage.
         array_tensors: A tensor over its memory, by the address of each large array.
+        setup_mappings: The read-only maps, views and arrays that the first capture has seen, by address.
     """
 
     storages: StorageStore
@@ -100,6 +112,7 @@ class Capture:
     held: list[object] = field(default_factory=list)
     viewers: dict[int, Any] = field(default_factory=dict)
     array_tensors: dict[int, Any] = field(default_factory=dict)
+    setup_mappings: weakref.WeakValueDictionary[int, Any] = field(default_factory=weakref.WeakValueDictionary)
 
     def is_users(self, namespace: dict[str, Any]) -> bool:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))
@@ -112,6 +125,7 @@ class Restore(Protocol):
     storages: StorageStore
     bulk: Bulk
     is_first_fill: bool
+    built: dict[int, Any]
 
     def value(self, child: Any) -> Any:
         """Return the object for a child of a node. A mutable one may still be empty."""

@@ -9,11 +9,21 @@ import weakref
 from typing import Any
 
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot.kinds import arrays, containers, functions, namespaces, native, tensors
+from keepstep.transparent.snapshot.kinds import (
+    accumulators,
+    arrays,
+    containers,
+    functions,
+    mappings,
+    namespaces,
+    native,
+    tensors,
+)
 from keepstep.transparent.snapshot.kinds.base import Kind, Marker, Scope
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import per_class, type_name
 from keepstep.transparent.snapshot.pools import Content, Pool, UnpoolableError
+from keepstep.transparent.snapshot.referents import has_hidden_items, is_autograd_node
 from keepstep.transparent.snapshot.rules import rule_for
 
 _MAX_POOLED_TENSOR_BYTES = 1 << 20
@@ -21,6 +31,7 @@ _MAX_POOLED_TENSOR_BYTES = 1 << 20
 _BOX = containers.Box()
 #: By `Node.kind`.
 KINDS: dict[str, Kind] = {
+    "accumulator": accumulators.Accumulators(),
     "array": arrays.Arrays(),
     "box": _BOX,
     "cell": functions.Cells(),
@@ -47,6 +58,7 @@ KINDS: dict[str, Kind] = {
     "weak": native.WeakReferences(),
 }
 _MEMBERS, _FROZEN, _SEALED = native.Members(), native.Pickled(Content.FROZEN), native.Pickled(Content.SEALED)
+_MAPPINGS = mappings.Mappings()
 STAND_INS = namespaces.StandIns()
 _ELSEWHERE = native.Problems(
     "has state in another process or thread",
@@ -56,6 +68,7 @@ _ELSEWHERE = native.Problems(
 _BY_TYPE: dict[Any, str] = {
     **dict.fromkeys((int, float, complex, str, bytes), "single"),
     **dict.fromkeys((weakref.ref, *weakref.ProxyTypes), "weak"),
+    property: "reduced",
     types.CellType: "cell",
     types.CodeType: "code",
     types.FunctionType: "function",
@@ -128,11 +141,16 @@ def kind_of(cls: Any) -> Kind:
         ("torch.Tensor.", "tensor"),
         ("torch.storage.UntypedStorage.", "storage"),
         ("numpy.ndarray.", "array"),
+        ("weakref.ReferenceType.", "weak"),
     ):
         if derives_from(prefix):
             return KINDS[kind]
     if derives_from("keepstep.transparent.sandbox.patches.StandIn."):
         return STAND_INS
+    if derives_from("builtins.memoryview.", "mmap.mmap."):
+        return _MAPPINGS
+    if is_autograd_node(cls):
+        return KINDS["accumulator"]
     if derives_from(*_VALUES):
         return KINDS["value"]
     if derives_from(*_IMMUTABLE):
@@ -163,10 +181,12 @@ def reduce_record(obj: Any) -> Any:
     """
     cls: Any = type(obj)
     kind = kind_for(obj)
+    if kind is _BOX and has_hidden_items(cls):
+        return NotImplemented
     if kind is _BOX and not hasattr(cls, "_call_impl"):  # a module's tensors change
         layout = layout_of(cls)
         assert layout is not None
-        maxlen = None if layout.base is set else layout.shape(obj)
+        maxlen = None if layout.is_set else layout.shape(obj)
         return rebuild, (cls, layout.head(obj), layout.items(obj), maxlen)
     if kind is KINDS["tensor"] and cls is sys.modules["torch"].Tensor:
         is_data = obj.is_cpu and not obj.requires_grad and not obj.is_sparse

@@ -104,14 +104,22 @@ class Box(Kind):
         items, columns = _items(node, restore)
         layout = _layout(type(obj))
         layout.fill(obj, restore.values(node.children[: 2 + len(node.meta[1])]), items)
-        if layout.base is set and node.meta[2] is not None:
-            cpython.write_set_table(obj, items, node.meta[2])
+        if layout.is_set and node.meta[2] is not None:
+            cpython.write_set_table(obj, _own_items(obj, layout, items), node.meta[2])
         # The next capture must describe the object in the same way.
         restore.bulk.forget({id(obj)})
         if columns:
             restore.bulk.tracked[id(obj)] = Tracked(columns, shape=node.meta[2])
         elif layout.length(obj) >= LARGE:
             restore.bulk.exact.add(id(obj))
+
+
+def _own_items(obj: Any, layout: Layout, items: list[Any]) -> list[Any]:
+    """A frozenset got its items when it was created, and inline ones are new objects each time."""
+    if layout.base is set:
+        return items
+    own = {item: item for item in layout.items(obj) if is_inline(item)}
+    return [own.get(item, item) if is_inline(item) else item for item in items]
 
 
 def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
@@ -124,14 +132,14 @@ def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
         if is_sequence and cpython.same_items(obj, tracked.columns[0].items):
             return tracked
     items = layout.items(obj)
-    if tracked is not None and layout.base is set and cpython.same_items(items, tracked.columns[0].items):
+    if tracked is not None and layout.is_set and cpython.same_items(items, tracked.columns[0].items):
         return tracked
     sequences = [items[::2], items[1::2]] if layout.is_mapping else [items]
     tracked = capture.bulk.track(id(obj), sequences, has_grown=capture.has_grown(id(obj)))
     if tracked is not None:
         tracked.version = version
         # A replacement has built a large set of the first capture in the same way.
-        tracked.shape = None if layout.base is set and capture.bulk.in_setup else layout.shape(obj)
+        tracked.shape = None if layout.is_set and capture.bulk.in_setup else layout.shape(obj)
     return tracked
 
 

@@ -14,6 +14,12 @@ from keepstep.errors import KeepstepError
 from keepstep.transparent.snapshot.modules import namespace_of, per_class
 
 _MAX_NODES = 20_000
+#: The result of `pending_graph` for a graph that takes too long to read at every step.
+TOO_LARGE: tuple[bytes, list[Any]] = (b"", [])
+TOO_LARGE_REASON = (
+    f"its autograd graph has more than {_MAX_NODES:,} nodes, so backward() through it would fail after a recovery; "
+    "detach it if it is only a running sum"
+)
 _RAW, _SAVED = "_raw_saved_", "_saved_"
 
 
@@ -50,7 +56,9 @@ def pending_graph(root: Any) -> tuple[bytes, list[Any]] | None:
             shape += [getattr(node, name) for name in other_names]
         except (AttributeError, RuntimeError):
             return None
-        if len(nodes) > _MAX_NODES or namespace_of(node):  # the attributes of a custom function's context
+        if len(nodes) > _MAX_NODES:
+            return TOO_LARGE
+        if namespace_of(node):  # the attributes of a custom function's context
             return None
         for following, output in node.next_functions:
             if following is not None and following not in numbers:

@@ -69,20 +69,30 @@ def _class_variables(namespace: Any) -> dict[str, Any]:
     }
 
 
+def _class_descriptors(namespace: Any) -> dict[str, Any]:
+    """Return the properties, static methods and class methods, whose functions may have state like any other."""
+    return {
+        name: value
+        for name, value in list(namespace.items())
+        if type(value) in (property, staticmethod, classmethod) and not _FOREIGN_NAME.match(name)
+    }
+
+
 def describe_namespace(namespace: dict[Any, Any], capture: Capture) -> Description | None:
     """Describe a dict if it holds the variables of a module or of one of the user's classes."""
-    validity = Validity.REFERENTS
+    validity, held = Validity.REFERENTS, None
     if namespace is capture.script_globals:
         name, variables, validity = "__main__", capture.unread(_module_variables(namespace)), Validity.CAPTURE
     elif id(namespace) in capture.class_dicts:
         name, variables = _CLASS + capture.class_dicts[id(namespace)], _class_variables(namespace)
+        held = _class_descriptors(namespace)
     elif "__spec__" not in namespace or (module := module_of(namespace)) is None:
         return None
     elif capture.is_users(namespace):
         name, variables = module, _module_variables(namespace)
     else:
         return Description("named", f"globals of {module}", (module, None), validity=Validity.PINNED)
-    return Description("variables", name, tuple(variables), list(variables.values()), validity)
+    return Description("variables", name, tuple(variables), list(variables.values()), validity, held=held)
 
 
 class Variables(Kind):
@@ -97,6 +107,9 @@ class Variables(Kind):
     def fill(self, obj: dict[str, Any], node: Node, restore: Restore) -> None:
         for name in _module_variables(obj).keys() - set(node.meta):
             del obj[name]
+        for name, child in (node.held or {}).items():
+            if (value := restore.value(child)) is not UNREAD:
+                obj[sys.intern(name)] = value
         for name, value in zip(node.meta, restore.values(node.children), strict=True):
             if value is UNREAD:
                 obj.setdefault(name, None)  # `del` needs it
@@ -142,15 +155,21 @@ class Classes(Kind):
     def describe(self, obj: Any, capture: Capture) -> Description:
         module, qualname = class_location(obj)
         name, found = f"{module}.{qualname}", find(module, qualname) is obj
+        if module not in sys.modules:  # a package may import the module that a class names only on demand
+            found = find(module.partition(".")[0], qualname) is obj
         is_users = capture.is_users(namespace_of(sys.modules.get(module)))
         if found and not is_users:
             return by_name(module, qualname)
-        children = []
-        if is_users and not issubclass(obj, enum.Enum):
+        children, held = [], None
+        if is_users and issubclass(obj, enum.Enum):
+            held = dict(obj.__members__)
+        elif is_users:
             children = gc.get_referents(namespace_of(obj))  # the dict behind the read-only view
             capture.class_dicts[id(children[0])] = name
         native = module == "__main__" or not (found or is_defined_in_c(obj))
-        return Description("class", name, (module, qualname), children, Validity.PINNED, native=native)
+        return Description(
+            "class", name, (module, qualname), children, Validity.PINNED, native=native, held=held
+        )
 
     def needs(self, node: Node) -> Sequence[Any]:
         return ()

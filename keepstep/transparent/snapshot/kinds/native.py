@@ -8,11 +8,22 @@ from __future__ import annotations
 
 import copyreg
 import enum
+import functools
 import gc
+import itertools
+import re
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from types import FunctionType, MappingProxyType, MethodDescriptorType, ModuleType, WrapperDescriptorType
+from types import (
+    ClassMethodDescriptorType,
+    FunctionType,
+    GetSetDescriptorType,
+    MappingProxyType,
+    MethodDescriptorType,
+    ModuleType,
+    WrapperDescriptorType,
+)
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -24,10 +35,11 @@ from keepstep.transparent.snapshot.kinds.base import (
     Validity,
     by_name,
     process_local,
+    reduced,
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_single
 from keepstep.transparent.snapshot.kinds.homes import home_of
-from keepstep.transparent.snapshot.modules import class_location, find, namespace_of, type_name
+from keepstep.transparent.snapshot.modules import class_location, find, is_user_class, namespace_of, type_name
 from keepstep.transparent.snapshot.nodes import Node, is_inline
 from keepstep.transparent.snapshot.pools import Content, dumps, loads
 from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
@@ -38,6 +50,10 @@ _IGNORE_DEPRECATION = ("ignore", None, DeprecationWarning, None, 0)
 _SETTABLE = ("builtins.", "itertools.", "functools.", "_io.", "array.", "numpy.random.")
 # These types are built from one of their attributes.
 _BY_ATTRIBUTE = {"_struct.Struct": "format", "torch.finfo": "dtype", "torch.iinfo": "dtype"}
+_CALLBACK = vars(weakref.ref)["__callback__"]
+_DESCRIPTORS = (property, staticmethod, classmethod)
+# The replacement's own object of these types is reused if it was built from the same arguments.
+_REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
 
 
@@ -49,6 +65,26 @@ def _exception(cls: Any, *args: object) -> Any:
     return cls.__new__(cls, *args)
 
 
+def _class_variable(cls: type, name: str) -> Any:
+    return namespace_of(cls)[name]
+
+
+def _match(pattern: Any, text: Any, start: int, end: int, spans: Any) -> Any:
+    anchored = (method(text, start, end) for method in (pattern.match, pattern.fullmatch))
+    matches = itertools.chain(anchored, pattern.finditer(text, start, end))
+    return next(match for match in matches if match is not None and match.regs == spans)
+
+
+def _pairwise(source: Any, last: Any) -> Any:
+    pairs = itertools.pairwise(())
+    cpython.write_pairwise(pairs, source, last)
+    return pairs
+
+
+def _call(function: Any, keywords: Any, *arguments: object) -> Any:
+    return function(*arguments, **dict(keywords))
+
+
 def _read_only(mapping: Any) -> Any:
     return MappingProxyType(mapping)
 
@@ -57,7 +93,7 @@ def _bind(owner: Any, name: str) -> Any:
     """Return a method that is defined in C, even if the instance or a subclass has replaced it."""
     for base in type(owner).__mro__:
         method = namespace_of(base).get(name)
-        if type(method) in (MethodDescriptorType, WrapperDescriptorType) and not isinstance(owner, type):
+        if type(method) in (MethodDescriptorType, WrapperDescriptorType):
             # Without the type, CPython 3.11 crashes on a method that takes its defining class.
             return method.__get__(owner, type(owner))
     return getattr(owner, name)
@@ -70,6 +106,16 @@ def _reduce(obj: Any) -> Any:
         return _read_only, tuple(gc.get_referents(obj))
     if cls in (staticmethod, classmethod):
         return cls, (obj.__func__,)
+    if cls is re.Match:
+        return _match, (obj.re, obj.string, obj.pos, obj.endpos, obj.regs)
+    if cls is itertools.pairwise:
+        return _pairwise, cpython.read_pairwise(obj)
+    if cls is super:
+        return cls, (obj.__thisclass__, obj.__self__)
+    if cls in (GetSetDescriptorType, ClassMethodDescriptorType):
+        return _class_variable, (obj.__objclass__, obj.__name__)
+    if cls is property:
+        return cls, (obj.fget, obj.fset, obj.fdel, obj.__doc__)
     if cls.__name__.endswith(("dict_keys", "dict_values", "dict_items")) and cls.__module__ == "builtins":
         return _dict_view, (gc.get_referents(obj)[0], cls.__name__.rpartition("_")[2])
     if (name := type_name(cls)) in _BY_ATTRIBUTE:
@@ -125,8 +171,13 @@ def _importable(obj: Any, name: str | None = None) -> Description | None:
 class Reduced(Kind):
     """An object that `pickle` could copy. Its parts are captured like any other objects."""
 
+    def watches(self, obj: Any, capture: Capture) -> bool:
+        return type(obj) in _DESCRIPTORS
+
     def describe(self, obj: Any, capture: Capture) -> Description:
         name = type_name(type(obj))
+        if type(obj) in _DESCRIPTORS:
+            return reduced(name, type(obj), *_reduce(obj)[1])._replace(validity=Validity.REFERENTS)
         if capture.bulk.holds(obj) or id(obj) in capture.bulk.exact:
             return describe_single(obj, Content.SEALED, capture)
         home = home_of(obj)
@@ -138,7 +189,7 @@ class Reduced(Kind):
             parts = _reduce(obj)
         except Exception as error:
             if callable(obj) and name.startswith("builtins."):  # a function of an extension module
-                return process_local(obj, obj.__name__)
+                return process_local(obj, getattr(obj, "__name__", ""))
             raise UncopyableError(
                 f"the state of this {name} cannot be read ({error})", _UNREADABLE_FIX
             ) from None
@@ -149,6 +200,9 @@ class Reduced(Kind):
             return process_local(obj, arguments[1])
         if function is getattr and name.startswith("builtins."):
             function = _bind
+        if type(function) is functools.partial:  # it would still be empty when it is called
+            keywords = tuple(function.keywords.items())
+            function, arguments = _call, (function.func, keywords, *function.args, *arguments)
         if (_is_bulky(arguments) or _is_bulky(state)) and not hasattr(type(obj), "__next__"):
             return describe_single(obj, Content.SEALED, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
@@ -161,8 +215,11 @@ class Reduced(Kind):
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
         function, *arguments = restore.values(node.children[3:])
-        settable = node.name.startswith(("functools.", "_io.", "numpy.random."))
-        if existing is not None and settable and _same_values(_reduce(existing)[1], arguments):
+        if (
+            existing is not None
+            and node.name.startswith(_REUSABLE)
+            and _same_values(_reduce(existing)[1], arguments)
+        ):
             return existing
         return function(*arguments)
 
@@ -232,7 +289,10 @@ class Members(Kind):
     def describe(self, obj: enum.Enum, capture: Capture) -> Description:
         cls, name = type(obj), namespace_of(obj).get("_name_")
         parts = [getattr, cls, name] if name in cls.__members__ else [cls, namespace_of(obj)["_value_"]]
-        return Description("reduced", type_name(cls), None, [None, None, None, *parts], Validity.PINNED)
+        value = namespace_of(obj)["_value_"]
+        held = {"_value_": value} if type(value).__hash__ is None and is_user_class(cls) else None
+        validity = Validity.CAPTURE if held else Validity.PINNED
+        return reduced(type_name(cls), *parts)._replace(validity=validity, held=held)
 
 
 class Locals(Kind):
@@ -268,13 +328,18 @@ class WeakReferences(Kind):
     """A weak reference or proxy."""
 
     def describe(self, obj: Any, capture: Capture) -> Description:
-        is_proxy = type(obj) in weakref.ProxyTypes
-        callback = None if is_proxy else obj.__callback__
-        return Description("weak", "proxy" if is_proxy else "ref", None, [cpython.referent(obj), callback])
+        cls: Any = type(obj)
+        is_proxy = cls in weakref.ProxyTypes
+        callback = next(iter(gc.get_referents(obj)), None) if is_proxy else _CALLBACK.__get__(obj)
+        subclass = [] if is_proxy or cls is weakref.ref else [cls]
+        return Description(
+            "weak", "proxy" if is_proxy else "ref", None, [cpython.referent(obj), callback, *subclass]
+        )
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
-        target, callback = restore.values(node.children)
-        return getattr(weakref, node.name)(set() if target is None else target, callback)
+        target, callback, *subclass = restore.values(node.children)
+        build = functools.partial(weakref.ref.__new__, *subclass) if subclass else getattr(weakref, node.name)
+        return build(set(), None) if target is None else build(target, callback)
 
 
 class Ruled(Kind):

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import sys
 from collections.abc import Sequence
 from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore
-from keepstep.transparent.snapshot.kinds.graphs import pending_graph, with_lost_graph
+from keepstep.transparent.snapshot.kinds.graphs import (
+    TOO_LARGE,
+    TOO_LARGE_REASON,
+    pending_graph,
+    with_lost_graph,
+)
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.nodes import Node
 from keepstep.transparent.snapshot.rules import UncopyableError
@@ -83,21 +89,24 @@ class Tensors(Kind):
         if obj.layout is not torch.strided or obj.is_nested or obj.is_meta or obj.is_quantized:
             return None
         gradient = _gradient(obj, capture.storages)
-        parts = (_storage(obj, capture), obj.__dict__ or None, gradient, obj._backward_hooks)
+        hooks = obj._backward_hooks, obj._post_accumulate_grad_hooks
+        parts = (_storage(obj, capture), obj.__dict__ or None, gradient, *hooks)
         capture.held.append(parts)
-        flags = (obj.requires_grad, obj.is_conj(), obj.is_neg())
+        flags = (obj.requires_grad, obj.is_conj(), obj.is_neg(), len(gc.get_referents(obj)))
         return *map(id, parts), obj.dtype, obj.storage_offset(), obj.shape, obj.stride(), flags
 
     def describe(self, obj: Any, capture: Capture) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
             form, details, parts = self._parts(obj, capture)
-            graph, head = None, _head(obj, capture)
+            graph, head, omission = None, _head(obj, capture), ""
             if form != "dense" and form != "meta":
                 head[1] = None  # the parts are among the attributes
-            elif obj.grad_fn is not None and (pending := pending_graph(obj.grad_fn)) is not None:
+            elif obj.grad_fn is not None and (pending := pending_graph(obj.grad_fn)) is TOO_LARGE:
+                omission = TOO_LARGE_REASON
+            elif obj.grad_fn is not None and pending is not None:
                 graph, parts = pending[0], parts + [_storage(saved, capture) for saved in pending[1]]
             meta = ((form, details, obj.requires_grad, obj.is_leaf), graph)
-        return Description("tensor", type_name(type(obj)), meta, head + parts)
+        return Description("tensor", type_name(type(obj)), meta, head + parts, omission=omission)
 
     @staticmethod
     def _parts(tensor: Any, capture: Capture) -> tuple[str, Any, list[Any]]:
@@ -167,6 +176,8 @@ class Tensors(Kind):
                 obj.grad = gradient
             if obj._backward_hooks is not hooks:
                 obj._backward_hooks = hooks
+                if hooks is not None and obj.grad_fn is not None:
+                    obj.grad_fn._register_hook_dict(obj)
 
 
 def _has_graph(tensor: Any, graph: bytes, storages: list[Any]) -> bool:

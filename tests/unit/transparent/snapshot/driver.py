@@ -54,7 +54,7 @@ class Driver:
             stack.insert(0, frame)
             frame = frame.f_back
         snapshot = self.heap.capture(stack, value)
-        self.problems += [str(problem) for problem in snapshot.problems]
+        self.problems += [*map(str, snapshot.problems), *snapshot.omissions]
         if self.mode == "record":
             (self.folder / f"{self.count:04}.pages").write_bytes(marshal.dumps(snapshot.pages))
         elif self.restored is None:

@@ -1,0 +1,97 @@
+"""The kind for memory maps and memory views.
+
+A replacement keeps its own of those that the script's start-up has made. A later one may show another file than
+the replacement's at the same path, as when a script maps one shard after another, so it is made again.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import weakref
+from pathlib import Path
+from typing import Any
+
+from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, process_local, reduced
+from keepstep.transparent.snapshot.modules import type_name
+from keepstep.transparent.snapshot.rules import UncopyableError
+
+_FIX = "Use a NumPy array or numpy.memmap instead."
+
+
+def is_from_setup(obj: object, capture: Capture) -> bool:
+    """Return whether the first capture has seen `obj`, which must be weakly referenceable."""
+    if capture.bulk.in_setup:
+        capture.setup_mappings[id(obj)] = obj
+    return capture.setup_mappings.get(id(obj)) is obj
+
+
+def _mapped_file(address: int) -> tuple[str, int] | None:
+    """Return the path and the offset of the file that is mapped at `address`, if it still has a name."""
+    for line in Path("/proc/self/maps").read_bytes().splitlines():
+        span, _, offset, _, _, *path = line.split(maxsplit=5)
+        start, end = (int(part, 16) for part in span.split(b"-"))
+        if start <= address < end and path and os.path.isfile(path[0]):
+            return os.fsdecode(path[0]), int(offset, 16) + address - start
+    return None
+
+
+def _map_file(cls: Any, path: str, offset: int, length: int) -> Any:
+    with open(path, "rb") as file:
+        return mmap.mmap.__new__(cls, file.fileno(), length, access=mmap.ACCESS_READ, offset=offset)
+
+
+def _closed(cls: Any) -> Any:
+    if cls is memoryview:
+        with memoryview(b"") as view:
+            return view
+    mapping = mmap.mmap.__new__(cls, -1, 1)
+    mapping.close()
+    return mapping
+
+
+def _view(exporter: Any, offset: int, size: int, item_format: Any, shape: Any, readonly: bool) -> Any:
+    view = memoryview(exporter)
+    if (view.nbytes, view.format, view.shape) != (size, item_format, shape):
+        view = view.cast("B")[offset : offset + size]
+        view = view.cast(item_format, shape) if size else view.cast(item_format)
+    return view.toreadonly() if readonly else view
+
+
+class Mappings(Kind):
+    """A read-only map of a file, or a contiguous memory view."""
+
+    def __init__(self) -> None:
+        self._files: weakref.WeakKeyDictionary[Any, tuple[str, int] | None] = weakref.WeakKeyDictionary()
+
+    def describe(self, obj: Any, capture: Capture) -> Description:
+        cls = type(obj)
+        try:
+            view = memoryview(obj)
+        except ValueError:
+            return reduced(type_name(cls), _closed, cls)
+        with view:
+            if view.readonly and type(view.obj) is not bytes and is_from_setup(obj, capture):
+                return process_local(obj)
+            return self._describe_view(view) if cls is memoryview else self._describe_map(obj, view)
+
+    def _describe_map(self, obj: Any, view: memoryview) -> Description:
+        if not view.readonly:
+            raise UncopyableError("this memory map is writable, and its changes cannot be followed", _FIX)
+        if obj not in self._files:
+            self._files[obj] = _mapped_file(cpython.buffer_address(view))
+        if (file := self._files[obj]) is None:
+            return process_local(obj)._replace(
+                omission="the file of this memory map has no name to open again"
+            )
+        return reduced(type_name(type(obj)), _map_file, type(obj), *file, view.nbytes)
+
+    @staticmethod
+    def _describe_view(view: memoryview) -> Description:
+        exporter: Any = view.obj
+        if exporter is None or not view.c_contiguous or not memoryview(exporter).c_contiguous:
+            raise UncopyableError("this memoryview is not one block of an object's memory", _FIX)
+        offset = cpython.buffer_address(view) - cpython.buffer_address(exporter)
+        layout = (offset, view.nbytes, view.format, view.shape, view.readonly)
+        return reduced("builtins.memoryview", _view, exporter, *layout)

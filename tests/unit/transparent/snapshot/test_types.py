@@ -1,0 +1,56 @@
+"""Each usual type and its bound methods are restored in another process, or reported with a reason."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from keepstep.transparent.snapshot import rules
+from keepstep.transparent.snapshot.kinds.classify import KINDS
+from tests.unit.transparent.snapshot.running import ENVIRONMENT, PYTHONS, SCRIPTS
+
+# Python 3.11 lacks the first, the next two describe nothing, "rule" counts by its rules, and the others need a script.
+WITHOUT_SPECIMEN = {"_Batched", "_Unfinished", "problem", "rule", "stored", "variables"}
+
+
+def run(python, lists, folder):
+    """Return the result of each case by (list, case)."""
+    command = [python, SCRIPTS / "enumeration.py", *lists, folder]
+    environment = os.environ | ENVIRONMENT | {"PYTHONHASHSEED": "0"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=200)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return {(name, case): result for name, case, result in map(json.loads, done.stdout.splitlines())}
+
+
+def failures(python, lists, folder):
+    """Return the cases that went wrong, and the kinds and rules that the cases have used."""
+    recorded, restored = run(python, lists, folder), run(python, lists, folder)
+    described, found = recorded.pop(("described", "")), []
+    for (name, case), result in recorded.items():
+        if "UNCOPYABLE" in name:
+            if not result.get("problems") or "maintainers" in str(result):
+                found.append(f"{case}: {result}")
+        elif "outcome" not in result:
+            found.append(f"{case}: {result!s:.400}")
+        elif restored[name, case] != result:
+            found.append(f"{case}: {restored[name, case]!s:.400} instead of {result!s:.200}")
+    return found, described
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("python", [python for python in PYTHONS if python.values[0] != sys.executable])
+def test_standard_types_are_restored_on_the_other_versions(tmp_path, python):
+    found, _ = failures(python, ["STANDARD", "UNCOPYABLE"], tmp_path)
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.slow
+def test_every_kind_and_rule_captures_or_lists_all_that_its_objects_refer_to(tmp_path):
+    found, described = failures(
+        sys.executable, ["STANDARD", "UNCOPYABLE", "NUMPY", "NUMPY_UNCOPYABLE"], tmp_path
+    )
+    assert not found, "\n".join(found)
+    built_in = [type(rule) for rule in rules._rules.values() if ".snapshot." in type(rule).__module__]
+    assert {*KINDS, *(cls.__name__ for cls in built_in)} - set(described) <= WITHOUT_SPECIMEN
