@@ -40,6 +40,8 @@ def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
 
 def give_up(state: JobState, exit_code: int, reason: str, now_s: float) -> None:
     """End the job, after the survivors have saved the last committed step if they can."""
+    if state.incident is not None:  # closing it subtracts the steps that a checkpoint holds by then
+        state.incident.steps_lost = max(state.incident.steps_lost, state.committed_steps())
     if _can_save(state):
         _begin(state, exit_code, reason, "", now_s)
         advance_last_save(state, now_s)

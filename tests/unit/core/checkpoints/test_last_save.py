@@ -100,6 +100,14 @@ def test_draining_all_nodes_stops_the_job_unless_all_ranks_can_migrate():
     assert not stops(job)
 
 
+def test_steps_count_as_lost_if_the_survivors_cannot_save_them():
+    job = training(max_restarts=0)
+    job.die(1)
+    job.advance_time(601)
+    job.advance_time(601)
+    assert job.persisted("incident_closed")[0]["steps_lost"] == 10
+
+
 def test_survivors_that_are_furthest_save_for_dead_and_lagging_ranks():
     job = training(world_size=4, max_restarts=0)
     for rank in range(4):
