@@ -55,7 +55,7 @@ def test_script_that_manages_its_own_files(baseline, mechanism, unprivileged):
         assert_equivalent(baseline, outcome)
         (log,) = outcome.outputs.glob("out/train-*.log")
         steps = [line for line in log.read_text().splitlines() if line.startswith("step")]
-        assert list(dict.fromkeys(steps)) == [f"step {step}" for step in range(2, 30)]
+        assert steps == [f"step {step}" for step in range(2, 30)]
 
 
 @pytest.mark.parametrize(

@@ -65,12 +65,14 @@ class Interceptor:
     Attributes:
         writer: Returns the journal of the running segment. None outside segments, where all calls pass.
         replay: Set while a replacement repeats the lost rank's segment.
+        on_other_thread: If set, gets the renames and removals of other threads, which have no journal.
         forgive: Asked whether the removal of a missing file may succeed.
     """
 
     def __init__(self) -> None:
         self.writer: Callable[[], JournalWriter] | None = None
         self.replay: FileReplay | None = None
+        self.on_other_thread: Callable[[str], None] | None = None
         self.forgive: Callable[[str], bool] = lambda path: False
         self.suspended = _Suspension()
         self._thread = threading.main_thread().ident
@@ -96,7 +98,7 @@ class Interceptor:
         os.register_at_fork(after_in_child=self._stop)
 
     def _stop(self) -> None:
-        self.writer = self.replay = None
+        self.writer = self.replay = self.on_other_thread = None
 
     def _is_journaled(self) -> bool:
         return self.writer is not None and not self.suspended.depth and threading.get_ident() == self._thread
@@ -161,6 +163,8 @@ class Interceptor:
 
     def _with_path(self, effect: Effect, original: Any, /, *args: Any, **kwargs: Any) -> Any:
         given = args[0] if args else kwargs.get("path")
+        if self.on_other_thread is not None and effect in REMOVALS:
+            self._note_thread(given, kwargs.get("dir_fd"))
         if not self._is_journaled() or (path := self._locate(given, kwargs.get("dir_fd"))) is None:
             return original(*args, **kwargs)
         try:
@@ -177,6 +181,8 @@ class Interceptor:
             return None
 
     def _rename(self, original: Any, /, src: Any, dst: Any, **options: Any) -> None:
+        if self.on_other_thread is not None:
+            self._note_thread(src, options.get("src_dir_fd"))
         if not self._is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
             return original(src, dst, **options)  # type: ignore[no-any-return]
         with self.suspended:
@@ -187,6 +193,15 @@ class Interceptor:
         with file_api.named(src, dst):
             self._change(Effect.RENAME, source, target, functools.partial(original, src, dst, **options))
         return None
+
+    def _note_thread(self, given: Any, dir_fd: int | None) -> None:
+        report = self.on_other_thread
+        if (
+            report is not None
+            and threading.get_ident() != self._thread
+            and (path := self._locate(given, dir_fd))
+        ):
+            report(path)
 
     def _link(self, original: Any, /, src: Any, dst: Any, *args: Any, **options: Any) -> None:
         folder = options.get("dir_fd", options.get("dst_dir_fd"))
@@ -254,7 +269,8 @@ class Interceptor:
 
     def _open(self, original: Any, /, file: Any, mode: Any = "r", *args: Any, **kwargs: Any) -> Any:
         reads = mode in ("r", "rb", "rt")
-        if (reads and self.replay is None) or self.suspended.depth or isinstance(file, int):
+        idle = self.replay is None and (reads or not self._is_journaled())
+        if idle or self.suspended.depth or isinstance(file, int):
             return original(file, mode, *args, **kwargs)
         has_opener = len(args) > 5 or kwargs.get("opener") is not None  # which calls os.open itself
         if has_opener or (path := self._locate(file, follow=True)) is None:
@@ -302,7 +318,8 @@ class Interceptor:
             )
 
     def _call_native(self, given: str, flags: int, original: Callable[[str | None], Any]) -> Any:
-        if self.suspended.depth or (path := self._locate(given, follow=True)) is None:
+        idle = self.replay is None and not self._is_journaled()
+        if idle or self.suspended.depth or (path := self._locate(given, follow=True)) is None:
             return original(None)
         return self._open_at(path, flags, lambda at, flags: original(at))
 

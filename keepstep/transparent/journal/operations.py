@@ -118,6 +118,7 @@ class JournalWriter:
         """Begin with the operations of this rank's earlier workers."""
         for operation in journal.operations:
             self._add(operation)
+        self._append(_line({"inherited": True}))
         if journal.full:
             self._close()
         self._store(self._pages, True)
@@ -188,19 +189,26 @@ class JournalWriter:
 
 @dataclass(slots=True)
 class SegmentJournal:
-    """What a rank's workers on `host` did to files since a commit point. If it is `full`, they did more."""
+    """What a rank's workers on `host` did to files since a commit point.
+
+    Attributes:
+        full: They did more.
+        stalled: A replacement has been lost too, without having added an operation.
+    """
 
     operations: list[FileOperation] = field(default_factory=list)
     host: str = ""
     full: bool = False
+    stalled: bool = False
 
     @classmethod
     def decode(cls, pages: Sequence[bytes]) -> SegmentJournal:
         """Return the journal in the pages of a `JournalWriter`."""
         journal = cls()
         for entry in map(json.loads, b"".join(pages).splitlines()):
+            journal.stalled = entry == {"inherited": True}
             if isinstance(entry, dict):
-                journal.host, journal.full = entry.get("host", journal.host), "full" in entry
+                journal.host, journal.full = entry.get("host", journal.host), journal.full or "full" in entry
             elif isinstance(entry, int):
                 journal.operations[-1].error = entry
             else:

@@ -37,7 +37,7 @@ from keepstep.transparent.sandbox.originals import files, posix
 
 MAX_MARKER_BYTES = 256
 _MAX_LINKS = 40
-_TEMPORARY_NAME = re.compile(r"te?mp|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
+_TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
 
 FULL = (
@@ -65,7 +65,14 @@ class FileReplay:
             self._unrepeated.setdefault(key, collections.deque()).append(operation)
         done = [operation for operation in operations if not operation.error]
         self._markers = _markers(done)
-        self._past = PastFiles([operation for operation in done if operation.path not in self._markers])
+        # The same step may have killed two workers, because the second did not see what the first had done.
+        self._exposed = done[-1] if done and journal.stalled and _may_be_signal(done[-1]) else None
+        pending = [one for one in done if one.path not in self._markers and one is not self._exposed]
+        self._past = PastFiles(pending)
+        # For a later replacement, the markers are files like any other.
+        exposed = self._exposed
+        seen = {*self._markers, *([exposed.path] if exposed and exposed.effect is Effect.MKDIR else [])}
+        journal.operations = [one for one in operations if one.path not in seen or one.effect in APPENDS]
         self._created = {operation.victim for operation in done if _creates(operation)}
         self._vacated = {
             operation.path
@@ -196,9 +203,19 @@ class FileReplay:
         """Return whether an operation other than opening a file has happened already."""
         if effect in APPENDS:
             return self._take(effect, path, target) is not None
+        if (
+            (exposed := self._exposed)
+            and effect in NEED_PATH
+            and (effect, path) == (exposed.effect, exposed.path)
+        ):
+            self._exposed = None
+            if self._take(effect, path, target) is not None:
+                return True
         fate = self._past.fate(path)
         is_own = not self._own.isdisjoint(lineage(path)) or (None, path) in self._copies
         exists = fate.state is not None or (None, path) in self._copies
+        if effect is Effect.MKDIR and path in self._markers and self._take(effect, path, target):
+            return True
         if effect in CREATIONS and exists:
             raise kernel.error(errno.EEXIST, path)
         if effect in NEED_PATH and not exists:
@@ -302,14 +319,18 @@ class FileReplay:
         """Whether the files would differ without an operation. Temporary files and log records do not count."""
         if operation.error or operation.effect is Effect.LOG or operation.path in self._markers:
             return False
-        for path in lineage(operation.victim):
-            is_temporary = os.path.dirname(path) == os.path.realpath(tempfile.gettempdir())
-            if path in self._created and (is_temporary or _TEMPORARY_NAME.search(os.path.basename(path))):
-                return False
+        if any(path in self._created and is_temporary(path) for path in lineage(operation.victim)):
+            return False
         if operation.effect is Effect.RENAME:
             return True
         is_new = not self._created.isdisjoint(lineage(operation.path))
         return operation.effect is not Effect.UPDATE and (not is_new or bool(paths.status(operation.path)))
+
+
+def is_temporary(path: str) -> bool:
+    """Whether a canonical path has the name of a temporary file, or is in the system's directory for those."""
+    folder, name = os.path.split(path)
+    return bool(_TEMPORARY_NAME.search(name)) or folder == os.path.realpath(tempfile.gettempdir())
 
 
 def opening_effect(flags: int, *, exists: bool) -> Effect | None:
@@ -357,6 +378,21 @@ def _lacks_append(before: FileState | None, now: FileState | None) -> bool:
     if now is None or not now.size_bytes:
         return True
     return before is not None and now.inode == before.inode and now.size_bytes <= before.size_bytes
+
+
+def _may_be_signal(operation: FileOperation) -> bool:
+    """Whether an operation makes an empty directory, or removes or renames a short file that is no checkpoint."""
+    if operation.effect is Effect.MKDIR:
+        with contextlib.suppress(OSError):
+            return not posix.listdir(operation.path)
+    before = operation.before[operation.path]
+    if (
+        operation.effect not in (Effect.REMOVE, Effect.RENAME)
+        or before is None
+        or not stat.S_ISREG(before.mode)
+    ):
+        return False
+    return before.size_bytes <= MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
 
 
 def _markers(operations: list[FileOperation]) -> set[str]:

@@ -18,7 +18,7 @@ from keepstep.trainer.runtime.session import Session
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
-from keepstep.transparent.journal.replay import FileReplay
+from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.sandbox import memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
@@ -36,7 +36,7 @@ RESUMED = (
 
 
 class FileJournal:
-    """Journals each segment of this rank. All calls are on the training thread.
+    """Journals each segment of this rank. Call it on the training thread.
 
     Args:
         check: The protection check that fails if the journal cannot be stored, because the record is then lost.
@@ -50,8 +50,6 @@ class FileJournal:
         self._repeating = self._resumed = False
         self._forgiven: set[str] = set()
         self._excepthook = sys.excepthook
-        if not sandbox.active():
-            interception.install()
 
     def resume(self, record: Record) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
@@ -63,6 +61,8 @@ class FileJournal:
         self._repeating = not generation.fresh and not generation.planned
         if self._repeating or self._resumed:
             self._excepthook, sys.excepthook = sys.excepthook, self._explain
+        if self._repeating:
+            interceptor.on_other_thread = self._report_thread
         for path in _written_maps(history.started_ns) if self._repeating else ():
             self._report(f"{path} is a writable memory map, so its updates since the last step happen again")
         if record.journal:
@@ -73,14 +73,19 @@ class FileJournal:
 
     def begin_segment(self) -> None:
         """Journal the script's calls from now on."""
-        (self._interceptor or self._start()).begin_segment(self._current_writer)
+        assert self._interceptor is not None
+        self._interceptor.begin_segment(self._current_writer)
 
     def end_segment(self) -> None:
         """Call at the commit point or the end of the script, before the barrier. The journal stays stored."""
         if (interceptor := self._interceptor) is None:
+            # The first commit point. The patches change now, before the census looks at the libraries' globals.
+            sandbox.record_first_commit()
+            self._start()
             return
         interceptor.end_segment()
         interceptor.end_replay()
+        interceptor.on_other_thread = None
         if self._repeating and not self._resumed and sys.excepthook == self._explain:
             sys.excepthook = self._excepthook
         self._writer, self._repeating = None, False
@@ -115,6 +120,13 @@ class FileJournal:
 
     def _report(self, reason: str) -> None:
         report_inexact(self._session, reason)
+
+    def _report_thread(self, path: str) -> None:
+        """Any thread. Renaming a temporary file is part of writing it, and this worker's checkpoints are its own."""
+        spec = self._session.link.welcome.checkpoints
+        is_own = spec is not None and paths.within(path, os.path.realpath(spec.directory))
+        if not is_own and not is_temporary(path):
+            self._report(f"a thread renames or removes {path}, which it may also have done in the lost rank")
 
     def _forgive(self, path: str) -> bool:
         """Let the rotation of numbered files find one missing after a resume, or the job would always fail there.

@@ -15,6 +15,7 @@ from keepstep.transparent.sandbox.lifecycle import (
     reveal,
     start_outside,
     wake,
+    why_no_step,
 )
 
 __all__ = [
@@ -29,4 +30,5 @@ __all__ = [
     "reveal",
     "start_outside",
     "wake",
+    "why_no_step",
 ]

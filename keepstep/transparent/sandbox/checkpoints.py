@@ -8,14 +8,15 @@ import struct
 
 from keepstep.transparent.sandbox.originals import files
 
-_SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".tar", ".safetensors", ".pkl", ".pickle", ".npz", ".json")
+SUFFIXES = (".pt", ".pth", ".ckpt", ".bin", ".tar", ".safetensors", ".pkl", ".pickle", ".npz", ".json")
 _ZIP_START, _ZIP_END, _ZIP_END_BYTES = b"PK\x03\x04", b"PK\x05\x06", 22
 _MAX_JSON_BYTES = 16 << 20
+_MAX_HEADER_BYTES = 100_000_000  # the limit of the safetensors format
 
 
 def is_checkpoint(path: str) -> bool:
     """Whether a regular file has the name or the format of a checkpoint. Raises OSError."""
-    if path.endswith(_SUFFIXES):
+    if path.endswith(SUFFIXES):
         return True
     with files.open(path, "rb") as file:
         return file.read(4) == _ZIP_START
@@ -34,7 +35,7 @@ def is_complete(path: str) -> bool:
             if path.endswith(".safetensors"):
                 (length,) = struct.unpack("<Q", start)
                 file.seek(8)
-                tensors = json.loads(file.read(min(length, _MAX_JSON_BYTES)))
+                tensors = json.loads(file.read(min(length, size, _MAX_HEADER_BYTES)))
                 ends = (value["data_offsets"][1] for key, value in tensors.items() if key != "__metadata__")
                 return bool(size == 8 + length + max(ends, default=0))
             if path.endswith((".pkl", ".pickle")) and start.startswith(b"\x80"):

@@ -82,6 +82,10 @@ class FileApi:
         follow = follow and options.get("follow_symlinks", True)
         return self._view.find(os.fsdecode(path), options.pop("dir_fd", None), follow=follow)
 
+    def _look_up(self, path: Any, options: dict[str, Any], follow: bool = True) -> Entry:
+        is_recorded, entry = options.get("dir_fd") is None, self._find(path, options, follow)
+        return self._view.look_up(os.fsdecode(path), entry) if is_recorded else entry
+
     def _open(self, original: Any, /, file: Any, *args: Any, **kwargs: Any) -> Any:
         position = _OPENER_POSITIONS[original.__name__]
         # An opener keeps the file object's name. The script's own opener calls os.open itself.
@@ -95,11 +99,12 @@ class FileApi:
         if not flags & WRITE_FLAGS and self._view.is_unchanged_library(path):
             return original(path, flags, mode)
         follow = not flags & os.O_NOFOLLOW and not (flags & os.O_CREAT and flags & os.O_EXCL)
-        return original(self._view.for_open(self._find(path, options, follow), flags), flags, mode)
+        find = self._find if flags & os.O_CREAT else self._look_up
+        return original(self._view.for_open(find(path, options, follow), flags), flags, mode)
 
     def _status(self, original: Any, path: Any, *args: Any, follow: bool = True, **options: Any) -> Any:
         follow = follow and options.get("follow_symlinks", True)
-        location = self._view.for_status(self._find(path, options, follow), follow=follow)
+        location = self._view.for_status(self._look_up(path, options, follow), follow=follow)
         return original(location, *args, **options)
 
     def _access(self, original: Any, path: Any, *args: Any, **options: Any) -> Any:

@@ -1,7 +1,7 @@
 """Decides which of the job's files the warm-up does not see, from their timestamps and without scanning.
 
-Hidden means absent from listings and existence checks. A script that opens a hidden file without asking
-evidently needs it, and gets it.
+Hidden means absent from listings and existence checks. A script that opens a hidden file without asking gets it,
+unless the rank's own setup looked for that name in vain.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import stat
 from collections.abc import Callable
 
 from keepstep.transparent.sandbox import checkpoints, kernel, paths
-from keepstep.transparent.sandbox.history import History, path_key
+from keepstep.transparent.sandbox.history import ANY_FILE, History, name_key, path_key
 from keepstep.transparent.sandbox.originals import posix
 
 # Larger files from before the first commit point count as prepared data.
@@ -48,6 +48,25 @@ class Hiding:
         self._claimed: set[str] = set()  # directories that the warm-up believes it has created
         self._used: set[str] = set()  # directories whose contents it has come to know
         self._pinned: dict[str, str] = {}
+        #: The files that the warm-up has read, although the job has changed them since its first commit point.
+        self.changed_inputs: dict[str, None] = {}
+
+    def was_found(self, name: str, path: str, found: os.stat_result) -> bool | None:
+        """Return whether the rank's setup found a file that has changed since, or None if it did not look.
+
+        Args:
+            name: The absolute path as the script spells it, which may lead to `path` through links.
+        """
+        history = self.history
+        if not self.enabled or history.first_commit_ns is None or found.st_ctime_ns < history.first_commit_ns:
+            return None
+        if not stat.S_ISREG(found.st_mode) or self._is_exempt(path):
+            return None
+        if name_key(name, self._start_directory) in history.found:
+            self._uncover(path)
+            return True
+        names = (name, os.path.join(os.path.dirname(name), ANY_FILE))
+        return False if any(name_key(one, self._start_directory) in history.missed for one in names) else None
 
     def born_ns(self, path: str, found: os.stat_result) -> int | None:
         """Return when the job created the file, or None if it is older than the job or is never hidden."""
@@ -132,6 +151,8 @@ class Hiding:
             self._uncover(path)
             if not stat.S_ISDIR(found.st_mode):
                 self.use(path)
+                if found.st_mtime_ns >= (self.history.first_commit_ns or self.history.started_ns):
+                    self.changed_inputs[path] = None
         return self.location(path)
 
     def location(self, path: str) -> str:

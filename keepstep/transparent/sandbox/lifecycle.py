@@ -12,14 +12,15 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from keepstep.errors import UsageError
-from keepstep.transparent.sandbox import kernel, native, overlay
+from keepstep.transparent.sandbox import checkpoints, kernel, native, overlay
 from keepstep.transparent.sandbox.children import Children
 from keepstep.transparent.sandbox.file_api import FileApi
 from keepstep.transparent.sandbox.handover import Handover
-from keepstep.transparent.sandbox.history import History, Recorder, host_identity
+from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.places import Places
+from keepstep.transparent.sandbox.recorder import Recorder
 from keepstep.transparent.sandbox.view import View
 
 MECHANISMS = ("auto", "overlay", "redirect")
@@ -157,6 +158,18 @@ def reveal() -> None:
         _current.view.hiding.enabled = False
 
 
+def why_no_step() -> str:
+    """Describe a warm-up whose script has ended, with the files that are the likely cause."""
+    text = "the script ended during the warm-up"
+    if _current is None or not (changed := list(_current.view.hiding.changed_inputs)):
+        return text
+    changed.sort(key=lambda path: not path.endswith(checkpoints.SUFFIXES))
+    return (
+        f"{text}, probably because it read {', '.join(changed[:3])}, which the job has written since it started. "
+        "Save under another name than the one that the script resumes from"
+    )
+
+
 def start_outside(command: Sequence[str], *, cwd: str, **options: Any) -> subprocess.Popen[bytes]:
     """Like `subprocess.Popen`, but the program starts outside the sandbox, so that it can enter its own."""
     if _current is None:
@@ -188,7 +201,10 @@ def record_start() -> None:
 
 
 def record_first_commit() -> bytes:
-    """In a rank that started the job, return what a replacement passes to `load_history`."""
+    """In a rank that started the job, return what a replacement passes to `load_history`.
+
+    The first call ends the recording, and removes its patches.
+    """
     global _recorder
-    recorder, _recorder = _recorder or Recorder(), None
-    return recorder.finish().encode()
+    _recorder = _recorder or Recorder()
+    return _recorder.finish().encode()

@@ -108,7 +108,12 @@ def install(opener: Opener, patches: Patches, *, writers: bool | None = None) ->
 def open_in(view: View, path: str, flags: int, original: Callable[[str | None], Any]) -> Any:
     """The `Opener` of the sandbox."""
     entry = view.find(path)
-    location = view.for_filling(entry) if flags == _FILL else view.for_open(entry, flags)
+    try:
+        if flags == _READ:
+            view.look_up(path, entry)
+        location = view.for_filling(entry) if flags == _FILL else view.for_open(entry, flags)
+    except FileNotFoundError:  # each library has its own exception for that
+        location = f"{view.places.data}/missing{entry.path}"
     return original(None if location == entry.path and not view.in_shadow_directory() else location)
 
 

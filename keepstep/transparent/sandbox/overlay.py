@@ -177,7 +177,7 @@ class Overlay:
         return True
 
     def _populate(self, folder: str) -> None:
-        for name in posix.listdir(self._real + folder)[:_MAX_SPLIT_ENTRIES]:
+        for name in posix.listdir(self._real + folder):
             path = os.path.join(folder, name)
             if paths.status(self._root + path) or not (found := paths.status(self._real + path)):
                 continue

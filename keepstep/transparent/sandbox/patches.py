@@ -17,6 +17,9 @@ from typing import Any
 #: Called with the original function, followed by the caller's arguments.
 Handler = Callable[..., Any]
 
+# Never freed: torch.compile recognizes built-in functions by ids that it has noted at some time.
+_stand_ins: list[StandIn] = []
+
 
 class StandIn:
     """Stands for a built-in function or class. Unlike a Python function, it does not bind as a method."""
@@ -36,7 +39,7 @@ class StandIn:
 
     # For tests such as `os.stat in os.supports_dir_fd`.
     def __eq__(self, other: object) -> bool:
-        return other is self or other is self._original
+        return other is self or bool(self._original == other)
 
     def __hash__(self) -> int:
         return hash(self._original)
@@ -91,6 +94,7 @@ class Patches:
         """Replace a function or class of a module."""
         wrapper = StandIn(getattr(module, name), handler, self, f"{module.__name__}:{name}")
         self._wrappers.append(wrapper)
+        _stand_ins.append(wrapper)
         setattr(module, name, wrapper)
 
     def spread(self) -> None:

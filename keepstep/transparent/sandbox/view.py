@@ -100,6 +100,13 @@ class View:
             return None
         return found
 
+    def look_up(self, given: str, entry: Entry) -> Entry:
+        """Return the `entry` that the script calls `given`, unless the rank's setup did not find it."""
+        found = self._job_status(entry)
+        if found is not None and self.hiding.was_found(os.path.abspath(given), entry.path, found) is False:
+            raise kernel.error(errno.ENOENT, entry.path)
+        return entry
+
     def for_status(self, entry: Entry, *, follow: bool = True) -> str:
         """Return the location for an existence check."""
         if (found := self._job_status(entry)) is None:

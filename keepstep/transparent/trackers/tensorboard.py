@@ -12,7 +12,7 @@ import inspect
 import os
 import struct
 import weakref
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterator
 from typing import Any
 
 from keepstep.transparent import sandbox
@@ -20,7 +20,6 @@ from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import Rule, register_rule
 
 _HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
-_MAX_TAIL_BYTES = 64 << 20
 
 
 class _Writer:
@@ -110,22 +109,16 @@ class TensorBoard:
                     writer.repeated = repeated
                     break
 
-    def _read(self, path: str, offset: int) -> list[Any]:
-        """Return the complete events from `offset` on."""
-        try:
-            with open(path, "rb") as file:
-                file.seek(offset)
-                data = file.read(_MAX_TAIL_BYTES)
-        except OSError:
-            return []
-        events, start = [], 0
-        while start + _HEADER.size <= len(data):
-            end = start + _HEADER.size + _HEADER.unpack_from(data, start)[0]
-            if end + _FOOTER_BYTES > len(data):
-                break
-            events.append(self._parse(data[start + _HEADER.size : end]))
-            start = end + _FOOTER_BYTES
-        return events
+    def _read(self, path: str, offset: int) -> Iterator[Any]:
+        """Yield the complete events from `offset` on."""
+        with contextlib.suppress(OSError), open(path, "rb") as file:
+            end = os.fstat(file.fileno()).st_size
+            file.seek(offset)
+            while len(header := file.read(_HEADER.size)) == _HEADER.size:
+                if file.tell() + (size := _HEADER.unpack(header)[0]) + _FOOTER_BYTES > end:
+                    return
+                yield self._parse(file.read(size))
+                file.seek(_FOOTER_BYTES, os.SEEK_CUR)
 
 
 def _key(event: Any) -> Hashable:

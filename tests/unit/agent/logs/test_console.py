@@ -10,7 +10,7 @@ import pytest
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.logs import console as module
 from keepstep.agent.logs.console import Console, parse_streams, readable
-from keepstep.core.state.launch import WARM_UP_ENDED
+from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import UsageError
 
 
@@ -62,6 +62,18 @@ def test_a_replacements_output_is_shown_from_the_end_of_its_warm_up(screen: Scre
     assert screen.shown() == []
     screen.write(2, b"\n" + WARM_UP_ENDED + b"\nstep 70: loss 0.5\n")
     assert screen.shown() == ["[rank 0 | worker 2 | gen 1] step 70: loss 0.5"]
+
+
+@pytest.mark.parametrize("failed", [False, True])
+def test_a_resumes_warm_up_is_shown_only_if_it_fails(screen: Screen, failed: bool) -> None:
+    screen.console.follow(0, 0)
+    screen.console.promoted(0, 0, 0, fresh=True)
+    screen.write(0, WARM_UP_BEGAN + b"\nwarming up\n", "stderr")
+    assert screen.shown() == []
+    if not failed:
+        screen.write(0, WARM_UP_ENDED + b"\ntraining\n", "stderr")
+    screen.console.ended(0, failed=failed)
+    assert screen.shown() == [f"[rank 0 | worker 0 | gen 0] {'warming up' if failed else 'training'}"]
 
 
 @pytest.mark.parametrize(

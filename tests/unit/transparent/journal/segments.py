@@ -32,6 +32,11 @@ def save(path, text="new"):
         file.write(text * 200)
 
 
+def crash():
+    if os.environ["DISTURBED"]:
+        os._exit(KILLED)
+
+
 def last_to_previous():
     if os.path.exists("last.pt"):
         os.replace("last.pt", "previous.pt")
@@ -138,11 +143,20 @@ def log_records():
 
 
 def marker():
-    if not os.path.exists("attempted"):
-        Path("attempted").touch()
-        if os.environ.get("DISTURBED"):
-            os._exit(KILLED)
+    for name in ("attempted", "attempted-again"):
+        if not os.path.exists(name):
+            Path(name).write_text("yes")
+            crash()
     last_to_previous()
+
+
+def consumed_signal():
+    with contextlib.suppress(FileExistsError):
+        os.mkdir("attempted")
+        crash()
+    if os.path.exists("signal"):
+        os.remove("signal")
+        crash()
 
 
 def other_operations():
@@ -179,6 +193,7 @@ def prepare(folder):
         os.utime(name, (age, age))
     Path("history.json").write_text("[0]")
     Path("large.pt").write_text("x" * (operations.MAX_KEPT_FILE_BYTES + 1))
+    Path("signal").touch()
     os.symlink("step-3.pt", "latest")
 
 
@@ -221,7 +236,7 @@ def run(segment, base, kills):
     """Return how many of `kills` happened, the result, the files, and the reasons."""
     prepare(base)
     killed = 0
-    for worker, kill_at in enumerate([*kills, None, None]):
+    for worker, kill_at in enumerate([*kills, *[None] * 5]):
         if (pid := os.fork()) == 0:
             os.environ |= {"WORKER": str(worker), "DISTURBED": "1" if kills else ""}
             try:
@@ -246,10 +261,12 @@ def main(folder, name):
     for first in itertools.count():
         # In two runs of three, the second worker is killed too: before or after the place of the first.
         kills = [first, *{1: [first // 2], 2: [first + 3]}.get(first % 3, [])]
+        if segment in (marker, consumed_signal):  # they kill their own workers
+            kills = [None]
         killed, outcome, reasons = run(segment, next(bases), kills)
         differs = outcome != expected and [outcome[0], sorted(outcome[1].items() ^ expected[1].items())]
         found.append({"kills": kills, "differs": differs, "reasons": reasons})
-        if killed < 1 or (first > 12 and segment is marker):
+        if killed < 1 or (first > 1 and segment in (marker, consumed_signal)):
             break
     print(json.dumps(found))
 

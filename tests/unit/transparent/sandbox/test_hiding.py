@@ -107,3 +107,44 @@ def test_files_that_were_staged_for_a_resumed_job_are_not_hidden(site):
         assert os.listdir("data") == ["shard-0"] and os.path.exists("copied.txt")
         assert not any(map(os.path.exists, ("out", "snapshot.pt", "written-by-the-resumed-job")))
     """)
+
+
+LOOKING_RANK = """
+sandbox.record_start()
+for name in ("latest.pt", "model_cache/latest.pt", "runs/latest/state.pt", "from-rank-0.json", "own.pt"):
+    assert fails(FileNotFoundError, open, name, "rb")
+for number in range(300):
+    assert not os.path.exists(f"epochs/{number}.pt")
+assert os.path.exists("old/" + "z" * 20)
+job("echo 1 > from-rank-0.json")
+assert Path("from-rank-0.json").read_text()
+Path("own.pt").write_text("initial")
+assert os.path.exists("own.pt")
+time.sleep(0.02)  # file times are coarse
+(BASE / "history").write_bytes(sandbox.record_first_commit())
+job("mkdir -p model_cache runs/5 epochs; ln -s 5 runs/latest")
+for name in ("latest.pt", "model_cache/latest.pt", "runs/5/state.pt", "epochs/299.pt", "own.pt", "unasked.pt"):
+    Path(name).write_text("trained")
+job("echo 2 > new; mv new from-rank-0.json; echo 2 > new; mv new old/" + "z" * 20)
+"""
+
+
+def test_warm_up_finds_only_what_the_first_start_found(site):
+    site.write({f"old/{name}": "" for name in (*map(str, range(2500)), "z" * 20)})
+    site.run(LOOKING_RANK)
+    site.run(
+        SPARE.format(1)
+        + """
+for name in ("latest.pt", "model_cache/latest.pt", "runs/latest/state.pt", "epochs/299.pt", "own.pt"):
+    assert fails(FileNotFoundError, open, name, "rb") and not os.path.exists(name), name
+    assert fails(FileNotFoundError, os.open, os.path.abspath(name), os.O_RDONLY), name
+assert os.path.exists("from-rank-0.json") and os.path.exists("old/" + "z" * 20)
+Path("own.pt").write_text("initial")
+assert Path("own.pt").read_text() == "initial"
+assert ".pt" not in sandbox.why_no_step()
+assert Path("unasked.pt").read_text() == "trained"
+assert f"because it read {os.getcwd()}/unasked.pt" in sandbox.why_no_step()
+sandbox.reveal()
+assert Path("latest.pt").read_text() == "trained"
+"""
+    )

@@ -1,0 +1,30 @@
+"""A warm-up does not find the checkpoints that the script has saved, whichever way it looks for them."""
+
+from __future__ import annotations
+
+from tests.transparent.harness import (
+    Job,
+    Kill,
+    assert_continues,
+    assert_equivalent,
+    run_baseline,
+    run_protected,
+)
+
+
+def test_script_that_tries_to_resume_is_recovered_and_resumed_after_its_last_save(tmp_path):
+    job = Job(
+        "tries_to_resume.py",
+        preload=("safetensors.torch",),
+        options=("--checkpoint-every", "12steps"),
+        checkpoints=tmp_path / "checkpoints",
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+    first = run_protected(tmp_path / "first", job, [Kill(at="validation 3")])
+    assert_equivalent(baseline, first)
+
+    second = run_protected(tmp_path / "second", job, after=first)
+    assert_continues(baseline, first, second)
+    assert "resuming at step 12" in second.console and "] done" in second.console
+    assert "epoch-1.pt, which is gone" in second.console
+    assert "starting at epoch" not in second.console and "sandbox" not in second.console
