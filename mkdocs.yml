@@ -115,6 +115,7 @@ nav:
           - design/transparent/collectives.md
           - design/transparent/loaders.md
           - design/transparent/sandbox.md
+          - design/transparent/files.md
           - design/transparent/checkpoints.md
           - design/transparent/verification.md
       - Fleet monitor:

@@ -19,6 +19,7 @@ from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
+from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing import start
@@ -188,6 +189,6 @@ class Worker:
     def script_ended(self, *, succeeded: bool) -> None:
         """Wait for the other ranks if the script has succeeded."""
         if self._replacement is not None:
-            self._replacement.fail("the script ended during the warm-up", retry=not succeeded)
+            self._replacement.fail(sandbox.why_no_step(), retry=not succeeded)
         if succeeded:
             self._commits.finish()

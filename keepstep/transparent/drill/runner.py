@@ -129,7 +129,7 @@ class Drill:
         """The script must not end before the comparison."""
         error = sys.exception()
         if self._player is None and succeeded:
-            self._finish("unrestorable", "the script ended during the warm-up")
+            self._finish("unrestorable", sandbox.why_no_step())
         if self._player is None:
             outcome = of_error(error, "during the warm-up")
             self._finish(outcome.result, outcome.detail)
