@@ -2,19 +2,19 @@
 
 import pytest
 
-from tests.transparent.harness import Call, Job, Kill, check, run_protected
-from tests.transparent.harness.drills import DRILLS, await_drill_result, hold_for_drill
+from tests.transparent.harness import Job, Kill, check, run_protected
+from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
 def test_changes_to_large_data_hooks_settings_and_sizes_are_recovered_exactly(tmp_path):
-    plan = [hold_for_drill(3), Call(4, await_drill_result, pace_s=30), Kill(15), Kill(19)]
+    plan = [Drills(), Kill(15), Kill(19)]
     outcome = check(tmp_path, Job("rank_changes.py", options=DRILLS, preload=("torch._dynamo",)), plan)
 
     for incident in outcome.incidents:
         assert incident["bit_exact"], incident
-        assert incident["assumed_constant"] == ["the objects that libraries keep in their globals"]
+        assert incident["assumed_constant"] == ["objects deep inside the globals of libraries"]
 
 
 def test_data_that_cannot_be_checked_at_every_step_is_named(tmp_path):

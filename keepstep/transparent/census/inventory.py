@@ -25,6 +25,9 @@ from keepstep.transparent.snapshot.writes import Words
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
 MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000
+_INDEX_INTERVAL = (
+    64  # steps, unless a module is imported. Until then, new watches are only compared in slices.
+)
 _MAX_COMPARED_OBJECTS = 20_000  # a larger replacement counts as a change
 
 Watch = Namespace | ObjectGroup | NativeState
@@ -50,8 +53,11 @@ class Inventory:
         self.too_large: list[Variable] = []
         self._modules: dict[int, types.ModuleType] = {}
         self._module_count = 0
-        self._globals: list[Namespace] = []
-        self._versions = Words(array("q"))  # of the modules' dictionaries
+        self._indexed = 0  # watches
+        self._index_wait = 0
+        self._tagged: list[tuple[Watch, Any]] = []  # the containers behind `_tags`, which this keeps alive
+        self._attributes: set[int] = set()  # the dicts of plain functions: many, and hardly ever written
+        self._tags = Words(array("q"))
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
         self._classes: dict[int, tuple[Kind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
@@ -65,8 +71,8 @@ class Inventory:
         """Start watching the modules that were imported since the last call, or only those of installed packages."""
         if self._module_count == len(sys.modules):
             return
-        modules = sys.modules.copy()
-        self._module_count, count = 0 if installed_only else len(modules), len(self._globals)
+        modules, self._index_wait = sys.modules.copy(), 0
+        self._module_count = 0 if installed_only else len(modules)
         new = [
             (name, module)
             for name, module in modules.items()
@@ -87,12 +93,25 @@ class Inventory:
             if exempt:
                 self._exclude(variables.copy().values())
             elif not self._covers(module):
-                self._globals.append(Namespace(name, "", variables))
-                self._add_namespace(self._globals[-1])
+                self._add_namespace(Namespace(name, "", variables))
         self._close_group()
-        if len(self._globals) > count:
-            tags = (cpython.dict_version_address(namespace.variables) for namespace in self._globals)
-            self._versions = Words(array("q", tags))
+
+    def index(self) -> None:
+        """Prepare `compare_written`, if watches have come or gone. Call right after it, before the script continues."""
+        self._index_wait -= 1
+        if self._indexed == len(self.watches) or self._index_wait > 0:
+            return
+        self._indexed, self._index_wait, self._tagged = len(self.watches), _INDEX_INTERVAL, []
+        for watch in self.watches:
+            if isinstance(watch, Namespace):
+                self._tagged.append((watch, watch.variables))
+            elif isinstance(watch, ObjectGroup):
+                self._tagged += [(watch, obj) for obj in watch.containers if id(obj) not in self._attributes]
+        addresses = (
+            cpython.dict_version_address(obj) if type(obj) is dict else cpython.size_address(obj)
+            for _, obj in self._tagged
+        )
+        self._tags = Words(array("q", addresses))
 
     def refresh(self, covers: Callable[[object], bool]) -> None:
         """Make the present state the baseline, and leave objects to the snapshot from now on if `covers` says so."""
@@ -127,6 +146,7 @@ class Inventory:
                 continue
             if kind is function and objects.is_stateless(value) and type(name) is str:  # the common case
                 self._seen[id(value)] = value
+                self._attributes.add(id(value.__dict__))
                 self._add_to_group(Variable(module, prefix + name), value.__dict__, 0)
             elif exemptions.is_special(name) and (kind is not function or type(name) is not str):
                 continue
@@ -136,6 +156,8 @@ class Inventory:
                 if class_location(value) == (module, prefix + name):
                     self._add_class(module, prefix + name, value)
             else:
+                if kind is Kind.MUTABLE:
+                    objects.create_dict(value)  # whose version tag shows writes to a singleton's attributes
                 self._add_objects(Variable(module, prefix + name), value)
 
     def _add_class(self, module: str, name: str, cls: Any) -> None:
@@ -199,6 +221,8 @@ class Inventory:
                 raise TooLargeError(f"{variable} leads to more than {MAX_OBJECTS:,} objects")
             if kind is function:
                 pending += objects.function_state(obj)
+                if variable is not None and not obj.__dict__:
+                    self._attributes.add(id(obj.__dict__))
             elif kind is memo:
                 pending += objects.memo_contents(obj)
             elif (cls is list or cls is dict or cls is set or cls is tuple) and len(
@@ -213,9 +237,23 @@ class Inventory:
 
     # ---- comparing ------------------------------------------------------------------------------
 
-    def compare_globals(self) -> list[Change]:
-        """Return the module globals that were rebound. This is fast enough for every step."""
-        return [change for index in self._versions.compare() for change in self.compare(self._globals[index])]
+    def compare_written(self) -> tuple[list[Change], list[Change]]:
+        """Compare the namespaces and dicts that were written to, and the lists and sets that have another length.
+
+        This is fast enough for every step.
+
+        Returns:
+            The changes since the last call, and changes of unknown age that were found along with them.
+        """
+        written = [self._tagged[index] for index in self._tags.compare()]
+        recent = {id(ABSENT), *(id(obj) for _, obj in written)}
+        changes = [
+            change for watch in dict.fromkeys(watch for watch, _ in written) for change in self.compare(watch)
+        ]
+        return (
+            [change for change in changes if id(change.obj) in recent],
+            [change for change in changes if id(change.obj) not in recent],
+        )
 
     def compare(self, watch: Watch) -> list[Change]:
         """Return the changes that `watch` sees and that the last snapshot does not hold."""
@@ -226,6 +264,7 @@ class Inventory:
         covered = {id(change.obj): change for change in changes if self._covers(change.obj)}
         if covered:
             watch.remove(set(covered))
+            self._indexed = 0
             for key, change in covered.items():
                 self._seen.pop(key, None)
                 self._covered[key] = change.variable, change.obj

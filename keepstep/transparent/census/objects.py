@@ -28,7 +28,7 @@ MAX_PROBED_BYTES = 64 << 20
 SCALARS = (int, float, complex, str, bytes)
 _PLAIN = frozenset(map(id, (*SCALARS, bool, type(None))))
 _ITERATOR_MODULES = ("builtins", "itertools", "_collections", "collections")
-_HEAP_TYPE = 1 << 9
+_MANAGED_DICT, _HEAP_TYPE = 1 << 4, 1 << 9
 
 _class_variables = type.__dict__["__dict__"].__get__
 _class_flags = type.__dict__["__flags__"].__get__
@@ -82,6 +82,12 @@ def class_variables(cls: type) -> dict[str, Any]:
 def is_python_class(cls: type) -> bool:
     """Return whether attributes can be set on `cls`."""
     return bool(_class_flags(cls) & _HEAP_TYPE)
+
+
+def create_dict(obj: object) -> None:
+    """Have an instance keep its attributes in a dict, which Python otherwise creates when it is first asked for."""
+    if _class_flags(type(obj)) & _MANAGED_DICT:
+        cpython.instance_dict(obj)
 
 
 def classify(cls: type) -> tuple[Kind, Probe | None]:

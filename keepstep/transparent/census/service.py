@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
 from keepstep.transparent.census.inventory import Inventory
 from keepstep.transparent.census.watches import ABSENT, Change, Variable
@@ -17,7 +17,7 @@ SLICE_S = 0.0001  # per step, plus a share of the segment, so that a full pass f
 SLICE_SHARE = 0.002
 MAX_CREDIT_S = 1.0
 #: What an incident calls the state that is compared in slices.
-LIBRARY_STATE = "the objects that libraries keep in their globals"
+LIBRARY_STATE = "objects deep inside the globals of libraries"
 FIX = "Keep this state in the script's own objects"
 
 _prepared: Inventory | None = None
@@ -63,7 +63,7 @@ class Census:
         if (inventory := self._inventory) is None:
             return
         with self._guarded():
-            self._adopt(inventory, inventory.compare_globals())
+            self._compare_written(inventory, first_holder=step)
             inventory.add_new_modules()
             # A compilation takes much longer than a full pass, and sets up state all over PyTorch.
             before, self._compilations = self._compilations, count_compilations()
@@ -79,6 +79,7 @@ class Census:
             with self._guarded():
                 self._inventory.watch_released()
                 self._confirm(self._inventory)
+                self._inventory.index()
         elif not self._failure:
             self._take_baseline()
         self.passed = self._compared and not self._failure
@@ -99,8 +100,7 @@ class Census:
         """
         if (inventory := self._inventory) is not None:
             with self._guarded():
-                # Globals have changed in this segment, which the replacement has run too.
-                self._adopt(inventory, inventory.compare_globals())
+                self._compare_written(inventory, first_holder=self._step + 1)
                 self._compare_all(inventory, step, first_holder=self._step + 1)
         return self._lacked_by(step - 1)
 
@@ -134,9 +134,14 @@ class Census:
             else:
                 inventory.refresh(self._heap.covers)
             inventory.add_new_modules()
-            inventory.compare_globals()
+            inventory.index()
             self._inventory, self._left_s = inventory, time.perf_counter()
             self._baseline_step = self._complete_step = self._step
+
+    def _compare_written(self, inventory: Inventory, *, first_holder: int) -> None:
+        recent, older = inventory.compare_written()
+        self._adopt(inventory, older, first_holder=first_holder)
+        self._adopt(inventory, recent)  # made in this segment, which a replacement runs too
 
     def _compare_all(self, inventory: Inventory, step: int, *, first_holder: int) -> None:
         changes = [change for watch in inventory.watches for change in inventory.compare(watch)]
@@ -159,14 +164,14 @@ class Census:
         self._credit_s = min(end_s - now_s, 0.0)  # an overrun is paid back
         return changes
 
-    def _adopt(
-        self, inventory: Inventory, changes: Iterable[Change], *, first_holder: int | None = None
-    ) -> None:
+    def _adopt(self, inventory: Inventory, changes: list[Change], *, first_holder: int | None = None) -> None:
         """Adopt changes.
 
         Args:
             first_holder: The first snapshot that holds them, if they may be as old as the last full pass.
         """
+        if not changes:
+            return
         heap, adopted = self._heap, set(self._heap.adopted)
         for change in changes:
             variable = change.variable

@@ -85,6 +85,11 @@ class ObjectGroup:
         self._dicts: list[Any] = [obj for obj in objects if type(obj) is dict]
         self._keys = list(map(tuple, self._dicts))
 
+    @property
+    def containers(self) -> list[Any]:
+        """The plain dicts, lists and sets."""
+        return [obj for obj in self._objects[::2] if (cls := type(obj)) is dict or cls is list or cls is set]
+
     def compare(self) -> list[Change]:
         """Return the objects that have changed since the last look."""
         old, new = self._old, gc.get_referents(*self._objects)

@@ -221,12 +221,12 @@ def test_adoption_that_a_replacement_cannot_build_fails_its_census_but_not_its_r
 
 @pytest.mark.parametrize("after_capture", [False, True])
 def test_scan_names_only_changes_that_the_restored_snapshot_may_lack(rank, monkeypatch, after_capture):
-    library = rank.install("early, late, calls = [], [], 0")
+    library = rank.install("early, late, calls = [], [0], 0")
     rank.commit()
     library.early.append(1)
     rank.commit(5)
     monkeypatch.setattr(service, "SLICE_S", -1.0)
-    library.late.append(1)
+    library.late[0] = 1
     rank.commit()
     library.calls += 1
     step = rank.step
@@ -238,12 +238,26 @@ def test_scan_names_only_changes_that_the_restored_snapshot_may_lack(rank, monke
     assert rank.census.scan(rank.step) == []
 
 
+@pytest.mark.parametrize(
+    "change", ["Tool.calls += 1", "table['a']['b'] = 2", "items.append(1)", "names.add(1)", "tool.scale = 2"]
+)
+def test_common_changes_are_adopted_at_the_next_commit_point_without_a_slice(rank, monkeypatch, change):
+    library = rank.install(
+        "class Tool: calls = 0\ntable, items, names, tool = {'a': {'b': 1}}, [], set(), Tool()"
+    )
+    rank.commit(20)
+    monkeypatch.setattr(service, "SLICE_S", -1.0)
+    exec(change, vars(library))
+    rank.commit()
+    assert len(rank.adopted) == 1 and not rank.census.scan(rank.step - 1)
+
+
 REGISTRY = """
     import hashlib, types
     class Entry:
         def __init__(self, name): self.name, self.modes = name, {"train": (name, [1.5])}
-    def register(name): state["cpu"] = {"entry": Entry(name), "load": lambda: name, "handle": HANDLE}
-    state, spare, HANDLE = {}, [], None
+    def register(name): state[0] = {"entry": Entry(name), "load": lambda: name, "handle": HANDLE}
+    state, HANDLE = [None], None
     register("a")
 """
 
@@ -253,7 +267,7 @@ REGISTRY = """
     [
         ("register('a')", []),
         ("register('b')", ["library.state"]),
-        ("state['cpu']['entry'].modes = {'eval': ('a', [1.5])}", ["library.state"]),
+        ("state[0]['entry'].modes = {'eval': ('a', [1.5])}", ["library.state"]),
     ],
 )
 def test_registering_equal_contents_again_is_no_missed_change(rank, monkeypatch, change, lacked):
@@ -266,12 +280,12 @@ def test_registering_equal_contents_again_is_no_missed_change(rank, monkeypatch,
 
 
 def test_registry_that_cannot_be_captured_fails_the_census_only_for_other_contents(rank):
-    library = rank.install(REGISTRY.replace("[], None", "[], hashlib.md5()"))
+    library = rank.install(REGISTRY.replace("], None", "], hashlib.md5()"))
     rank.commit()
     library.register("a")
     rank.commit(2)
     assert rank.census.passed
-    library.state["cpu"]["entry"].name = "b"
+    library.state[0]["entry"].name = "b"
     rank.commit(2)
     assert not rank.census.passed
 
