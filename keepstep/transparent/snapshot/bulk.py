@@ -2,8 +2,8 @@
 
 A container's own length and items are compared at every capture. Pools of immutable items are therefore exact.
 Mutable items are checked whole at every capture if that is cheap enough, which a guard makes it for most data. Others
-are checked in rotation, and the snapshot lists them as unchecked. Once an item has changed, its pool is given up and
-the items are walked like any other objects.
+are checked in rotation, and the snapshot lists them as unchecked. Once an item has changed, its chunk is detached:
+the chunk's items are walked like any other objects. A pool with many such chunks is given up, and walked whole.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import gc
 import time
 from array import array
 from collections.abc import Iterator, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -176,7 +176,7 @@ class Bulk:
     def _check(self, pool: Pool) -> list[int]:
         """Check a pool whole. Returns its containers if the last snapshot may lack a change in them."""
         was_checked, pool.is_checked = pool.is_checked, True
-        changed = self._give_up(pool) if pool.has_changed() else []
+        changed = self._follow_changes(pool)
         return [] if was_checked else changed
 
     def _check_in_rotation(self, pools: list[Pool]) -> list[int]:
@@ -191,7 +191,7 @@ class Bulk:
                 remaining -= 1
                 self._credit_bytes -= pool.chunks[number].size
                 if pool.chunk_has_changed(number):
-                    return self._give_up(pool)
+                    return self._check(pool)
         if not pools:
             self._rotation = iter(())
         return []
@@ -199,7 +199,7 @@ class Bulk:
     def check_all(self) -> list[int]:
         """Check the pools that the last capture has not checked whole. Returns the containers that have changed."""
         unchecked = [pool for pool in self._presumed_constant() if not pool.is_checked]
-        return [key for pool in unchecked if pool.has_changed() for key in self._give_up(pool)]
+        return [key for pool in unchecked for key in self._follow_changes(pool)]
 
     def unchecked(self) -> tuple[int, ...]:
         """Return the containers that the last capture has assumed to be what their digests say."""
@@ -224,13 +224,25 @@ class Bulk:
             pool for pool in pools if pool.content is Content.RECORDS or id(pool.items[0]) not in self.exact
         ]
 
-    def _give_up(self, pool: Pool) -> list[int]:
+    def _follow_changes(self, pool: Pool) -> list[int]:
+        """Check a pool whole, and have its changed items walked. Returns its containers if there are any."""
+        if not (changed := pool.changed_chunks()):
+            return []
         keys = [
             key for key, one in self.tracked.items() if any(column.pool is pool for column in one.columns)
         ]
-        self.exact.update(keys)
+        if len(changed) > pool.room:
+            self.exact.update(keys)
+            for key in keys:
+                del self.tracked[key]
+            return keys
+        # A pool's node is never described again, so another pool takes its place.
+        successor = pool.detach(changed)
         for key in keys:
-            del self.tracked[key]
+            columns = self.tracked[key].columns
+            columns[:] = [
+                replace(column, pool=successor) if column.pool is pool else column for column in columns
+            ]
         return keys
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import enum
 import hashlib
 import io
 import pickle
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -26,6 +28,7 @@ _RECORD_CHUNK_BYTES = 16 << 10
 _SAMPLE_ITEMS = 8
 _MAX_SAMPLE_BYTES = 256 << 20
 _MAX_FROZEN_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes
+_MAX_DETACHED_CHUNKS = 16
 _MAX_GUARDS = (
     8  # of one pool. A script that keeps writing equal values would otherwise pay for a new one each time.
 )
@@ -116,6 +119,7 @@ class Pool:
     Attributes:
         items: The objects themselves. The list is the pool's own.
         checks: How many more captures will check the whole pool, whatever that costs.
+        detached: The chunks whose items are walked like other objects, because one of them has changed.
         is_checked: Whether the last capture has found all items unchanged.
         cost_s: How long a check of the whole pool takes.
     """
@@ -124,6 +128,7 @@ class Pool:
         self.content, self.items, self.step = content, items, step
         self.chunks: list[Chunk] = []
         self.checks = 0
+        self.detached: tuple[int, ...] = ()
         self.is_checked = True
         self.cost_s = float("inf")
         self._guard: RecordGuard | None = None
@@ -193,23 +198,57 @@ class Pool:
         left, self._guard, self._guards_left = self._guards_left, None, 0
         if left and self._reducer is not None:
             with contextlib.suppress(UnguardableError):
-                self._guard = RecordGuard(self.items, self._reducer)
+                items = list(self.items)
+                for position in self.detached_positions():
+                    items[position] = None
+                self._guard = RecordGuard(items, self._reducer)
                 self.cost_s, self._guards_left = self._guard.cost_s, left - 1
 
-    def has_changed(self) -> bool:
-        """Return whether any item has changed. If so, the pool must not be checked again."""
+    def changed_chunks(self) -> list[int]:
+        """Return the chunks that have changed, up to one more than can be detached.
+
+        If there are any, the pool must not be checked again.
+        """
         if self._guard is not None and not self._guard.has_fired():
-            return False
+            return []
         began_s = time.thread_time()
-        if any(map(self.chunk_has_changed, range(len(self.chunks)))):
-            return True
+        if changed := list(islice(filter(self.chunk_has_changed, range(len(self.chunks))), self.room + 1)):
+            return changed
         spent_s = time.thread_time() - began_s
         self.cost_s = min(self.cost_s, spent_s) if self._guard is None else spent_s
         self._renew_guard()
-        return False
+        return []
+
+    @property
+    def room(self) -> int:
+        """How many more chunks may be detached."""
+        return min(_MAX_DETACHED_CHUNKS, len(self.chunks) // 4) - len(self.detached)
+
+    def detached_positions(self) -> list[int]:
+        """Return the positions of the items in the detached chunks."""
+        positions = range(len(self.items))
+        return [
+            i for number in self.detached for i in positions[number * self.step : (number + 1) * self.step]
+        ]
+
+    def detach(self, numbers: Iterable[int]) -> Pool:
+        """Return a copy in which these chunks are detached too. All others must be unchanged."""
+        pool = copy.copy(self)
+        pool.items, pool.detached = list(self.items), tuple(sorted({*self.detached, *numbers}))
+        pool._guards_left += self._guard is not None
+        pool._renew_guard()
+        return pool
+
+    def put_detached(self, items: list[Any]) -> None:
+        """Put restored objects in the place of the detached items."""
+        for position, item in zip(self.detached_positions(), items, strict=True):
+            if self.items[position] is not item:
+                self.items[position], self._index = item, None
 
     def chunk_has_changed(self, number: int) -> bool:
-        """Return whether the items of a chunk no longer give its digest."""
+        """Return whether the items of a chunk no longer give its digest, and are not detached."""
+        if number in self.detached:
+            return False
         try:
             return self._encode_chunk(number, 0).digest != (self._baseline or self.chunks)[number].digest
         except Exception:  # it now holds something that cannot be pooled

@@ -25,7 +25,7 @@ _ARRAY_SHAPE = 32  # in PyArrayObject, whose layout is part of NumPy's ABI
 _ARRAY_FIELDS = (16, _ARRAY_SHAPE, 56)  # the addresses of its data, shape and dtype
 _BLOCK_ITEMS = 1024
 _MAX_WORDS = 1 << 21  # a guard needs 24 bytes for each
-_WORD_S, _TENSOR_S = 2e-9, 2e-7  # estimates, so that the load of the machine does not decide what is checked
+_WORD_S, _TENSOR_S = 5e-9, 4e-7  # estimates, so that the load of the machine does not decide what is checked
 
 
 class Words:

@@ -12,7 +12,7 @@ from keepstep.transparent.snapshot import page_guards
 from keepstep.transparent.snapshot.kinds.classify import reduce_record
 from keepstep.transparent.snapshot.writes import RecordGuard
 from keepstep.transparent.tensors.slots import Flag, Slots
-from tests.unit.transparent.snapshot.running import PYTHONS, record, restore, write_script
+from tests.unit.transparent.snapshot.running import PYTHONS, assert_restorable, record, restore, write_script
 
 WRITES = """
     import collections, dataclasses
@@ -102,6 +102,32 @@ def test_restore_has_a_change_to_guarded_data_and_names_data_that_was_not_checke
         early.unlink()
     (report,) = restore(script, tmp_path)
     assert ast.literal_eval(report["outcome"]) == ({"skip": True}, 2000, ("unguarded",), "unguarded could")
+
+
+@pytest.mark.slow
+def test_few_changed_records_are_restored_without_walking_the_others(tmp_path):
+    script = """
+        import random
+        class Sample:
+            def __init__(self, i): self.path, self.tags = f"{i:0200}", []
+        unstored = [Sample(i) for i in range(20_000)]
+        pairs = [([i], f"{i:0200}") for i in range(3000)]
+        busy = [{"seen": 0, "path": f"{i:0200}"} for i in range(1500)]
+        favourite, shuffled = unstored[7001], list(pairs)
+        for step in range(7):
+            if step in (2, 4): unstored[3500 * step].tags.append(step)
+            if step == 3: pairs[2222][0].append(1); random.Random(0).shuffle(shuffled)
+            if step == 5: favourite.path = "moved"; pairs[2222][0].append(2)
+            busy[step * 200]["seen"] += 1
+            commit()
+        assert len(heap.image().table) < 5000
+        report((
+            [(i, sample.tags) for i, sample in enumerate(unstored) if sample.tags], unstored[7001].path,
+            pairs[2222][0], [i for i, pair in enumerate(shuffled) if pair is pairs[2222]],
+            [i for i, sample in enumerate(busy) if sample["seen"]],
+        ))
+    """
+    assert_restorable(write_script(tmp_path, script), tmp_path)
 
 
 def capture(slots, *tensors):
