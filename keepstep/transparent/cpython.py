@@ -205,13 +205,18 @@ def dict_version(dictionary: dict[Any, Any]) -> int:
     return _word(id(dictionary) + _DICT_VERSION).value
 
 
+def size_address(container: list[Any] | set[Any]) -> int:
+    """Return the address of the length of a list or set."""
+    return id(container) + (_SET_FILL + _WORD if type(container) is set else 2 * _WORD)
+
+
 def state_offsets(cls: type) -> Sequence[int] | None:
     """Return the offsets of the words that change with an instance or container, apart from its `item_memory`.
 
     Returns None if the place of its attribute dict varies.
     """
     if cls is dict:
-        return (_DICT_VERSION, _DICT_VALUES) if DICTS_HIDE_VALUES else (_DICT_VERSION,)
+        return (_DICT_VERSION,)
     if cls is list:
         return (2 * _WORD, _ITEMS)
     fields = range(_WORD, cls.__basicsize__ - _WORD + 1, _WORD)

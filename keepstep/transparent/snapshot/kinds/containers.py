@@ -154,12 +154,18 @@ def _items(node: Node, restore: Restore) -> tuple[list[Any], list[Column]]:
 
 
 class Pooled(Kind):
-    """A `Pool`. A replacement uses its own if that has the same digest."""
+    """A `Pool`. A replacement uses its own if that has the same digest. Its children are the detached items."""
 
     def describe(self, obj: Pool, capture: Capture) -> Description:
         pages = obj.pages
         meta = (obj.digest, obj.content.value, obj.step, tuple(page[1 : 1 + DIGEST_BYTES] for page in pages))
-        return Description("pool", "data", meta, (), Validity.PINNED, pages=pages, native=not pages)
+        detached = [obj.items[position] for position in obj.detached_positions()]
+        return Description(
+            "pool", "data", (*meta, *obj.detached), detached, Validity.PINNED, pages=pages, native=not pages
+        )
+
+    def needs(self, node: Node) -> Sequence[Any]:
+        return ()
 
     def obstacle(self, node: Node) -> str:
         if node.meta[3]:
@@ -167,18 +173,23 @@ class Pooled(Kind):
         return "this data is too large for a snapshot, and the script's start-up has not built the same"
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Pool:
-        if existing is not None:
+        _, content, step, digests, *detached = node.meta
+        if existing is not None and set(detached).issuperset(existing.detached):
             if restore.image.header.number >= node.born + FULL_CHECKS:
                 existing.checks = 0  # the captured process has made them
-            return existing
-        _, content, step, digests = node.meta
+            return existing.detach(detached) if detached else existing
+        if not digests:
+            raise ValueError(self.obstacle(node))
         pages = [restore.image.data[digest] for digest in digests]
         items = [item for page in pages for item in loads(page_data(page))]
         pool = Pool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
         pool.chunks = [Chunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)]
         pool.rebase()
         pool.checks = FULL_CHECKS
-        return pool
+        return pool.detach(detached) if detached else pool
+
+    def fill(self, obj: Pool, node: Node, restore: Restore) -> None:
+        obj.put_detached(restore.values(node.children))
 
 
 class Single(Kind):

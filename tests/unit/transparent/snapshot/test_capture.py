@@ -170,7 +170,7 @@ def test_a_late_change_to_large_data_is_surfaced(tmp_path, captures_until_scan):
         for _ in range({captures_until_scan}): commit()
         found = heap.scan_all()
         commit()
-        report((before, found, heap.covers(data[7]["ids"])))
+        report((before, found, heap.covers(data[5]["ids"])))
     """
     assert outcome(tmp_path, script) == ([], ["data"], True)
 
