@@ -78,7 +78,8 @@ def _autograd_counters() -> list[int]:
     tasks: list[int] = []
     with torch.inference_mode(False), torch.enable_grad():
         leaf = torch.zeros((), dtype=torch.float32, device="cpu", requires_grad=True)
-        leaf.register_hook(lambda _: tasks.append(torch._C._current_graph_task_id()))
+        handle = leaf.register_hook(lambda _: tasks.append(torch._C._current_graph_task_id()))
+        type(handle).next_id = handle.id  # the script's handles must get the ids that they have on the rank
         leaf.neg().backward()
     return [tasks[0], torch.autograd._get_sequence_nr()]
 
