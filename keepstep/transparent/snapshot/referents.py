@@ -110,6 +110,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         }
         for part in ("Key", "Value")
     },
+    "decimal.Context": {"abc.SignalDict": "the description has the traps and the flags"},
     "enum.Enum": dict.fromkeys(("_name_", "_value_", "_sort_order_", "_inverted_"), "it defines the member"),
     "functools._lru_cache_wrapper": {
         "cache_parameters": _REBUILT,

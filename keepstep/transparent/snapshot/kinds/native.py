@@ -39,7 +39,14 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_single
 from keepstep.transparent.snapshot.kinds.homes import home_of
-from keepstep.transparent.snapshot.modules import class_location, find, is_user_class, namespace_of, type_name
+from keepstep.transparent.snapshot.modules import (
+    class_location,
+    find,
+    is_user_class,
+    load,
+    namespace_of,
+    type_name,
+)
 from keepstep.transparent.snapshot.nodes import Node, is_inline
 from keepstep.transparent.snapshot.pools import Content, dumps, loads
 from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
@@ -270,7 +277,12 @@ class Values(Kind):
             return process_local(obj)
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
-        return loads(node.meta)
+        value = loads(node.meta)
+        if node.name.startswith("numpy.") and type_name(type(value)) != node.name:
+            # NumPy pickles `longlong` and its dtype as the other integer type of that size.
+            module, _, name = node.name.rpartition(".")
+            return load(module, name)() if module == "numpy.dtypes" else load(module, name)(value)
+        return value
 
 
 class Pickled(Kind):

@@ -434,6 +434,7 @@ NUMPY = """
     np.array([(1, 2.5)], [("a", "i4"), ("b", "f8")]).view(np.recarray)
     (a := np.array([(1, 2.5)], [("a", "i4"), ("b", "f8")]), a["b"]) => (x[1].fill(7), x[0])
     np.array([1, 2], ">i2")
+    np.array([1, 2], np.longlong)
     np.broadcast_to(np.arange(3), (2, 3))
     np.lib.stride_tricks.sliding_window_view(np.arange(5), 2)
     (a := np.arange(9), np.lib.stride_tricks.sliding_window_view(a[1:], 2)[::2]) => (x[0].fill(7), x[1])
