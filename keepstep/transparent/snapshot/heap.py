@@ -76,7 +76,7 @@ class Heap:
         self._pages: tuple[bytes, ...] = ()
         self._image: Image | None = None
         self._origins = ORIGINS + pack({})
-        self._most_native: dict[str, int] = {}  # by site
+        self._most_native: dict[str, Counter[str]] = {}  # by site
         self._found_late: deque[list[str]] = deque(maxlen=_CAPTURES_IN_DOUBT)
 
     # ---- capture --------------------------------------------------------------------------------
@@ -98,18 +98,19 @@ class Heap:
                 problems += [Problem(path, *walker.problems[key]) for key, path in where.items()][
                     :_MAX_REPORTED
                 ]
-                native = self._native_keys()
+                native = self._native_counts()
                 if walker.capture.bulk.unstored > _MAX_UNSTORED:
                     problems += self._unstored_problems()
-                if not self._isolated and len(native) > self._most_native.get(self._site, -1):
-                    self._most_native[self._site] = len(native)
+                most = self._most_native.get(self._site)
+                if not self._isolated and (most is None or native - most):
+                    self._most_native[self._site] = native | (most or Counter())
                     self._set_origins(assign_origins(self.image()))
                 return Snapshot(self._pages, self._site, tuple(problems), native, self._omissions)
         except Exception as error:
             problem = Problem(
                 "the script", f"its capture has failed ({error!r})", "Report this to Keepstep's maintainers."
             )
-            return Snapshot((), self._site, (problem,), frozenset())
+            return Snapshot((), self._site, (problem,), Counter())
 
     def mark_established(self) -> None:
         """Have the objects of the last capture restored in place."""
@@ -127,11 +128,12 @@ class Heap:
             missed = self._paths(self._walker.capture.bulk.check_all())
         return [*chain.from_iterable(self._found_late), *missed]
 
-    def _native_keys(self) -> frozenset[int]:
+    def _native_counts(self) -> Counter[str]:
         """Count the objects by type, so that one that each step makes anew is not new each time."""
         counts = Counter(self._walker.native.values())
-        counts["late data"] = self._walker.capture.bulk.unstored  # no earlier version can stand for it
-        return frozenset(hash((name, i)) for name, count in counts.items() for i in range(count))
+        if "data" in counts and (unstored := self._walker.capture.bulk.unstored):
+            counts["late data"] = unstored  # no earlier version can stand for it
+        return counts
 
     def _unstored_problems(self) -> list[Problem]:
         keys = [key for key in self._walker.native if self._walker.node(key).kind == "pool"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -23,14 +24,14 @@ class Snapshot:
         pages: Self-contained together. An unchanged page is the same object as in the last snapshot.
         site: Identifies the call stack. Equal across processes.
         problems: If there are any, the snapshot cannot be restored.
-        native: Keys, stable within this process, of the reachable objects that a restore cannot build.
+        native: How many reachable objects a restore cannot build, by name.
         omissions: What a restore would lose, with the paths. It would then not be known to be exact.
     """
 
     pages: tuple[bytes, ...]
     site: str
     problems: tuple[Problem, ...]
-    native: frozenset[int]
+    native: Counter[str]
     omissions: tuple[str, ...] = ()
 
 

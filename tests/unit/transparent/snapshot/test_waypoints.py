@@ -1,0 +1,32 @@
+"""A step that makes an object which a restore cannot build becomes a waypoint, or protection ends."""
+
+from collections import Counter
+from types import SimpleNamespace
+
+from keepstep.transparent.capture import MAX_WAYPOINTS, Captured, RouteTracker
+from keepstep.transparent.records import Record, Route, SavedState
+
+
+def state(step):
+    return SavedState(step=step, site="loop", heap=(), tensors=(), groups=b"")
+
+
+def run(counts):
+    """Return the record and the problems of each step, given the process-local objects in each."""
+    routes = RouteTracker(SimpleNamespace(take_results=bytes))
+    routes.resume(Record(state(0), Route(sites=("loop",))))
+    return [
+        routes.record(Captured(state(step), Counter(native), ())) for step, native in enumerate(counts, 1)
+    ]
+
+
+def test_a_new_type_is_a_waypoint_although_there_have_been_more_objects():
+    record, problems = run([{"profiler": 9}, {}, {"profiler": 9}, {"Late": 1}, {"Late": 1}])[-1]
+    assert [waypoint.start.step for waypoint in record.route.waypoints] == [0, 3] and not problems
+
+
+def test_objects_beyond_the_last_waypoint_are_a_problem_while_they_exist():
+    growing = [{"Future": count} for count in range(1, MAX_WAYPOINTS + 2)]
+    at_limit, beyond, freed = (problems for _, problems in run([*growing, {"Future": 1}])[-3:])
+    assert not at_limit and not freed
+    assert [problem.path for problem in beyond] == ["a new Future"]
