@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
+from collections import Counter
 from dataclasses import dataclass
 from types import FrameType
 from typing import cast
@@ -66,11 +67,12 @@ class CommitPoint:
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """The result of a capture. `native_count` is the number of process-local objects in it."""
+    """The result of a capture. `native` and `omissions` are those of its heap's `Snapshot`."""
 
     state: SavedState
-    native_count: int
+    native: Counter[str]
     problems: tuple[Problem, ...]
+    omissions: tuple[str, ...] = ()
 
 
 class ScriptState:
@@ -96,7 +98,7 @@ class ScriptState:
             step=step, site=site, heap=snapshot.pages, tensors=pages, groups=self.collectives.state()
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
-        return Captured(state, len(snapshot.native), problems)
+        return Captured(state, snapshot.native, problems, snapshot.omissions)
 
     def restore(self, point: CommitPoint, state: SavedState, image: Image, *, final: bool) -> object:
         """Take on `state`, right after a capture at `point`, and return the closure's result.
@@ -131,15 +133,16 @@ class RouteTracker:
         new_site = state.site not in route.sites and len(route.sites) <= MAX_WAYPOINTS
         if state.step == 0:
             results, files = self._collectives.take_results(), sandbox.record_first_commit()
-            route = Route(
-                setup_results=results, files=files, sites=(state.site,), native_count=captured.native_count
-            )
-        elif new_site or captured.native_count > route.native_count:
+            route = Route(setup_results=results, files=files, sites=(state.site,), native=captured.native)
+        elif new_site or (captured.native - route.native and len(route.waypoints) < MAX_WAYPOINTS):
             route = self._with_waypoint(captured, new_site=new_site)
-        restorable = all(isinstance(problem, NoReplica) for problem in captured.problems)
+        problems = captured.problems
+        if unbuildable := captured.native - route.native:
+            problems += (_too_many_objects(unbuildable),)
+        restorable = all(isinstance(problem, NoReplica) for problem in problems)
         self._route, self._previous = route, state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
-        return Record(state, route), captured.problems + ((unreachable,) if unreachable else ())
+        return Record(state, route), problems + ((unreachable,) if unreachable else ())
 
     def _with_waypoint(self, captured: Captured, *, new_site: bool) -> Route:
         route, site = self._route, captured.state.site
@@ -147,11 +150,19 @@ class RouteTracker:
         if self._previous is None:
             if new_site:
                 self._unreachable[site] = UNREACHABLE
-        elif new_site or len(waypoints) < MAX_WAYPOINTS:
+        else:
             waypoints += (
                 Waypoint(start=self._previous, results=self._collectives.take_results(), leads_to=site),
             )
         sites = (*route.sites, site) if new_site else route.sites
-        return dataclasses.replace(
-            route, waypoints=waypoints, sites=sites, native_count=captured.native_count
-        )
+        native = captured.native if new_site else captured.native | route.native
+        return dataclasses.replace(route, waypoints=waypoints, sites=sites, native=native)
+
+
+def _too_many_objects(unbuildable: Counter[str]) -> Problem:
+    return Problem(
+        f"a new {min(unbuildable)}",
+        f"a replacement can only get it by running the step that made it, and more than {MAX_WAYPOINTS} steps "
+        "have made such objects",
+        "Create them before training, or delete each before the next optimizer.step().",
+    )

@@ -84,6 +84,7 @@ class Commits:
         self._reports = Reports(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._routes = RouteTracker(script.collectives)
+        self._warned: set[str] = set()
         self._uses_barriers = True
         self._collectives_before_update = 0
         self._committed_ns = 0
@@ -254,11 +255,20 @@ class Commits:
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None
+        self._warn_of(captured.omissions)
         self._unreplicated = [problem for problem in problems if isinstance(problem, NoReplica)]
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
             session.checks.failed(RECORD_CHECK, _listed(others), step)
             return None
         return record
+
+    def _warn_of(self, omissions: Sequence[str]) -> None:
+        for omission in omissions:
+            if omission not in self._warned:
+                self._warned.add(omission)
+                self._session.log(
+                    f"warning: a recovery of this rank would not count as bit-exact: {omission}"
+                )
 
     def _check_copies(self) -> None:
         """Report whether a replica or a mirror holds the step that has just been committed."""

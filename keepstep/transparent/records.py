@@ -9,8 +9,9 @@ import hashlib
 import hmac
 import json
 import struct
+from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, cast
 
 from keepstep.trainer.rank_state.chunks import ChunkFiles
@@ -60,14 +61,14 @@ class Route:
         setup_results: The results of the collectives before the first commit point.
         files: Which files the job had created by then, for the sandbox.
         sites: All sites so far.
-        native_count: The most process-local objects in any snapshot since the last new site.
+        native: The most process-local objects of each type in any snapshot since the last new site.
     """
 
     setup_results: bytes = b""
     files: bytes = b""
     waypoints: tuple[Waypoint, ...] = ()
     sites: tuple[str, ...] = ()
-    native_count: int = 0
+    native: Counter[str] = field(default_factory=Counter)
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +104,7 @@ class RecordCodec:
                 for one in route.waypoints
             ],
             "sites": route.sites,
-            "native": route.native_count,
+            "native_by_name": route.native,
             "sizes": [len(page) for page in pages.pages],
         }
         text = json.dumps(contents).encode()
@@ -149,7 +150,7 @@ class RecordCodec:
             files=pages[contents["files"]],
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
-            native_count=contents["native"],
+            native=Counter(contents.get("native_by_name", {})),
         )
         return Record(_unpack_state(contents["state"], pages), route, self._journal(data, at))
 

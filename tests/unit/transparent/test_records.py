@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import random
+from collections import Counter
 
 import pytest
 
@@ -21,7 +22,7 @@ def make_record(changing=b"step 7"):
         files=b"files",
         waypoints=(Waypoint(start=first, results=b"results", leads_to="b/1"),),
         sites=("a/0", "b/1"),
-        native_count=3,
+        native=Counter({"threading.Thread": 3}),
     )
     return Record(state, route)
 
