@@ -24,6 +24,7 @@ _MAGIC = b"KST1"
 _PREFIX = struct.Struct("<4s32s")
 _HEAD = struct.Struct("<I")  # a length. The head is a JSON text with its length, and then the small pages.
 _SMALL_PAGE_BYTES = 16 << 10
+_UNPRUNED_SHARE = 1 / 256  # of a record's size
 _JOURNAL_PAGE = struct.Struct("<I32s")  # its length and signature. Such pages may follow a record.
 _AMENDMENTS_PER_PRUNING = 256  # a migration's target may be downloading the chunks that they replace
 
@@ -246,7 +247,8 @@ class RecordStore:
         self._committed: tuple[int, str, list[Chunk]] | None = None
         self._latest: tuple[int, str, list[Chunk]] | None = None
         self._journal: list[tuple[bytes, list[Chunk]]] = []  # the pages that follow the committed record
-        self._amendments = 0
+        self._amendments = self._unpruned_bytes = 0
+        self._written: set[Chunk] = set()  # those of the last write
 
     def store(self, record: Record, step: int, lineage: str) -> None:
         """Store the record with which the rank will start `step`. Raises OSError if there is no room."""
@@ -297,11 +299,19 @@ class RecordStore:
         session, index = self._session, pack_index(chunks)
         if len(index) > session.segment.record_bytes:
             raise OSError("its chunk index does not fit into a record: raise --record-limit")
+        written, self._written = self._written, set()  # a failure removes all chunks
+        new, size_bytes = set(chunks) - written, sum([len(chunk.data) for chunk in chunks])
         try:
-            self._files.add(chunks)
+            self._files.add(new)
             session.segment.write_record("gate", step, lineage, index)
-        finally:
-            if prune:
-                self._files.prune()
+        except OSError:
+            self._files.prune()
+            raise
+        self._written = set(chunks)
+        # Pruning reads every index, so it waits while a large record hardly changes.
+        self._unpruned_bytes += sum(max(len(chunk.data), _SMALL_PAGE_BYTES) for chunk in new)
+        if prune and self._unpruned_bytes >= _UNPRUNED_SHARE * size_bytes:
+            self._files.prune()
+            self._unpruned_bytes = 0
         session.backup.send("gate", step, lineage, index)
-        session.segment.count_record(sum(len(chunk.data) for chunk in chunks))
+        session.segment.count_record(size_bytes)

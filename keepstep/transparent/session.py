@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
+import os
+import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -9,6 +13,35 @@ from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerEv
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.trainer.runtime.agent_client import Identity
 from keepstep.trainer.runtime.session import Session
+
+EXIT_WAIT_S, _POLL_S = 5.0, 0.01
+
+
+def await_background_threads() -> None:
+    """Wait until all threads but the script's are asleep, for at most EXIT_WAIT_S.
+
+    Once the interpreter is finalizing, it kills a daemon thread that takes the GIL. If that thread is inside PyTorch,
+    for example to free a tensor, the process aborts with "terminate called without an active exception".
+    """
+    scripts = {thread.native_id for thread in threading.enumerate() if not _is_background(thread)}
+    scripts.add(threading.get_native_id())
+    deadline_s = time.monotonic() + EXIT_WAIT_S
+    while time.monotonic() < deadline_s:
+        time.sleep(_POLL_S)  # a thread that waits for the GIL seems to be asleep
+        if not any(_is_running(task) for task in os.listdir("/proc/self/task") if int(task) not in scripts):
+            return
+
+
+def _is_background(thread: threading.Thread) -> bool:
+    return thread.name.startswith("keepstep-") or isinstance(thread, threading._DummyThread)
+
+
+def _is_running(task: str) -> bool:
+    try:
+        with open(f"/proc/self/task/{task}/stat", "rb") as file:
+            return file.read().rpartition(b") ")[2][:1] in (b"R", b"D")
+    except OSError:  # it has exited
+        return False
 
 
 class TransparentSession(Session):
@@ -22,9 +55,9 @@ class TransparentSession(Session):
 
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity)
-        self.groups.on_poisoned = lambda poisoned: (
-            None
-        )  # a survivor's step continues, and must not be cut short
+        # A survivor finishes its step, so do not interrupt it.
+        self.groups.on_poisoned = lambda poisoned: None
+        atexit.register(await_background_threads)  # runs after the exit hooks, which wake some of them
         self.watchers: list[Callable[[Any], None]] = []
 
     def _on_message(self, message: Any) -> None:

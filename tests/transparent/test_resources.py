@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import time
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.transparent.harness import Job, run_protected
+from keepstep.trainer.distributed.gloo import HOLD_S
+from tests.transparent.harness import Call, Job, Kill, run_protected
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
@@ -16,4 +19,25 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 def test_steps_leave_no_garbage(tmp_path: Path, layout: str, steps: int) -> None:
     outcome = run_protected(tmp_path, Job("resources.py", [layout, str(steps), "64"], spares=0))
     assert outcome.exit_code == 0 and "protection off" not in outcome.console, outcome.describe()
-    assert [json.loads(text) for text in outcome.files().values()] == [{}, {}]
+    assert [json.loads(text) for name, text in outcome.files().items() if "garbage" in name] == [{}, {}]
+
+
+def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
+    counts: list[tuple[int, int]] = []
+
+    def count(run_dir: Path) -> None:
+        """Take the least counts of the survivor. It closes a generation's connections after HOLD_S."""
+        survivor, samples = psutil.Process(int((run_dir.parent / "outputs" / "pid-0").read_text())), []
+        time.sleep(HOLD_S)
+        for _ in range(10):
+            samples.append((survivor.num_fds(), survivor.num_threads()))
+            time.sleep(0.2)
+        counts.append((min(fds for fds, _ in samples), min(threads for _, threads in samples)))
+
+    # The collector is off from step 20, so nothing is freed by chance.
+    measure = Call(20, count, pace_s=60.0)
+    plan = [*[Kill(20)] * 5, measure, *[Kill(20)] * 15, measure]
+    outcome = run_protected(tmp_path, Job("resources.py", ["ddp", "130", "64"], timeout_s=550.0), plan)
+    assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
+    (early_fds, early_threads), (late_fds, late_threads) = counts
+    assert late_fds <= early_fds and late_threads <= early_threads, counts

@@ -8,13 +8,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
+from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Log
 
-MAX_SIGNATURES = 50_000  # of one channel
+SIGNATURES_PER_KEY = 50_000  # a value in the store has a size limit
 
 
 def was_received(plan: ReplayPlan, entry: Entry) -> bool:
@@ -103,19 +104,32 @@ def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: C
         members, key = channels.members(name), f"signatures/{channels.digest(name)}"
         if link.rank == furthest and any(reports[rank]["replacement"] for rank in members):
             with log.lock:
-                entries = list(own[name].entries)[:MAX_SIGNATURES]
-            store.set(key, json.dumps([own[name].retained_from, [one.call.signature() for one in entries]]))
+                first, entries = own[name].retained_from, list(own[name].entries)
+            _publish_signatures(store, key, first, entries)
         elif is_replacement and link.rank in members:
             expected[name] = (count, key)
     return Agreement(
         plan,
         frozenset(key for one in reports for key in one["batched"]),
         {
-            name: Expected(count, *json.loads(store.get_within(key, limit_s)))
+            name: Expected(count, *_fetch_signatures(store, key, limit_s))
             for name, (count, key) in expected.items()
         },
         any(one["replacement"] for one in reports),
     )
+
+
+def _publish_signatures(store: AgentStore, key: str, first: int, entries: Sequence[Entry]) -> None:
+    for at in range(0, len(entries), SIGNATURES_PER_KEY):
+        signatures = [entry.call.signature() for entry in entries[at : at + SIGNATURES_PER_KEY]]
+        store.set(f"{key}/{at}", json.dumps(signatures))
+    store.set(key, json.dumps([first, len(entries)]))
+
+
+def _fetch_signatures(store: AgentStore, key: str, limit_s: float) -> tuple[int, list[Any]]:
+    first, count = json.loads(store.get_within(key, limit_s))
+    parts = (store.get_within(f"{key}/{at}", limit_s) for at in range(0, count, SIGNATURES_PER_KEY))
+    return first, [signature for part in parts for signature in json.loads(part)]
 
 
 def _plan(workers: Sequence[int], reports: Sequence[Any]) -> ReplayPlan:

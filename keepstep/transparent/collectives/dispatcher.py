@@ -214,7 +214,7 @@ class Dispatcher:
                 raise
             return
         with self._log.lock:
-            link.operations.update(launches)
+            link.operations.update(dict.fromkeys(launches, entries[0].group))
             self._repeats.update(one for one in launches if one.is_repeat)
             self._record_start(launches)
         if isinstance(works[-1], DeviceWork):  # a batch is one operation
@@ -277,7 +277,8 @@ class Dispatcher:
     def _on_end(self, launches: list[_Launch], error: Exception | None) -> None:
         link = self.link
         with self._log.lock:
-            link.operations.difference_update(launches)
+            for launch in launches:
+                link.operations.pop(launch, None)
             if error is not None:
                 link.failed.append(launches)
         if not link.is_closed and (recorder := link.recorders.get(launches[0].entry.group)) is not None:

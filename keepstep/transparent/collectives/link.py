@@ -46,7 +46,7 @@ class Link:
 
     Attributes:
         barriers: The number of commit barriers passed in this generation.
-        operations: Those that were launched, and have not ended. gloo may never end one after a failure.
+        operations: Those that were launched and have not ended, with their groups' keys. gloo may never end one after a failure.
         failed: Operations whose buffers NCCL may write to until it is aborted.
     """
 
@@ -68,14 +68,14 @@ class Link:
         self.fabric: GlooFabric = session.fabric
         self.recorders = recorders
         self.inners: dict[str, Any] = {}
-        self.operations: set[object] = set()
+        self.operations: dict[object, str] = {}
         self.failed: list[object] = []
         self.barriers = 0
         self.is_closed = False
         self._changed = changed
         self._stores: list[AgentStore] = []
         self._native_timeouts_s: dict[str, float] = {}
-        self._unlogged_positions: dict[str, list[int]] = {}  # in the flight recorder
+        self._unlogged_positions: dict[str, list[int]] = {}  # by group, in its flight recorder
         # The session would close it at the next generation, when the training thread may still be inside.
         self._local_barrier, session.local_barrier = session.local_barrier, None
         self._network_barrier: NetworkBarrier | None = None
@@ -159,7 +159,7 @@ class Link:
         Args:
             timeout_s: The timeout that the group's backends apply from now on, if no recovery can follow.
         """
-        self.operations.add(None)  # nothing tells when they end
+        previous = self._unlogged_positions.setdefault(key, [])
         if timeout_s is not None and self._native_timeouts_s.get(key) != timeout_s:
             self._native_timeouts_s[key], inner = timeout_s, self.inners[key]
             backends = (
@@ -168,7 +168,7 @@ class Link:
             for backend in backends or [inner._get_backend(_CPU)]:
                 backend._set_default_timeout(timedelta(seconds=timeout_s))
         if (recorder := self.recorders.get(key)) is not None:
-            for position in self._unlogged_positions.get(key, ()):  # only the latest ones count as open
+            for position in previous:  # only the latest ones count as open
                 recorder.ended(position)
             self._unlogged_positions[key] = [call.enter(recorder) for call in calls]
 
@@ -237,27 +237,27 @@ class Link:
 
     def release(self) -> None:
         """Free the inner groups of a closed link, once the replay that followed it has ended."""
-        inners, self.inners, self._network_barrier = list(self.inners.values()), {}, None
+        inners, self.inners, self._network_barrier = self.inners, {}, None
         self.session.retired_stores.extend(self._stores)  # torch's C++ side may still hold them
         if self._local_barrier is not None:
             self._local_barrier.close()
-        barrier = self._abandoned_barrier
-        if self.operations or (barrier is not None and not barrier.is_completed()):
-            # Leak them: a destructor would wait for the operation forever.
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(inners))
-        else:
-            _destroy_in_background(inners)
+        busy = {*self.operations.copy().values(), *self._unlogged_positions}  # nothing tells when those end
+        if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
+            busy.update(list(inners)[:1])
+        for key in busy & inners.keys():  # leak them: a destructor would wait for the operation forever
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(inners.pop(key)))
+        _destroy_in_background([inners.pop(key) for key in list(inners)])
         if isinstance(self.fabric, NcclFabric):
             self.fabric.groups = []
         self.fabric.on_hangup = lambda host: True  # a cycle would keep the device's thread and sockets
 
     def before_exit(self) -> None:
         """End what still waits in gloo: its threads must not wake up during the interpreter's exit."""
-        if self.operations - {None} and not isinstance(self.fabric, NcclFabric):
+        if self.operations and not isinstance(self.fabric, NcclFabric):
             self.close()
             self.fabric.abort()
             deadline_s = time.monotonic() + _EXIT_WAIT_S
-            while self.operations - {None} and not self.fabric.is_quiesced and time.monotonic() < deadline_s:
+            while self.operations and not self.fabric.is_quiesced and time.monotonic() < deadline_s:
                 time.sleep(POLL_INTERVAL.total_seconds())
         if (barrier := self._abandoned_barrier) is not None and not barrier.is_completed():
             GlooFabric.abort(self.fabric)

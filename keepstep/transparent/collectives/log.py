@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from keepstep.inputs.host_memory import read_host_memory
 from keepstep.inputs.quantities import QuantityError, size_bytes
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import Call
@@ -31,6 +32,7 @@ DEFAULT_MEMORY_SHARE = 0.25
 # lost no rank from a restart.
 EXTRA_RETAINED = 3
 ENTRY_OVERHEAD_BYTES = 2048
+FULL = "full"  # the key of that problem
 
 # Works to finish, each with its error and with the tensors that replace its outputs.
 Finished = list[tuple[PendingWork, Exception | None, list[torch.Tensor] | None]]
@@ -231,7 +233,7 @@ class Log:
 
     def _report_full(self, amount: str) -> None:
         self.problems.setdefault(
-            "full",
+            FULL,
             Problem(
                 "the collective log",
                 f"the collectives between two optimizer steps take {amount}",
@@ -270,4 +272,6 @@ def _memory_bytes(device: torch.device) -> int:
     if device.type == "cuda":
         return int(torch.cuda.get_device_properties(device).total_memory)
     ranks = max(1, _setting("LOCAL_WORLD_SIZE", 1))
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // ranks
+    return (
+        read_host_memory().total_bytes or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    ) // ranks

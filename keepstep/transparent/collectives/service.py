@@ -41,12 +41,12 @@ from keepstep.transparent.collectives.groups import (
 )
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
 from keepstep.transparent.collectives.link import LINK_ERRORS, Link
-from keepstep.transparent.collectives.log import Log
+from keepstep.transparent.collectives.log import FULL, Log
 from keepstep.transparent.collectives.results import Results
 from keepstep.transparent.collectives.store import ScriptStore
 from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
 from keepstep.transparent.collectives.work import PendingWork
-from keepstep.transparent.problems import Problem
+from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.snapshot import Rule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 
@@ -462,7 +462,10 @@ class Collectives:
                 self._check_waits()
 
     def _check_waits(self) -> None:
-        dispatcher = self._issuer.dispatcher
+        log, dispatcher = self._log, self._issuer.dispatcher
+        full = log.problems.get(FULL)
+        if full is not None and log.retains and not log.in_setup:  # the next commit point may be far off
+            self._session.checks.failed(RECORD_CHECK, str(full), self._session.machine.step_count)
         link = None if dispatcher is None or dispatcher.link.is_broken else dispatcher.link
         wait = self._clock.expired(None if self._issuer.is_recovering() else link)
         if link is not None and wait is not None:

@@ -3,6 +3,7 @@
 import collections
 import gc
 import json
+import os
 import sys
 
 import torch
@@ -25,6 +26,8 @@ def garbage():
 
 
 dist.init_process_group("gloo")
+with open(f"pid-{dist.get_rank()}", "w") as file:
+    file.write(str(os.getpid()))
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH))
 model = DistributedDataParallel(model) if LAYOUT == "ddp" else fully_shard(model)
