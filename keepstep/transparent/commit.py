@@ -25,13 +25,12 @@ from keepstep.transparent.checkpointing.saving import Saver
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
-from keepstep.transparent.problems import REPLICA_CHECK, Problem
+from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
 
-RECORD_CHECK = "record"
 MAX_LISTED = 3
 MAX_ASSUMED = 32  # variables that an incident names
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from keepstep.errors import KeepstepError
 
+RECORD_CHECK = "record"  # the rank has stored all that a replacement needs of it
 REPLICA_CHECK = "replica"  # a replica or mirror holds the rank's state; without one, it can still be migrated
 
 
