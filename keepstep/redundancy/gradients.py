@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.utils.hooks import RemovableHandle
 
 from keepstep.redundancy.entries import Part
 from keepstep.redundancy.fingerprints import Checksums
@@ -45,7 +45,8 @@ class GradientLog:
         self._layout = layout
         self._uplink = uplink
         self._guarded = guarded
-        self._hooks: dict[str, tuple[Tensor, RemovableHandle]] = {}
+        self._hooks: dict[str, tuple[Tensor, Callable[[Tensor], None]]] = {}
+        self._key = f"keepstep mirror {id(self)}"  # a number from PyTorch's counter would shift the script's
         self._calls: Counter[str] = Counter()  # backward passes that reached each parameter in this step
         self._last_calls: dict[str, int] = {}  # the same in the last step that updated it
         self._ready: dict[str, Tensor] = {}
@@ -60,12 +61,18 @@ class GradientLog:
         self._ready, self._sent, self._open = {}, {}, True
         for name in self._layout.trained:
             parameter = shard.tensors[name]
-            watched = self._hooks.get(name, (None,))[0] is parameter
-            if not watched and parameter.requires_grad and not _is_offloaded(parameter):
+            if self._hooks.get(name, (None,))[0] is not parameter:
+                if not parameter.requires_grad or _is_offloaded(parameter):
+                    continue
                 if name in self._hooks:
-                    self._hooks[name][1].remove()
-                hook = functools.partial(self._accumulated, name)
-                self._hooks[name] = parameter, parameter.register_post_accumulate_grad_hook(hook)
+                    _hooks_of(self._hooks[name][0]).pop(self._key, None)
+                self._hooks[name] = parameter, functools.partial(self._accumulated, name)
+            _hooks_of(parameter)[self._key] = self._hooks[name][1]
+
+    def remove_hooks(self) -> None:
+        """Take the hooks off the parameters until the next `watch`. Do not call this during backward."""
+        for parameter, _ in self._hooks.values():
+            _hooks_of(parameter).pop(self._key, None)
 
     def pause(self) -> None:
         """Stop sending. Unlike `close`, this is safe while backward iterates over a parameter's hooks."""
@@ -73,8 +80,8 @@ class GradientLog:
 
     def close(self) -> None:
         self.pause()
-        while self._hooks:
-            self._hooks.popitem()[1][1].remove()
+        self.remove_hooks()
+        self._hooks = {}
 
     def forget(self) -> None:
         """Forget what was sent in this step, because it went to another mirror."""
@@ -125,6 +132,12 @@ class GradientLog:
                     Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)
                 ]
                 self._sent[group] = _Sent(key, kept)
+
+
+def _hooks_of(parameter: Tensor) -> dict[Any, Any]:
+    if parameter._post_accumulate_grad_hooks is None:
+        parameter._post_accumulate_grad_hooks = OrderedDict()
+    return parameter._post_accumulate_grad_hooks
 
 
 def _is_offloaded(parameter: Tensor) -> bool:

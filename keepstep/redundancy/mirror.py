@@ -178,6 +178,12 @@ class Mirror:
         if self._next is not None:
             self._guarded(lambda: self._before_optimizer(optimizer))
 
+    def remove_hooks(self) -> None:
+        """Take the gradient hooks off the parameters until the next step. Call after the last backward pass."""
+        for log in (self._gradients, *self._retired):
+            if log is not None:
+                log.remove_hooks()
+
     def flush(self) -> bool:
         """Wait, with a bound, until everything that was sent is acknowledged. Returns whether it is."""
         done = self._uplink.flush()

@@ -76,6 +76,7 @@ class RankMirror:
     def before_capture(self) -> None:
         """Make the coming snapshot complement the mirror, if there is one."""
         self._follow()
+        self._mirror.remove_hooks()  # a snapshot would take them for the script's
         self._tensors.set_mirrored(self.assigned)
 
     def before_barrier(self, point: CommitPoint, lineage: Lineage, *, stored: bool) -> None:
