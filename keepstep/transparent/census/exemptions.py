@@ -58,6 +58,8 @@ NAMES = {
     },
     "torch.multiprocessing": "handles of this process's shared memory",
     "transformers.conversion_mapping._checkpoint_conversion_mapping_cache": "a table, built at the first save",
+    "matplotlib.text._get_text_metrics_function": "a cache of the sizes of texts",
+    "matplotlib.pyplot._backend_mod": "the backend that rcParams names, loaded at the first plot",
     "tqdm": _CONSOLE,
     "rich": _CONSOLE,
     "colorama": _CONSOLE,

@@ -236,6 +236,11 @@ def _essence(node: Node) -> object:
         return None
     if node.kind in BOXES and node.meta[0] in ("set", "frozenset"):
         return node.meta[:2]  # the hashes of objects differ between processes
+    if node.kind == "array" and node.meta[2] is not None:
+        # NumPy chooses the strides that lead to no second item, and differently for each way to build an array.
+        form, shape, strides, *rest = node.meta
+        used = [stride for stride, length in zip(strides, shape, strict=True) if length > 1 and all(shape)]
+        return form, shape, tuple(used), *rest
     return node.meta[0] if node.kind in ("pool", "tensor") else node.meta
 
 

@@ -132,6 +132,8 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         "_spec": "the description has a distributed tensor's mesh and placements",
         "torch.autograd.graph.Node": "the description has the shape and the saved tensors of a pending graph",
     },
+    "h5py._hl.base.HLObject": {REST: "handles and caches of a file that is only read"},
+    "matplotlib.backends.backend_agg.RendererAgg": {REST: _REBUILT},
     "tokenizers.Tokenizer": {REST: "the replacement has built the same tokenizer"},
     "keepstep.transparent.collectives": {REST: "a work is complete, so only its result matters"},
     "keepstep.transparent.loaders": {

@@ -96,7 +96,8 @@ class Arrays(Kind):
         elif torch is not None and type(base) is torch.Tensor:
             storage = base.untyped_storage()
             capture.viewers[id(storage)] = base
-            form, details, parts = "tensor", _address(array) - storage.data_ptr(), [storage]
+            offset = _address(array) - storage.data_ptr() if array.size else 0  # NumPy gives any address
+            form, details, parts = "tensor", offset, [storage]
         elif cls is numpy.memmap and type(base) is mmap.mmap and obj.filename and obj.mode != "c":
             form, details = "file", (str(obj.filename), "r" if obj.mode == "r" else "r+", obj.offset)
         elif array.dtype.hasobject:

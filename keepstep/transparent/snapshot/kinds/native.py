@@ -62,6 +62,7 @@ _DESCRIPTORS = (property, staticmethod, classmethod)
 # The replacement's own object of these types is reused if it was built from the same arguments.
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
+_REDUCER_FIX = "If it has methods that save and load its whole state, register them with copyreg.pickle()."
 
 
 def _dict_view(mapping: dict[Any, Any], name: str) -> Any:
@@ -198,7 +199,7 @@ class Reduced(Kind):
             if callable(obj) and name.startswith("builtins."):  # a function of an extension module
                 return process_local(obj, getattr(obj, "__name__", ""))
             raise UncopyableError(
-                f"the state of this {name} cannot be read ({error})", _UNREADABLE_FIX
+                f"the state of this {name} cannot be read ({error})", f"{_UNREADABLE_FIX} {_REDUCER_FIX}"
             ) from None
         if type(parts) is str:
             return _importable(obj, parts) or process_local(obj, parts)

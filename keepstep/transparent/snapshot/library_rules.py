@@ -1,0 +1,97 @@
+"""Rules for native objects of libraries that scripts read their data with, or plot with."""
+
+from __future__ import annotations
+
+import io
+import sys
+import weakref
+from typing import Any
+
+from keepstep.transparent.snapshot.modules import load, namespace_of
+from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
+
+_READ_ONLY_FIX = "Open it read-only, or close it before optimizer.step()."
+
+
+class _Hdf5Objects(Rule):
+    """A file, group or dataset of h5py. Its state is the file's path and its own, or None if it is closed."""
+
+    def capture(self, obj: Any) -> object:
+        if not obj.id.valid:
+            return None
+        file = obj.file
+        if file.mode != "r":
+            raise UncopyableError(f"the HDF5 file {file.filename} is open for writing", _READ_ONLY_FIX)
+        if file.driver == "fileobj":
+            raise UncopyableError("this HDF5 file is read from a file object", "Open it by its path.")
+        return file.filename, obj.name, bool(file.swmr_mode)
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if existing is not None and _has_state(self, existing, state):
+            return existing
+        h5py = load("h5py")
+        if state is None:
+            with h5py.File(io.BytesIO(), "w") as file:
+                made = file.create_dataset("closed", (), "u1") if issubclass(cls, h5py.Dataset) else file
+        else:
+            file = h5py.File(state[0], "r", swmr=state[2])
+            made = file if issubclass(cls, h5py.File) else file[state[1]]
+        obj: object = object.__new__(cls)
+        namespace_of(obj).update(namespace_of(made))
+        return obj
+
+
+class _LmdbEnvironments(Rule):
+    """An LMDB database. Its state is its path and options."""
+
+    def applies(self, obj: Any) -> bool:
+        # The type does not name its module.
+        return type(obj) is getattr(sys.modules.get("lmdb"), "Environment", None)
+
+    def capture(self, obj: Any) -> object:
+        try:
+            path, flags = obj.path(), obj.flags()
+        except sys.modules["lmdb"].Error:
+            raise UncopyableError("this LMDB database is closed", "Delete the variable.") from None
+        if not flags["readonly"]:
+            raise UncopyableError(f"the LMDB database {path} is open for writing", _READ_ONLY_FIX)
+        return path, (*flags.items(), ("max_readers", obj.max_readers()))
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        if existing is not None and _has_state(self, existing, state):
+            return existing
+        return cls(state[0], **dict(state[1]))
+
+
+class _FigureRenderers(Rule):
+    """The pixels of a Matplotlib figure that has been drawn."""
+
+    def __init__(self) -> None:
+        self._pixels: weakref.WeakKeyDictionary[Any, bytes] = weakref.WeakKeyDictionary()
+
+    def capture(self, obj: Any) -> object:
+        pixels = obj.buffer_rgba().tobytes()
+        if self._pixels.get(obj) != pixels:  # the object of the last capture needs no new page
+            self._pixels[obj] = pixels
+        return obj.width, obj.height, obj.dpi, self._pixels[obj]
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return cls(*state[:3])
+
+    def restore(self, obj: Any, state: Any) -> None:
+        obj.buffer_rgba().cast("B")[:] = state[3]
+
+
+def _has_state(rule: Rule, obj: Any, state: Any) -> bool:
+    try:
+        return rule.capture(obj) == state
+    except UncopyableError:
+        return False
+
+
+def register() -> None:
+    """Register the rules by name, so that nothing is imported."""
+    register_rule("h5py._hl.base.HLObject", _Hdf5Objects())
+    register_rule("builtins.Environment", _LmdbEnvironments())
+    register_rule("matplotlib.backends.backend_agg.RendererAgg", _FigureRenderers())
+    register_rule("sentencepiece.SentencePieceProcessor", KeepOwn())  # a model that is loaded once
