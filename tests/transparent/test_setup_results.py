@@ -9,19 +9,21 @@ import pytest
 
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
 from tests.transparent.harness import Job, Kill, Stop, assert_continues, run_baseline, run_protected
+from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 
-def test_large_setup_results_survive_kills_and_a_checkpoint(tmp_path: Path) -> None:
-    options = ("--checkpoint-every", "8steps")
-    job = Job("shared_setup.py", ["128", "10"], options=options, checkpoints=tmp_path / "checkpoints")
+def test_large_setup_results_survive_drills_kills_and_a_checkpoint(tmp_path: Path) -> None:
+    options = ("--checkpoint-every", "20steps", *DRILLS)
+    job = Job("shared_setup.py", ["128", "24"], options=options, checkpoints=tmp_path / "checkpoints")
     baseline = run_baseline(tmp_path / "baseline", job)
-    first = run_protected(tmp_path / "first", job, [Kill(2, at="trained"), Stop(8, saved=True)])
+    first = run_protected(tmp_path / "first", job, [Drills(), Kill(at="trained"), Stop(20, saved=True)])
     job = dataclasses.replace(job, options=())
-    second = run_protected(tmp_path / "second", job, [Kill(17, at="trained")], after=first)
+    second = run_protected(tmp_path / "second", job, [Kill(30, at="trained")], after=first)
     assert_continues(baseline, first, second)
-    assert min(seen.step for seen in second.announcements) >= 8
+    assert min(seen.step for seen in second.announcements) >= 20
+    assert first.incidents[0]["bit_exact"], first.describe()
     for run in (first, second):
         assert [incident["steps_lost"] for incident in run.incidents] == [0], run.describe()
 

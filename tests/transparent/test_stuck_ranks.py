@@ -20,6 +20,7 @@ FAILING = {
     "unprotected-hang": ("Timed out",),
     "new-group": ("Timed out after 2 s in new_group()",),
 }
+SURVIVING = {"hang": ["suspicion"], "slow-death": ["death"], "evaluation": []}  # with their incidents' causes
 
 
 def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempPathFactory) -> None:
@@ -28,7 +29,7 @@ def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempP
         case: Job("stuck.py", [case], spares=0, options=("--max-restarts", "0"), timeout_s=200.0)
         for case in FAILING
     }
-    jobs |= {case: Job("stuck.py", [case], spares=0, timeout_s=200.0) for case in ("hang", "evaluation")}
+    jobs |= {case: Job("stuck.py", [case], spares=0, timeout_s=200.0) for case in SURVIVING}
     with ThreadPoolExecutor(len(jobs)) as pool:  # they mostly wait
         futures = {
             case: pool.submit(run_protected, tmp_path_factory.mktemp(case), job) for case, job in jobs.items()
@@ -41,7 +42,7 @@ def _fault(case: str, outcome: Outcome) -> str:
     console = " ".join(outcome.console.split())
     missing = [text for text in FAILING.get(case, ()) if text not in console]
     causes = [incident["cause"] for incident in outcome.incidents]
-    expected = (1, []) if case in FAILING else (0, ["suspicion"] if case == "hang" else [])
+    expected = (1, []) if case in FAILING else (0, SURVIVING[case])
     if missing or (outcome.exit_code, causes) != expected or "terminate called" in console:
         return (
             f"{case}: exit code {outcome.exit_code}, incidents {causes}, no {missing}\n{outcome.describe()}"

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import signal
 import sys
 import time
 from datetime import timedelta
@@ -25,16 +26,20 @@ if CASE == "unprotected-hang":
     digest = hashlib.sha256()  # no snapshot can hold it
 
 
+def work_a_little():
+    time.sleep(0.001)
+    sum(range(10_000))
+
+
 def spin():
     while True:
-        time.sleep(0.001)
-        sum(range(10_000))
+        work_a_little()
 
 
 def before_forward(step):
     if CASE == "unprotected-hang":
         digest.update(b"step")
-    if step == 3 and CASE.endswith(("loop", "hang")):
+    if step == 3 and CASE.endswith(("loop", "hang", "death")):
         _set_pg_timeout(TIMEOUT)  # not earlier: the ranks start at different times
     if step != 5:
         return
@@ -50,6 +55,13 @@ def before_forward(step):
     if CASE.endswith("hang") and rank == 0 and not os.path.exists("hung"):
         open("hung", "w").close()
         time.sleep(3600)
+    if CASE == "slow-death" and rank == 0 and not os.path.exists("killed"):
+        open("killed", "w").close()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if CASE == "slow-death" and rank == 0:  # the replacement takes longer than the timeout to catch up
+        until_s = time.monotonic() + 14
+        while time.monotonic() < until_s:
+            work_a_little()
     if CASE == "evaluation":  # both receives stay open, and rank 1 blocks in its own
         received = dist.irecv(torch.zeros(1), src=peer)
         if rank == 0:
