@@ -89,11 +89,32 @@ demo-network: venv
 
 test: test-quick
 
-test-quick test-compat test-schedulers test-transparent: test-%: venv
-	$(call RUN_LANES,$*,$*,2)
+test-quick: venv
+	$(call RUN_LANES,quick,quick,2)
 
-test-slow test-recovery test-cluster test-operations test-chaos: test-%: venv
-	$(call RUN_LANES,$*,$*,3)
+test-slow: venv
+	$(call RUN_LANES,slow,slow,3)
+
+test-recovery: venv
+	$(call RUN_LANES,recovery,recovery,3)
+
+test-cluster: venv
+	$(call RUN_LANES,cluster,cluster,3)
+
+test-operations: venv
+	$(call RUN_LANES,operations,operations,3)
+
+test-compat: venv
+	$(call RUN_LANES,compat,compat,2)
+
+test-chaos: venv
+	$(call RUN_LANES,chaos,chaos,3)
+
+test-schedulers: venv
+	$(call RUN_LANES,schedulers,schedulers,2)
+
+test-transparent: venv
+	$(call RUN_LANES,transparent,transparent,2)
 
 test-first: venv
 	$(call RUN_LANES,first,$(FIRST_LANES),3)
