@@ -55,14 +55,12 @@ class Case:
 
 
 def pack_segments(
-    step: int, welcome: Welcome, records: Sequence[bytes], calls: Sequence[Call]
+    step: int, welcome: Welcome, records: Sequence[bytearray], calls: Sequence[Call]
 ) -> tuple[Manifest, list[memoryview]]:
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
     index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
-    parts = (index, codec.encode(welcome), *records)
-    buffers = [
-        memoryview(bytearray(part)) for part in parts
-    ]  # the server takes the address of writable ones only
+    # The server takes the address of writable buffers only.
+    buffers = [memoryview(part) for part in (bytearray(index), bytearray(codec.encode(welcome)), *records)]
     buffers += [output for call in calls for output in call.outputs]
     specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
     return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers

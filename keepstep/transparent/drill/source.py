@@ -16,7 +16,7 @@ from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.tape import Recorder
 from keepstep.transparent.drill.traits import traits_of
-from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.records import Record, RecordCodec, Route
 from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 
@@ -164,21 +164,25 @@ class DrillSource:
         elif not (refusal := recording.recorder.failure) and record.state.step < step + case.SEGMENT_COUNT:
             return
         self._recording = self._script.collectives.tap = None
-        if refusal or record is None:
-            offer = case.pack_refusal(step, refusal)
-        else:
-            records = [self._encode(recording.first), self._encode(record)]
-            offer = case.pack_segments(step, self._session.link.welcome, records, recording.recorder.calls)
+        offer = (
+            case.pack_refusal(step, refusal) if refusal or record is None else self._pack(recording, record)
+        )
         self._offer_segments(server, offer)
 
     def _offer_segments(self, server: StateServer, offer: tuple[Manifest, list[memoryview]]) -> None:
         self._withdraw_s = time.monotonic() + KEEP_OFFER_S
         server.offer(case.SEGMENTS, *offer)
 
-    def _encode(self, record: Record) -> bytes:
-        identity = self._session.identity
-        chunks = RecordCodec(identity.token, identity.job, self._rank).encode(record)
-        return b"".join(chunk.data for chunk in chunks)
+    def _pack(self, recording: _Recording, last: Record) -> tuple[Manifest, list[memoryview]]:
+        identity, step = self._session.identity, recording.first.state.step
+        # Only the first record is restored. Its route may hold hundreds of megabytes.
+        records = (recording.first, Record(last.state, Route()))
+        encoded = [RecordCodec(identity.token, identity.job, self._rank).encode(record) for record in records]
+        size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
+        if why := room.shortage(size_bytes, "a copy of its snapshots", "its node"):
+            return case.pack_refusal(step, why)
+        joined = [bytearray().join(chunk.data for chunk in chunks) for chunks in encoded]
+        return case.pack_segments(step, self._session.link.welcome, joined, recording.recorder.calls)
 
     def _withdraw(self, server: StateServer) -> None:
         self._withdraw_s = None

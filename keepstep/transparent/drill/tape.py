@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import pickletools
+import re
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +18,9 @@ from keepstep.transfer.buffers import memory_of
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.scratch import copy_all
 from keepstep.transparent.drill.room import mebibytes
+
+_PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
+_STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)
 
 
 @dataclass(slots=True)
@@ -36,10 +42,26 @@ def _dense_parts(tensors: Sequence[Tensor]) -> list[Tensor]:
     ]
 
 
-def _checksums(tensors: Sequence[Tensor]) -> list[int]:
-    named = {str(index): part for index, part in enumerate(_dense_parts(tensors))}
+def _checksums(op: str, tensors: Sequence[Tensor]) -> list[int]:
+    named = {str(index): _meaningful(op, part) for index, part in enumerate(_dense_parts(tensors))}
     sums = checksums(named)
     return [sums[name] for name in named]
+
+
+def _meaningful(op: str, tensor: Tensor) -> Tensor:
+    """Return an input without the bytes of a pickle that do not depend on its objects.
+
+    `all_gather_object` and its like pad a pickle with uninitialized memory, and a pickled tensor has an address.
+    """
+    if tensor.dtype != torch.uint8 or tensor.dim() != 1 or bytes(tensor[:2].tolist()) not in _PICKLE_STARTS:
+        return tensor
+    data = bytes(memory_of(as_bytes(tensor).to("cpu", copy=True)))
+    if op not in ("broadcast", "send"):  # these have several pickles, and no padding
+        with contextlib.suppress(ValueError):  # it only began like a pickle
+            data = data[: max(position or 0 for _, _, position in pickletools.genops(data)) + 1]
+    for address in _STORAGE_KEY.findall(data):
+        data = data.replace(address, b"")
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 def _from_bytes(data: memoryview, dtype: torch.dtype) -> Tensor:
@@ -74,7 +96,7 @@ class Recorder(Tap):
         call = Call(channel, op, [])
         if not self.failure:
             try:
-                call.inputs = _checksums(inputs)
+                call.inputs = _checksums(op, inputs)
                 self.calls.append(call)
             except Exception as error:
                 self._abandon(f"the inputs of {op} cannot be read: {error}")
@@ -126,7 +148,7 @@ class Player(Tap):
             results = [_recorded(output, parts) for output in outputs]
         except (RuntimeError, ValueError, StopIteration):
             self._diverged(f"its {op} has other sizes than the rank's")
-        if not self.other_inputs and _checksums(inputs) != call.inputs:
+        if not self.other_inputs and _checksums(op, inputs) != call.inputs:
             self.other_inputs = op
         copy_all(outputs, results)
         return True

@@ -58,11 +58,12 @@ def hold_for_drill(step):
 class Drills:
     """From `step` on, let the job take only the steps that drills need, which is three for each.
 
-    It ends when each kind of rank, and at least `count` drills, have had a result.
+    It ends when each kind of rank, and at least `count` drills, have had a result. With `stop`, so does the job.
     """
 
     step: int = 2
     count: int = 1
+    stop: bool = False
     _served: int | None = field(default=None, repr=False)
     _until_step: int = field(default=0, repr=False)
 

@@ -90,6 +90,8 @@ class Injector:
         elif isinstance(entry, Drills):
             if seen.rank == 0 and seen.place in (STEP, EXIT) and entry.hold(self._launch.run_dir, seen.step):
                 del self._plan[0]
+                if entry.stop:
+                    self._launch.send_signal(signal.SIGTERM, launcher_only=True)
         elif isinstance(entry, Call):
             threads = ThreadPoolExecutor(1)
             self._call = entry, threads.submit(entry.function, self._launch.run_dir)

@@ -1,5 +1,7 @@
 """A recording of collectives answers the same calls, and rejects any others."""
 
+import pickle
+
 import pytest
 import torch
 
@@ -69,3 +71,23 @@ def test_sparse_result_may_have_other_entries_than_the_input(result):
     recorder.issued("world", "allreduce", [tensor])([result.to_sparse(1)])
     Player(recorder.calls, diverged).answer("world", "allreduce", [tensor], [tensor])
     assert tensor.to_dense().equal(result)
+
+
+@pytest.mark.parametrize(
+    ("op", "value", "rest", "is_same"),
+    [
+        ("allgather", 1.0, b"else", True),
+        ("allgather", 2.0, b"rest", False),
+        ("broadcast", 1.0, b"rest", True),
+        ("broadcast", 1.0, b"else", False),
+    ],
+)
+def test_pickles_are_compared_without_padding_and_addresses(op, value, rest, is_same):
+    def sent(scores, rest):
+        return [torch.frombuffer(bytearray(pickle.dumps({"scores": scores}) + rest), dtype=torch.uint8)]
+
+    recorder, first, second = Recorder(1 << 20), torch.ones(3), torch.full((3,), value)
+    recorder.issued("world", op, sent(first, b"rest"))([])
+    player = Player(recorder.calls, diverged)
+    player.answer("world", op, sent(second, rest), [])
+    assert bool(player.other_inputs) != is_same
