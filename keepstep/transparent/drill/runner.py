@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import sys
+import threading
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
@@ -37,6 +38,7 @@ from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire.tls import TlsFiles
 
 MAX_LOGGED = 200
+_DIRECTORY_EVENTS = frozenset({"os.listdir", "os.scandir", "os.remove", "os.rename", "os.rmdir"})
 NONDETERMINISTIC = (
     "That is normal for GPU kernels that are not deterministic, with which no two runs are equal. "
     "torch.use_deterministic_algorithms(True) lets a drill verify the job"
@@ -58,6 +60,7 @@ class Drill:
         self._player: Player | None = None  # once the snapshot is restored
         self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
         self._process_values: verdict.ProcessValues | None = None
+        self._in_script = self._met_later_files = False
         self._not_restored: list[Difference] = []
         self._step = self._case.first.state.step
         log(f"rank {rank} has served commit point {self._step}")
@@ -136,9 +139,10 @@ class Drill:
         outcome = of_error(error, "after the restore")
         if outcome.result == "crashed" and (succeeded or self._player.other_inputs):
             self._diverged("the script ended early" if succeeded else outcome.detail)
-        # The rank has run these steps before, and may have renamed or removed the files that they use.
-        moved_on = any(isinstance(cause, FileNotFoundError | FileExistsError) for cause in causes(error))
-        self._finish("skipped" if moved_on else outcome.result, outcome.detail)
+        self._met_later_files |= any(
+            isinstance(cause, FileNotFoundError | FileExistsError) for cause in causes(error)
+        )
+        self._finish(outcome.result, outcome.detail)
 
     # ---- restoring and comparing ----------------------------------------------------------------
 
@@ -161,6 +165,7 @@ class Drill:
             self._finish("failed", inexact)
         with self._guarded(as_replacement=False):
             self._process_values = verdict.ProcessValues()
+        sys.addaudithook(self._on_audit)
         self._player = self._script.collectives.tap = Player(self._case.calls, self._diverged)
         adopted = ", ".join(sorted(map(".".join, self._script.heap.adopted)))
         log(f"the snapshot is restored. Adopted library state: {adopted or 'none'}")
@@ -204,6 +209,17 @@ class Drill:
             )
         self._finish("passed", "")
 
+    def _on_audit(self, event: str, arguments: object) -> None:
+        if (
+            event in _DIRECTORY_EVENTS
+            and self._in_script
+            and threading.current_thread() is threading.main_thread()
+        ):
+            frames = traceback.walk_stack(sys._getframe())
+            self._met_later_files |= not any(
+                "<frozen importlib" in frame.f_code.co_filename for frame, _ in frames
+            )
+
     def _on_diverged(self, how: str) -> NoReturn:
         if self._player is None:
             self._finish("unrestorable", how)
@@ -226,14 +242,26 @@ class Drill:
         self._finish("unrepeatable", f"{how}. {NONDETERMINISTIC if uncertain else NOT_IN_SNAPSHOT}")
 
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
+        # Unlike a replacement, a drill repeats steps long after the rank, which has gone on changing its files.
+        if (
+            self._met_later_files
+            and result in ("failed", "unrepeatable", "crashed")
+            and not self._not_restored
+        ):
+            result, detail = (
+                "skipped",
+                f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",
+            )
         log(f"{result}: {detail}" if detail else result)
         self._reporter.finish(Outcome(result, detail, self._case.first.state.step))
 
     @contextlib.contextmanager
     def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:
         """End the drill on an exception. One in code that no replacement runs says nothing about the rank."""
+        self._in_script = False
         try:
             yield
+            self._in_script = as_replacement  # the other blocks are nested
         except Exception as error:
             traceback.print_exc()
             if isinstance(error, RestoreError | RebuildError):

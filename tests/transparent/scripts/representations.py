@@ -39,10 +39,14 @@ for _ in range(STEPS):
     output = model(inputs)
     output.register_hook(lambda _: facts.update(backward=torch._C._current_graph_task_id()))
     loss = nn.functional.mse_loss(output, batch["labels"])  # its storage is as large as `output`
-    reported = loss.detach()
+    reported = loss.detach().numpy()
     (loss * next(scales)).backward()
     facts.update(buffer=inputs.data_ptr(), node=loss.grad_fn._sequence_nr(), saved_at=time.time_ns())
     seen.add(name)
+    # The receiver's buffer has stale bytes, and so has the padding of the shorter pickle.
+    torch.full((64, 128), time.time() % 1)
+    dist.broadcast(torch.empty(64, 128) if rank else inputs, src=0)
+    dist.all_gather_object([None, None], {"texts": name * (1 + 500 * rank), "scores": torch.ones(3)})
     durations.append(time.time() - began)
     batch = fetch()
     optimizer.step()
