@@ -207,7 +207,7 @@ class Issuer:
             entry.is_reusable = False
             observers.append(functools.partial(_record, results, key))
         if self.tap is not None:
-            done = self.tap.issued(entry.channel.name, call.name, call.inputs)
+            done = self.tap.issued(entry.channel.name, call.name, _sent(call))
             observers.append(lambda result: done(result.tensors))
         return observers
 
@@ -251,7 +251,7 @@ class Issuer:
             return _FakedWork(tensors_in(arguments[:1]), (rank + 1) % size)
         call = Call(name, arguments, options, rank, nccl=group.spec.uses_nccl)
         if self.tap is not None and self.tap.answer(
-            _channel_name(group, call), name, call.inputs, call.outputs
+            _channel_name(group, call), name, _sent(call), call.outputs
         ):
             return DoneWork(call.outputs)
         key = None if mode is Mode.BUCKET else self._results.key(name, call.output_bytes)
@@ -271,6 +271,11 @@ class Issuer:
 def _record(results: Results, key: Any, result: Scratch) -> None:
     if result.buffer is not None:
         results.record(key, result.buffer)
+
+
+def _sent(call: Call) -> list[Tensor]:
+    """Return the inputs whose values count. A broadcast's receivers often pass uninitialized memory."""
+    return [] if call.name == "broadcast" and not call.is_source else call.inputs
 
 
 def _one_work(works: list[Any]) -> Any:
