@@ -20,3 +20,7 @@ def test_an_object_that_is_captured_in_part_is_named_before_and_after_a_failure(
     assert "logger: its digest is left out" in outcome.incidents[0]["unverified"], outcome.describe()
     logs = "".join(path.read_text() for path in outcome.run_dir.glob("logs/worker-*.stderr"))
     assert "would not count as bit-exact: logger: its digest is left out" in logs
+
+
+def test_a_late_setting_of_fsdp_and_a_kept_future(tmp_path):
+    check(tmp_path, Job("late_settings.py", preload=["torch.distributed.fsdp"]), [Kill(8)])

@@ -132,7 +132,7 @@ def in_version_of(own: Image, image: Image) -> Image:
     table = {}
     for key, node in own.table.items():
         name = f"{node.name} {node.meta[1]}" if node.kind == "array" else node.name
-        is_local = name in local and node.kind in ("array", "reduced")
+        is_local = name in local and node.kind in ("array", "reduced", "rule")
         table[key] = Node("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
     return without_roots(replace(own, table=table), ())
 

@@ -144,6 +144,13 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     },
 }
 
+# These decide which gradients FSDP reduces, and how it scales them.
+_FSDP_SETTINGS = (
+    "reduce_grads",
+    "all_reduce_grads",
+    "gradient_divide_factor",
+    "force_sum_reduction_for_comms",
+)
 _MAX_COUNTED_REFERENTS = 32
 _MAX_DEPTH = 4
 _WRAPPERS = (tuple, list, dict, itertools.chain, type(iter(())))  # as pickling puts around an object's parts
@@ -203,6 +210,26 @@ def _write_retained_gradient(tensor: Any, gradient: Any) -> None:
         tensor.grad = gradient
 
 
+def _read_event(event: Any) -> bool:
+    return event._flag._semlock._get_value() > 0  # `is_set` would wait for a lock that other processes share
+
+
+def _fsdp_setting(name: str) -> _Field:
+    """Return a field of FSDP's state that `FSDPModule` has a setter for. The groups of one state share the value."""
+
+    def groups(state: Any) -> list[Any]:
+        attributes = namespace_of(state)
+        return attributes.get("_fsdp_param_groups") or list(
+            filter(None, [attributes.get("_fsdp_param_group")])
+        )
+
+    def write(state: Any, value: Any) -> None:
+        for group in groups(state) if value is not EMPTY else ():
+            setattr(group, name, value)
+
+    return _Field(lambda state: next((getattr(group, name, EMPTY) for group in groups(state)), EMPTY), write)
+
+
 def has_hidden_items(cls: type) -> bool:
     """Return whether `cls` is a tuple that has more fields than items, like `os.stat_result`."""
     counts = namespace_of(cls)
@@ -230,6 +257,10 @@ def _native_fields(base: type) -> dict[str, _Field]:
             "_post_accumulate_grad_hooks": _Field(*map(_without_overrides, hooks)),
             "grad": _Field(*map(_without_overrides, (_read_retained_gradient, _write_retained_gradient))),
         }
+    if type_name(base) == "multiprocessing.synchronize.Event":
+        return {"is_set": _Field(_read_event, lambda event, is_set: event.set() if is_set else event.clear())}
+    if type_name(base).startswith("torch.distributed.fsdp.") and base.__name__ == "FSDPState":
+        return {name: _fsdp_setting(name) for name in _FSDP_SETTINGS}
     if has_hidden_items(base):
         hidden = range(variables["n_sequence_fields"], variables["n_fields"])
         return {f"<field {index}>": _hidden_item(index) for index in hidden}
@@ -352,6 +383,17 @@ def with_held(obj: object, description: Description) -> Description:
     if not held and validity is description.validity:
         return description
     return description._replace(held=held | (description.held or {}), validity=validity)
+
+
+def plain_fields(obj: object) -> tuple[Any, ...] | None:
+    """Return all that `with_held` adds for a process-local object, if that is fields with plain values."""
+    plan = _plan_for(obj, "local")
+    if plan.has_attributes or not plan.fields:
+        return None
+    values = tuple(field.read(obj) for field in plan.fields.values())
+    return (
+        (*values, *map(type, values)) if all(value is EMPTY or is_inline(value) for value in values) else None
+    )
 
 
 def write_held(obj: object, kind: str, name: str, value: object) -> None:

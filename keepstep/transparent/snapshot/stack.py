@@ -27,7 +27,7 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot.bulk import LARGE
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
-from keepstep.transparent.snapshot.layout import layout_of
+from keepstep.transparent.snapshot.layout import Layout, layout_of
 from keepstep.transparent.snapshot.liveness import ANY, live_names
 from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of
 
@@ -64,6 +64,12 @@ def _is_output(value: Any) -> bool:
     tensors = [one for one in (*fields, *gc.get_referents(*nested)) if type(one) is tensor]
     is_container = issubclass(type(value), (dict, list, tuple))
     return bool(tensors) and (is_container or any(one.grad_fn is not None for one in tensors))
+
+
+def _holds_autograd_nodes(container: Any, layout: Layout) -> bool:
+    """A script keeps these only so that their hooks stay alive, and never reads them."""
+    items = dict.values(container) if layout.is_mapping else layout.base.__iter__(container)
+    return kind_of(type(next(iter(items), None))) is KINDS["accumulator"]
 
 
 class Stack:
@@ -184,7 +190,7 @@ class Stack:
         if (
             layout is None
             or id(value) in self.disposable
-            or layout.length(value) >= LARGE
+            or (layout.length(value) >= LARGE and not _holds_autograd_nodes(value, layout))
             or _is_output(value)
         ):
             return UNREAD

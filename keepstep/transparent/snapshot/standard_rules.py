@@ -302,15 +302,52 @@ class _FastTokenizers(Rule):
             obj.enable_truncation(**dict(truncation))
 
 
+class _TorchFutures(Rule):
+    """A completed future, such as that of the last step's asynchronous collective."""
+
+    def applies(self, obj: Any) -> bool:
+        if not obj.done():
+            return False
+        try:
+            obj.value()
+        except Exception:  # it has completed with an error
+            return False
+        return True
+
+    def capture(self, obj: Any) -> object:
+        return (obj.value(),)
+
+    def create(self, cls: Any, state: Any, existing: Any) -> object:
+        native = sys.modules["torch"]._C.Future
+        future = native.__new__(cls)
+        native.__init__(future, [])
+        return future
+
+    def restore(self, obj: Any, state: Any) -> None:
+        obj.set_result(state[0])
+
+
+def _is_script_data(kind: Any) -> bool:
+    """Return whether a TorchScript type is made of tensors and plain values."""
+    if kind.kind() in ("ListType", "OptionalType", "TupleType", "DictType"):
+        return all(map(_is_script_data, kind.containedTypes()))
+    return kind.kind() in ("TensorType", "IntType", "FloatType", "BoolType", "StringType")
+
+
 class _ScriptModules(Rule):
-    """The native part of a TorchScript module. Its tensors and numbers are its attributes."""
+    """The native part of a TorchScript module. Its state is the attributes that hold tensors and plain values."""
 
     needs_existing = True
 
+    def __init__(self) -> None:
+        self._names: dict[str, list[str]] = {}  # by the name of the compiled type
+
     def capture(self, obj: Any) -> object:
-        native = sys.modules["torch"]._C
-        tensors = (*native.ParameterDict(obj).items(), *native.BufferDict(obj).items())
-        return dict(tensors) | ({"training": obj.getattr("training")} if obj.hasattr("training") else {})
+        compiled = obj._type()
+        if (key := compiled.annotation_str) not in self._names:
+            attributes = sys.modules["torch"]._C.ConcreteModuleType.from_jit_type(compiled).get_attributes()
+            self._names[key] = sorted(name for name, (kind, _) in attributes.items() if _is_script_data(kind))
+        return {name: obj.getattr(name) for name in self._names[key] if obj.hasattr(name)}
 
     def restore(self, obj: Any, state: Any) -> None:
         for name, value in state.items():
@@ -347,6 +384,7 @@ def register() -> None:
             lambda process: getattr(process.get("_popen"), "returncode", 0) is not None
         ),
         "tokenizers.Tokenizer": _FastTokenizers(),
+        **dict.fromkeys(("torch.Future", "torch._C.Future"), _TorchFutures()),
         "torch.ScriptModule": _ScriptModules(),
     }
     for cls, rule in rules.items():

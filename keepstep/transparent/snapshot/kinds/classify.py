@@ -100,7 +100,7 @@ _MOSTLY_CONSTANT = _names(
 )
 # Python classes that wrap C state, and know how to pickle it.
 _PICKLED = _names("PIL.Image.Image")
-# Machinery that each process builds for itself. None of it holds state that a training step changes.
+# Machinery that each process builds for itself. What a script can change in it is among the fields in `referents`.
 _PROCESS_LOCAL = _names(
     """keepstep builtins.PyCapsule builtins.property _abc _json _ctypes.CFuncPtr ctypes.CDLL _contextvars.Token
     concurrent.futures._base.Executor _multiprocessing multiprocessing.context.BaseContext

@@ -49,6 +49,7 @@ from keepstep.transparent.snapshot.modules import (
 )
 from keepstep.transparent.snapshot.nodes import Node, is_inline
 from keepstep.transparent.snapshot.pools import Content, dumps, loads
+from keepstep.transparent.snapshot.referents import plain_fields
 from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
 
 _MAX_REDUCED_BYTES = 64 << 10
@@ -312,6 +313,9 @@ class Locals(Kind):
     """An object that belongs to the process, such as a process group."""
 
     always_matched = True
+
+    def stamp(self, obj: Any, capture: Capture) -> object:
+        return plain_fields(obj)
 
     def describe(self, obj: Any, capture: Capture) -> Description:
         home = home_of(obj)

@@ -486,6 +486,8 @@ NUMPY = """
     did(torch.ones(2, requires_grad=True) * 2, lambda x: x.retain_grad(), lambda x: x.sum().backward()) => x.grad
     torch.ones(2).untyped_storage() => x.tolist()
     torch.ones(2).max(0)
+    did(torch.futures.Future(), lambda x: x.set_result([torch.ones(2)])) => x.wait()
+    did(torch.futures.Future(), lambda x: x.set_result(1)).then(lambda x: [x.value()]) => x.wait()
     torch.Size([1, 2])
     torch.device("cpu")
     torch.float16

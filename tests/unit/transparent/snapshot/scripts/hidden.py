@@ -6,6 +6,7 @@ import enum
 import functools
 import logging
 import mmap
+import multiprocessing
 import threading
 from pathlib import Path
 
@@ -63,6 +64,7 @@ def shard(number):
 spikes, download, first, current = Spikes(), Download(), shard(9), shard(0)
 download.run()
 logger.addHandler(spikes)
+stopping = multiprocessing.Event()
 token, outcome = mode.set("warm-up"), []
 weights = dict.fromkeys("abcde", 0)
 tasks = frozenset(set(range(0, 800, 8)) - set(range(0, 760, 8)))
@@ -73,6 +75,8 @@ for step, (name, weight) in enumerate(weights.items()):
         (Phase.TRAIN.visits, Phase.TEST.value[:], Schedule.count(), Schedule.history()[:], Schedule().reads)
     )
     outcome.append((spikes.count, download.size, first.read(1), current.read(1), list(tasks)))
+    outcome.append(stopping.is_set())
+    (stopping.clear if step % 3 else stopping.set)()
     settings.get()["weight"] /= 2
     if step == 0:
         mode.reset(token)  # it then has no value, unlike in a replacement
