@@ -20,11 +20,11 @@ from keepstep.transparent.snapshot.comparison import ADOPTED, Pair, alike, pairs
 from keepstep.transparent.snapshot.image import Image
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.nodes import Node, is_address, links
+from keepstep.transparent.snapshot.nodes import Node, has_address, is_address, links
+from keepstep.transparent.snapshot.sharing import share_values
 from keepstep.transparent.snapshot.storages import StorageStore
 
 _SHARED = ("local", "class", "code")  # one of this process's objects may stand for several of these
-_MAX_INTERNED_LENGTH = 64
 
 
 class Matching:
@@ -158,6 +158,7 @@ class Builder:
         self._existing = {key: self._own[own_key] for key, own_key in matching.partners.items()}
         self._aliases = {key: (pool, index) for key, pool, index in self.image.header.aliases}
         self._creating: set[int] = set()
+        share_values(self._table, self._existing, self._own.values())
 
     def build(self) -> Any:
         """Build all objects, and return that of the root."""
@@ -192,9 +193,7 @@ class Builder:
         cls = type(child)
         if cls is list:
             return self._obtain(child[0])
-        if cls is str:  # scripts compare short strings with `is` more often than they should
-            return sys.intern(child) if len(child) <= _MAX_INTERNED_LENGTH else child
-        if cls is tuple:
+        if cls is tuple and has_address(child, self._table):
             return tuple(map(self.value, child))
         if cls is int and is_address(child, self._table) and child not in self._creating:
             return id(self._obtain(child))
