@@ -47,6 +47,15 @@ class Checkpoints:
         self._objects = inventory.objects
         self._cells = {cell.path: cell for cell in inventory.cells}
         self._omitted = ""  # the first cache that checkpoints leave out
+        self._untracked = inventory.omission
+        self._incomplete = ""  # what the snapshot in the last checkpoint has left out
+
+    @property
+    def omission(self) -> str:
+        """Why a worker that loads these checkpoints may differ from this one, or ""."""
+        if self._omitted:
+            return f"what it adds to {self._omitted} is taken for a cache and not restored"
+        return self._untracked or self._incomplete
 
     def save(self, loop: Mapping[str, Any], *, epoch_ends: bool, repetition_s: float) -> bytes:
         """Return a checkpoint. Raises CheckpointError.
@@ -88,6 +97,7 @@ class Checkpoints:
             heap.capture((), None)
             with _spawned_main_module():
                 state: Any = heap.restore(decode(pages), ())
+            self._incomplete = heap.assumptions.unverified
             changes, position, delta_base = state
             vars(loop["fetcher"]).update(position)  # first, because closing the old iterator runs its code
             if delta_base is not None:
@@ -96,9 +106,7 @@ class Checkpoints:
                 cells.write(self._cells[path].target, self._cells[path].name, contents)
         for path, contents in generators.items():
             cells.write(self._cells[path].target, "", contents)
-        return (
-            self._omitted and f"what it had added to {self._omitted} was taken for a cache and not restored"
-        )
+        return self.omission
 
     def _capture(
         self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]
@@ -117,6 +125,7 @@ class Checkpoints:
             raise CheckpointError(f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}")
         if snapshot.native:
             raise CheckpointError("it holds a native object that cannot be copied")
+        self._incomplete = next(iter(snapshot.omissions), "")
         return snapshot.pages
 
 

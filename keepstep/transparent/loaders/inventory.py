@@ -27,7 +27,7 @@ from keepstep.transparent.loaders.cells import ATTRIBUTES, CONTAINERS, SCALARS, 
 from keepstep.transparent.loaders.checksums import is_array, memory_of
 from keepstep.transparent.snapshot import is_user_module
 
-MAX_CELLS = 1000
+MAX_CELLS = 5000
 LONG_TEXT = 1024
 _NOT_ENTERED = (
     *(DataLoader, _BaseDataLoaderIter, torch.optim.Optimizer, torch.Tensor, io.IOBase),
@@ -48,6 +48,7 @@ class Inventory:
         objects: Every object that was reached, by a path that is equal in processes with an equal history.
         shared: The tensors in shared memory, which all processes see alike.
         shared_values: The ctypes objects, such as that of a `multiprocessing.Value`.
+        omission: Names the first object that MAX_CELLS has left out, or is "".
     """
 
     def __init__(self, roots: Mapping[str, object], *, copy_items: int) -> None:
@@ -61,6 +62,10 @@ class Inventory:
         self._reach(roots.items(), sampled=False)
         while self._waiting and len(self.cells) < MAX_CELLS:
             self._enter(*self._waiting.popleft())
+        skipped = next((path for path, _, sampled in self._waiting if not sampled), "")
+        self.omission = (
+            skipped and f"changes to {skipped} are not tracked, because {MAX_CELLS} objects are nearer"
+        )
         self._waiting.clear()
 
     def _reach(

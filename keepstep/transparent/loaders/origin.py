@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -15,6 +16,10 @@ from keepstep.transparent.loaders.checksums import memory_checksum, memory_of
 from keepstep.transparent.loaders.inventory import Inventory
 
 COPY_ITEMS = 4_000_000
+NEAR_CELLS, FAR_CELLS_PER_CAPTURE = (
+    1000,
+    200,
+)  # the former are checked at every capture, the others in rotation
 
 # The cells that have changed with their earlier contents, the shared tensors, and why the first is incomplete.
 Rewind = tuple[tuple[tuple[Any, str, cells.Contents], ...], tuple[Any, ...], str]
@@ -33,9 +38,12 @@ class Origin:
         self._shared: tuple[Any, ...] = ()
         self._shared_values: list[Any] = []
         self._doubt = doubt
+        self._far: deque[cells.Cell] = deque()
         try:
             inventory = Inventory(roots, copy_items=COPY_ITEMS)
-            self._cells = [cell for cell in inventory.cells if not ignored(cell)]
+            found = [cell for cell in inventory.cells if not ignored(cell)]
+            self._cells, self._far = found[:NEAR_CELLS], deque(found[NEAR_CELLS:])
+            self._doubt = doubt or inventory.omission
             self._shared, self._shared_values = tuple(inventory.shared), inventory.shared_values
         except Exception as error:  # an unusual object must not stop the training
             self._doubt = f"its dataset could not be inspected ({error!r})"
@@ -48,6 +56,9 @@ class Origin:
     def rewind(self) -> Rewind:
         """Return what `rewound` needs to go back from the present."""
         changes, doubt = [], self._doubt
+        for _ in range(min(len(self._far), FAR_CELLS_PER_CAPTURE)):
+            cell = self._far.popleft()
+            (self._cells if cell.has_changed(exactly=False) else self._far).append(cell)
         for cell in self._cells:
             if not cell.has_changed(exactly=False):
                 continue

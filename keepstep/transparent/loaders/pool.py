@@ -68,7 +68,7 @@ class WorkerPool:
         self._rewind: Rewind = ((), (), "")
         self._catching_up: set[int] = set()
         self._shared_checksums: list[int] = []
-        self._doubt = self._unpackable = ""
+        self._doubt = self._unpackable = self._omission = ""
         self._has_warned = False
 
     # ---- the iterator's side ----
@@ -108,6 +108,7 @@ class WorkerPool:
         worker = self._workers[number]
         receipt, data = worker.replies.popleft()
         worker.ended, worker.obstacle = receipt.ended, receipt.obstacle
+        self._omission = self._omission or (receipt.omission and f"worker {number}: {receipt.omission}")
         progress = worker.progress
         if progress is not None and (receipt.checkpoint or progress.size_bytes <= MAX_LOG_BYTES):
             progress.add(message, receipt, is_request=is_request)
@@ -171,13 +172,22 @@ class WorkerPool:
                     f"a loader worker has too many batches to repeat, and cannot be saved: {worker.obstacle}"
                 )
                 raise UncopyableError(reason, _FIX)
+        rewind = self._origin.rewind() if self._origin else self._rewind
+        self._rewind = (*self._rewind[:2], rewind[2])
         return {
             "options": (self._start_method, self._pin_device, self._in_order, self._loop),
             "workers": tuple((worker.arguments, worker.ended) for worker in self._workers),
             "pending": tuple(self._pending),
-            "rewind": self._origin.rewind() if self._origin else self._rewind,
+            "rewind": rewind,
             "progress": tuple(worker.progress and worker.progress.state() for worker in self._workers),
         }
+
+    def omission(self) -> str:
+        """After `capture`, return why a restore is already known not to be exact, or ""."""
+        unordered = (
+            "" if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
+        )
+        return "" if self.finished else self._omission or self._rewind[2] or unordered
 
     def restore(self, state: dict[str, Any] | None) -> None:
         """Take on a captured state, in a new pool. It stays dormant, because tensors may not have arrived yet."""
@@ -220,10 +230,7 @@ class WorkerPool:
                     break
         if self._origin is not None and self._origin.shared_checksums() != self._shared_checksums:
             self._doubt = self._doubt or "its workers write to shared memory, and have done so again"
-        unordered = (
-            "" if self._in_order else "it has in_order=False, so the order of its batches depends on timing"
-        )
-        doubt = self._doubt or self._rewind[2] or unordered
+        doubt = self._doubt or self.omission()
         return doubt and f"{self._name()} may not continue exactly: {doubt}"
 
     def _wake(self) -> Processes:

@@ -21,6 +21,7 @@ class Receipt(NamedTuple):
         ended: The worker's stream has ended, so it ignores requests until the next epoch.
         checkpoint: The worker's state just before it handled the message, if it saved one.
         obstacle: Why it could not save one.
+        omission: What its checkpoints leave out.
     """
 
     worker: int
@@ -30,6 +31,7 @@ class Receipt(NamedTuple):
     ended: bool
     checkpoint: bytes | None
     obstacle: str
+    omission: str = ""
 
 
 class CaughtUp(NamedTuple):

@@ -20,6 +20,9 @@ class SourceRule(Rule):
     def capture(self, obj: WorkerPool | Stream) -> object:
         return obj.capture()
 
+    def omission(self, obj: WorkerPool | Stream) -> str:
+        return obj.omission()
+
     def create(self, cls: type, state: Any, existing: Any | None) -> object:
         return cls()
 

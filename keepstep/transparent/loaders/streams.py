@@ -97,12 +97,18 @@ class Stream:
     def capture(self) -> dict[str, Any] | None:
         if self.finished:
             return None
+        rewind = self._origin.rewind() if self._origin else self._rewind
+        self._rewind = (*self._rewind[:2], rewind[2])
         return {
             "source": (self._dataset, self._call, self._start, self._is_marked),
             "position": (self._count, self._checksum),
-            "rewind": self._origin.rewind() if self._origin else self._rewind,
+            "rewind": rewind,
             "progress": self._marks,
         }
+
+    def omission(self) -> str:
+        """After `capture`, return why a restore is already known not to be exact, or ""."""
+        return "" if self.finished else self._rewind[2]
 
     def restore(self, state: dict[str, Any] | None) -> None:
         if state is None:

@@ -92,8 +92,9 @@ class _Channel:
         self._unsaved_messages += 1
         if self._repeated is None:
             checkpoint, self._checkpoint = self._checkpoint, None
+            omission = "" if self._checkpoints is None else self._checkpoints.omission
             receipt = Receipt(
-                self._number, key, self._checksum, work_s, self._ended, checkpoint, self._obstacle
+                self._number, key, self._checksum, work_s, self._ended, checkpoint, self._obstacle, omission
             )
             self._results.put((receipt, data))
 

@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from keepstep.transparent import loaders
-from keepstep.transparent.loaders import checkpoints, pool
+from keepstep.transparent.loaders import checkpoints, inventory, origin, pool
 from tests.unit.transparent.loaders import samples
 from tests.unit.transparent.loaders.restoring import assert_exact, capture, patched, read, restored
 
@@ -143,6 +143,32 @@ def test_cache_that_cannot_be_saved_is_left_out_and_reported(monkeypatch):
         batches, doubts = read(make, restore_at=(290,))
     assert batches == expected
     assert "dataset.cache" in doubts[0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "module", "limit", "expected"),
+    [
+        (samples.NativeCache, checkpoints, "LONG_REPETITION_S", "dataset.cache"),
+        (samples.Augmented, inventory, "MAX_CELLS", "are not tracked"),
+    ],
+)
+def test_limit_that_is_passed_is_an_omission_of_the_snapshot(monkeypatch, kind, module, limit, expected):
+    monkeypatch.setattr(module, limit, 0)
+    with patched():
+        iterator = iter(loader_of(kind)())
+        for _ in range(150):
+            next(iterator)
+        [omission] = capture({"batches": iterator}).omissions
+    assert "batches" in omission and expected in omission
+
+
+def test_change_far_from_the_dataset_is_found_in_rotation(monkeypatch):
+    monkeypatch.setattr(origin, "NEAR_CELLS", 1)
+    monkeypatch.setattr(origin, "FAR_CELLS_PER_CAPTURE", 2)
+    parts = [[number] for number in range(4)]
+    start = origin.Origin({"dataset": parts})
+    parts[3].append(4)
+    assert [len(start.rewind()[0]) for _ in range(3)] == [0, 1, 1]
 
 
 def test_change_of_a_large_array_under_running_workers_is_reported():
