@@ -27,6 +27,7 @@ class Node(NamedTuple):
         born: The number of the first capture that held the object.
         home: The library global that holds the object, as (module, name), if one is known.
         held: More children, by name: attributes and fields that are set once all objects have been built.
+        identities: Which object each inline string, bytes or tuple among the children is. See `sharing`.
     """
 
     kind: str
@@ -36,6 +37,7 @@ class Node(NamedTuple):
     born: int
     home: tuple[str, str] | None
     held: dict[str, Any] | None = None
+    identities: dict[int, Any] | None = None
 
 
 Table = dict[int, Node]

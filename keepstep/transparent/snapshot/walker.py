@@ -22,6 +22,7 @@ from keepstep.transparent.snapshot.nodes import Node, split_children
 from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
+from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore
 from keepstep.transparent.snapshot.watch import Batch, referents
 
@@ -203,12 +204,13 @@ class Walker:
                 entry.born,
                 description.home,
             )
+            identities = identities_of(description.kind, stored)
             if description.held:
                 held, held_links = split_children(description.held.values())
-                node = pack((*fields, dict(zip(description.held, held, strict=True))))
+                node = pack((*fields, dict(zip(description.held, held, strict=True)), identities))
                 stored, links = stored + held, links + held_links
             else:
-                node = pack(fields)
+                node = pack((*fields, None, identities) if identities else fields)
         except Exception as error:
             known = isinstance(error, UncopyableError)
             why = (error.reason, error.fix) if known else (f"it cannot be captured ({error!r})", _REPORT_BUG)  # type: ignore[attr-defined]

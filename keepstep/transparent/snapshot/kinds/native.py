@@ -372,8 +372,16 @@ class Ruled(Kind):
         validity = Validity.LIFETIME if rule.constant else Validity.CAPTURE
         state = rule.capture(obj)
         native = rule.needs_existing
+        omission = rule.omission(obj)
         return Description(
-            "rule", type_name(cls), native, [cls, state], validity, home_of(obj), native=native
+            "rule",
+            type_name(cls),
+            native,
+            [cls, state],
+            validity,
+            home_of(obj),
+            native=native,
+            omission=omission,
         )
 
     def obstacle(self, node: Node) -> str:
