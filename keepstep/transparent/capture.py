@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from keepstep.transparent import loaders, sandbox, trackers
 from keepstep.transparent.collectives import Collectives
-from keepstep.transparent.problems import Problem
+from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import Record, Route, SavedState, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.tensors import NoReplica, TensorState
@@ -100,18 +100,27 @@ class ScriptState:
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
         return Captured(state, snapshot.native, problems, snapshot.omissions)
 
-    def restore(self, point: CommitPoint, state: SavedState, image: Image, *, final: bool) -> object:
-        """Take on `state`, right after a capture at `point`, and return the closure's result.
+    def restore(
+        self, point: CommitPoint, state: SavedState, image: Image, *, final: bool
+    ) -> tuple[object, str]:
+        """Take on `state`, right after a capture at `point`. Raises RestoreError.
 
-        `final` is False for a waypoint, whose tensors keep their contents. Raises RestoreError.
+        `final` is False for a waypoint, whose tensors keep their contents.
+
+        Returns:
+            The closure's result, and how the restored state differs from `state`, if it does.
         """
         loaders.before_restore()
         self.tensors.begin_restore(state.tensors, point.optimizer, final=final)
-        loss, runs = cast(tuple[object, object], self.heap.restore(image, point.stack()))
+        try:
+            extra, inexact_reason = self.heap.restore(image, point.stack()), ""
+        except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
+            extra, inexact_reason = error.extra, str(error)
+        loss, runs = cast(tuple[object, object], extra)
         if not sandbox.active():
             trackers.restore(runs)
         self.collectives.load_state(state.groups)
-        return loss
+        return loss, inexact_reason
 
 
 class RouteTracker:

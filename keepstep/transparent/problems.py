@@ -30,3 +30,11 @@ class Problem:
 
 class RestoreError(KeepstepError):
     """A replacement cannot take on the state in a snapshot."""
+
+
+class InexactRestoreError(RestoreError):
+    """A restore is complete, but a second capture differs from the snapshot. `extra` is the restore's result."""
+
+    def __init__(self, reason: str, extra: object) -> None:
+        super().__init__(reason)
+        self.extra = extra

@@ -56,6 +56,7 @@ class Replacement:
         self._newest = self._fetch(None)  # its step may never be committed
         self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
         self._restored = False
+        self._inexact_reason = ""
         recovery.receiver = self
         script.tensors.learn_replicas(self._newest.state.tensors)
         sandbox.load_history(self._newest.route.files)
@@ -112,6 +113,7 @@ class Replacement:
         for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, record.state)
+        self._inexact_reason = restored.inexact_reason
         self._script.collectives.go_live()
         with session.lock:
             session.groups.set_state(place=Place.STEP)
@@ -140,7 +142,9 @@ class Replacement:
 
     def _resume(self, optimizer: Optimizer) -> None:
         assert self._planned is not None
-        report_inexact(self._session, loaders.after_restore())
+        report_inexact(
+            self._session, "; ".join(filter(None, (self._inexact_reason, loaders.after_restore())))
+        )
         self._on_restored(self._planned[1], optimizer)
 
     def _wait_for(self, condition: Callable[[], bool]) -> None:

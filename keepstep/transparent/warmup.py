@@ -26,6 +26,7 @@ class Restored:
 
     loss: object
     update_due: bool = False
+    inexact_reason: str = ""  # how the restored state differs from the snapshot
 
 
 class WarmUp:
@@ -52,9 +53,9 @@ class WarmUp:
 
     def restore(self, point: CommitPoint, state: SavedState, *, final: bool = True) -> Restored:
         """Take on `state`, which must have no obstacles. Raises RestoreError."""
-        loss = self._script.restore(point, state, self._decoded(state), final=final)
+        loss, inexact_reason = self._script.restore(point, state, self._decoded(state), final=final)
         self._step, self._image = state.step, None
-        return Restored(loss)
+        return Restored(loss, inexact_reason=inexact_reason)
 
     def next_waypoint(self, record: Record) -> Waypoint | None:
         """Return the earliest waypoint that starts here and brings the script closer to `record`."""

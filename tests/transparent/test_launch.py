@@ -144,6 +144,15 @@ def test_an_error_in_a_wrapped_call_is_attributed_to_the_script(tmp_path: Path, 
     assert outcome.ledger("end")[0]["reason"].startswith("the script failed in rank")
 
 
+def test_a_restore_that_differs_continues_as_inexact(tmp_path: Path, baseline: Outcome) -> None:
+    outcome = run_protected(tmp_path, Job("small.py", ["stubborn"]), [Kill(5)])
+    assert outcome.exit_code == 0 and outcome.weights(1, "exit") == baseline.weights(1, "exit"), (
+        outcome.describe()
+    )
+    [incident] = outcome.incidents
+    assert not incident["bit_exact"] and "main().scale" in incident["inexact_reason"]
+
+
 def test_a_rank_that_leaves_early_gets_fitting_advice(tmp_path: Path) -> None:
     outcome = run_protected(tmp_path, Job("small.py", ["leave"], spares=0))
     assert outcome.exit_code not in (0, None), outcome.describe()

@@ -118,6 +118,7 @@ class Resumption:
         for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, self._record.state)
+        self._doubts.append(restored.inexact_reason)
         self._check_identity()  # the restore has imported the libraries that the script needed later
         if MIRROR in header.contents:
             self._mirror = stored_mirror(stored.reader, header.contents[MIRROR])

@@ -150,6 +150,8 @@ class Drill:
         log("the warm-up has ended")
         sandbox.reveal()
         restored = self._warm_up.restore(point, self._case.first.state)
+        if restored.inexact_reason:
+            self._finish("failed", restored.inexact_reason)
         for (module, name), reason in self._script.heap.abandoned.items():
             self._finish("failed", f"a replacement would lack {module}.{name}: {reason}")
         with self._guarded(as_replacement=False):

@@ -15,7 +15,7 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.problems import Problem, RestoreError
+from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
 from keepstep.transparent.snapshot import standard_rules
 from keepstep.transparent.snapshot.assumptions import Assumptions, assumptions_of
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
@@ -274,7 +274,8 @@ class Heap:
         """Take on `image` at a commit point with the same site, and return its `extra`.
 
         Raises:
-            RestoreError: If that is impossible, or the result differs from `image`. The process is then unusable.
+            InexactRestoreError: If the result differs from `image`. The script can still continue.
+            RestoreError: If it is impossible. The process is then unusable.
         """
         try:
             with collector_paused():
@@ -322,12 +323,14 @@ class Heap:
         births = {id(obj): image.table[key].born for key, obj in builder.built.items()}
         self._walk(frames, roots[_EXTRA], with_storages=False, births=births)
         found = compare(image, in_version_of(self.image(), image), after_restore=True)
+        self._set_origins({id(builder.built[key]): origin for key, origin in image.origins.items()})
         if found := [difference for difference in found if BOOKKEEPING not in difference.owners]:
             listed = "; ".join(
                 f"{one.path}: {one.left!r:.80} became {one.right!r:.80}" for one in found[:_MAX_REPORTED]
             )
-            raise RestoreError(f"the restored state differs from the snapshot: {listed}")
-        self._set_origins({id(builder.built[key]): origin for key, origin in image.origins.items()})
+            raise InexactRestoreError(
+                f"the restored state differs from the snapshot: {listed}", roots[_EXTRA]
+            )
         return roots[_EXTRA]
 
     def _import_roots(self, image: Image) -> None:

@@ -99,6 +99,8 @@ def _recovery_faults(outcome: Outcome) -> Iterator[str]:
     for one in incidents:
         if one["state"] != "closed" or one["steps_lost"] or one["resolution"] == "rollback":
             yield f"incident {one['number']} is {one['state']}: {one['resolution']}, {one['steps_lost']} steps lost"
+        if "the restored state differs" in one.get("inexact_reason", ""):
+            yield f"incident {one['number']}: {one['inexact_reason']}"
         if not {victim["worker"] for victim in one["victims"]} & _killed(outcome):
             yield f"no kill explains incident {one['number']}: {one['reason']}"
     # The death of a replacement may join the open incident, and simultaneous deaths may be noticed separately.

@@ -3,6 +3,7 @@
 hash: keep an object that no snapshot can hold.
 inference: never step the optimizer.
 crash: rank 1 is killed before its first step, unless the job has been restarted.
+stubborn: keep a tensor whose `requires_grad` a restore fails to set.
 leave: rank 0 ends its script early, as after catching an exception.
 bad-update, bad-collective: PyTorch raises an error inside a call that Keepstep wraps.
 """
@@ -21,6 +22,11 @@ STEPS = 14
 VARIABLES = ("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE")
 
 
+class Stubborn(torch.Tensor):
+    def requires_grad_(self, requires_grad=True):
+        return self
+
+
 def main(options):
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -32,7 +38,9 @@ def main(options):
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4))
     optimizer = torch.optim.AdamW(model.parameters())
     digest = hashlib.sha256() if "hash" in options else None
+    scale = torch.ones(1).as_subclass(Stubborn) if "stubborn" in options else torch.ones(1)
     for step in range(STEPS):
+        scale.requires_grad = step > 2
         model(torch.randn(2, 4)).square().mean().backward()
         if "inference" not in options:
             optimizer.step()
