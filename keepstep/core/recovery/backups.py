@@ -16,9 +16,10 @@ def backup_missed(state: JobState, event: BackupMissed) -> None:
     begins = not ranks_without_backup(state)
     state.missing_backups[event.worker] = event.reason
     if begins:
+        outcome = "be impossible" if state.transparent else "not be bit-exact"  # the record is its snapshot
         state.log(
             f"the per-rank state of {state.name(event.worker)} has no backup ({event.reason}): "
-            "training continues, but recovery from losing its node would not be bit-exact",
+            f"training continues, but recovery from losing its node would {outcome}",
             "warning",
         )
 
