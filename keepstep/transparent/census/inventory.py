@@ -48,7 +48,7 @@ class Inventory:
     """
 
     def __init__(self, covers: Callable[[object], bool]) -> None:
-        self._covers = covers
+        self._snapshot_covers = covers
         self.watches: list[Watch] = []
         self.too_large: list[Variable] = []
         self._modules: dict[int, types.ModuleType] = {}
@@ -56,6 +56,7 @@ class Inventory:
         self._indexed = 0  # watches
         self._index_wait = 0
         self._tagged: list[tuple[Watch, Any]] = []  # the containers behind `_tags`, which this keeps alive
+        self._created: set[int] = set()  # dicts that the walk may have created since the last capture
         self._attributes: set[int] = set()  # the dicts of plain functions: many, and hardly ever written
         self._tags = Words(array("q"))
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
@@ -64,6 +65,10 @@ class Inventory:
         self._group: list[object] = []
         self._group_variables: list[Variable] = []
         self._group_references = 0
+
+    def _covers(self, obj: object) -> bool:
+        """A snapshot knows objects by address, so it may mistake a new one for one that has died."""
+        return id(obj) not in self._created and self._snapshot_covers(obj)
 
     # ---- building -------------------------------------------------------------------------------
 
@@ -115,7 +120,7 @@ class Inventory:
 
     def refresh(self, covers: Callable[[object], bool]) -> None:
         """Make the present state the baseline, and leave objects to the snapshot from now on if `covers` says so."""
-        self._covers = covers
+        self._snapshot_covers = covers
         for watch in self.watches[:]:
             if isinstance(watch, Namespace):
                 self._add_variables(
@@ -147,6 +152,7 @@ class Inventory:
             if kind is function and objects.is_stateless(value) and type(name) is str:  # the common case
                 self._seen[id(value)] = value
                 self._attributes.add(id(value.__dict__))
+                self._created.add(id(value.__dict__))
                 self._add_to_group(Variable(module, prefix + name), value.__dict__, 0)
             elif exemptions.is_special(name) and (kind is not function or type(name) is not str):
                 continue
@@ -156,8 +162,9 @@ class Inventory:
                 if class_location(value) == (module, prefix + name):
                     self._add_class(module, prefix + name, value)
             else:
-                if kind is Kind.MUTABLE:
-                    objects.create_dict(value)  # whose version tag shows writes to a singleton's attributes
+                # The version tag of a singleton's dict shows writes to its attributes.
+                if kind is Kind.MUTABLE and not self._covers(value):
+                    self._created.add(id(objects.create_dict(value)))
                 self._add_objects(Variable(module, prefix + name), value)
 
     def _add_class(self, module: str, name: str, cls: Any) -> None:
@@ -223,6 +230,7 @@ class Inventory:
                 pending += objects.function_state(obj)
                 if variable is not None and not obj.__dict__:
                     self._attributes.add(id(obj.__dict__))
+                    self._created.add(id(obj.__dict__))
             elif kind is memo:
                 pending += objects.memo_contents(obj)
             elif (cls is list or cls is dict or cls is set or cls is tuple) and len(
@@ -312,6 +320,7 @@ class Inventory:
 
     def watch_released(self) -> None:
         """Watch the objects that a snapshot held when they were last seen, and no longer does."""
+        self._created.clear()
         released = [key for key, (_, obj) in self._covered.items() if not self._covers(obj)]
         for key in released:
             variable, obj = self._covered.pop(key)

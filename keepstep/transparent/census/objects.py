@@ -84,10 +84,9 @@ def is_python_class(cls: type) -> bool:
     return bool(_class_flags(cls) & _HEAP_TYPE)
 
 
-def create_dict(obj: object) -> None:
+def create_dict(obj: object) -> dict[str, Any] | None:
     """Have an instance keep its attributes in a dict, which Python otherwise creates when it is first asked for."""
-    if _class_flags(type(obj)) & _MANAGED_DICT:
-        cpython.instance_dict(obj)
+    return cpython.instance_dict(obj) if _class_flags(type(obj)) & _MANAGED_DICT else None
 
 
 def classify(cls: type) -> tuple[Kind, Probe | None]:

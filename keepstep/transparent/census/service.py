@@ -54,6 +54,7 @@ class Census:
         self._credit_s = 0.0
         self._left_s = 0.0
         self._unconfirmed: list[tuple[Change, bool]] = []  # with whether the contents have stayed equal
+        self._optional: dict[Variable, list[Change]] = {}  # just adopted, for equal replacements only
         self._failure = ""
         self._reported: tuple[bool, str] | None = None
 
@@ -189,6 +190,10 @@ class Census:
                 else:
                     self._fail(f"{variable} changes, but cannot be captured: {reason}. {FIX}")
                 continue
+            if not is_equal:
+                self._optional.pop(variable, None)
+            elif variable not in heap.adopted or variable in self._optional:
+                self._optional.setdefault(variable, []).append(change)
             heap.adopt(*variable)
             if change.obj is not ABSENT:
                 self._unconfirmed.append((change, is_equal))
@@ -196,6 +201,12 @@ class Census:
     def _confirm(self, inventory: Inventory) -> None:
         """A snapshot only names some objects, such as an `lru_cache`, so adopting one does not cover its contents."""
         changes, self._unconfirmed = self._unconfirmed, []
+        # `can_adopt` does not enter a new object that has the address of a captured one, so a capture may still refuse.
+        while self._optional:
+            variable, replacements = self._optional.popitem()
+            if self._heap.abandoned.pop(variable, None) is not None:
+                for change in replacements:
+                    inventory.watch_new(change)
         for (module, name), reason in self._heap.abandoned.items():
             self._fail(f"{module}.{name} changes, but cannot be captured: {reason}. {FIX}")
         for change, is_equal in changes:

@@ -104,6 +104,16 @@ def test_changing_state_is_adopted_at_the_second_commit_point(rank, source, chan
     assert rank.reports == [(True, "")]
 
 
+def test_dict_that_the_baseline_creates_is_watched_even_at_the_address_of_a_captured_one(rank, monkeypatch):
+    library = rank.install("class A: pass\nstate = A(); state.n = 0")
+    covers = rank.heap.covers
+    monkeypatch.setattr(rank.heap, "covers", lambda obj: covers(obj) or (rank.step < 2 and type(obj) is dict))
+    rank.commit()
+    library.state.n = 1
+    rank.commit()
+    assert rank.adopted == {"state"}
+
+
 def test_class_attribute_is_adopted_under_the_module_that_defines_it(rank):
     library = rank.install("class Outer:\n class Inner:\n  calls = 0")
     rank.install("from library import Outer", name="client")
@@ -279,7 +289,12 @@ def test_registering_equal_contents_again_is_no_missed_change(rank, monkeypatch,
     assert rank.census.scan(rank.step) == lacked
 
 
-def test_registry_that_cannot_be_captured_fails_the_census_only_for_other_contents(rank):
+@pytest.mark.parametrize("refused_by", ["trial", "capture"])
+def test_registry_that_cannot_be_captured_fails_the_census_only_for_other_contents(
+    rank, monkeypatch, refused_by
+):
+    if refused_by == "capture":
+        monkeypatch.setattr(rank.heap, "can_adopt", lambda module, name: "")
     library = rank.install(REGISTRY.replace("], None", "], hashlib.md5()"))
     rank.commit()
     library.register("a")
