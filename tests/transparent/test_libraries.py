@@ -90,16 +90,8 @@ def test_accelerate(tmp_path):
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    job = Job(
-        "lightning_trainer.py", ["--workers"], preload=LIGHTNING, volatile=(*PICKLES, "*.csv"), options=STRICT
-    )
+    job = Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING, volatile=PICKLES, options=STRICT)
     check(tmp_path, job, plan)
-    # The logger reopens its file to append to it, so a repeated step repeats its lines.
-    expected, actual = (
-        set(next(tmp_path.glob(f"{run}/**/metrics.csv")).read_text().splitlines())
-        for run in ("baseline", "protected")
-    )
-    assert actual == expected
 
 
 def test_lightning_trainer_with_fsdp(tmp_path):

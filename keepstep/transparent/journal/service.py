@@ -20,7 +20,7 @@ from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import Record, RecordStore
-from keepstep.transparent.sandbox import memory_maps, paths
+from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 
 MAX_FORGIVEN_REMOVALS = 100
@@ -133,8 +133,7 @@ class FileJournal:
 
         No journal tells what the job did after its checkpoint.
         """
-        is_numbered = any(map(str.isdigit, os.path.basename(path)))
-        if not (self._resumed and is_numbered) or path in self._forgiven:
+        if not (self._resumed and checkpoints.is_numbered(path)) or path in self._forgiven:
             return False
         if len(self._forgiven) >= MAX_FORGIVEN_REMOVALS:
             return False

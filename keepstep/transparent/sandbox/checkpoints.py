@@ -22,6 +22,11 @@ def is_checkpoint(path: str) -> bool:
         return file.read(4) == _ZIP_START
 
 
+def is_numbered(path: str) -> bool:
+    """Whether a file or directory may be one of a series, of which a script keeps the newest."""
+    return any(map(str.isdigit, os.path.basename(path)))
+
+
 def is_complete(path: str) -> bool:
     """Whether a checkpoint ends as its format requires. An unknown format passes. Raises OSError."""
     with files.open(path, "rb") as file:

@@ -8,6 +8,7 @@ import functools
 import glob
 import io
 import os
+import shutil
 import stat
 import sys
 import tempfile
@@ -60,6 +61,7 @@ class FileApi:
         for name, handler in (("rename", self._rename), ("replace", self._rename), ("link", self._link)):
             patches.function(os, name, functools.partial(self._with_two_paths, handler))
         patches.function(os, "symlink", self._symlink)
+        patches.function(shutil, "rmtree", self._rmtree)
         for name in ("getcwd", "getcwdb"):
             patches.function(os, name, self._getcwd)
         patches.function(builtins, "open", self._open)
@@ -121,6 +123,14 @@ class FileApi:
 
     def _remove(self, original: Any, path: Any, *, directory: bool, dir_fd: int | None = None) -> None:
         self._view.remove(self._view.find(_stripped(path), dir_fd, follow=False), directory=directory)
+
+    def _rmtree(self, original: Any, /, path: Any, *args: Any, **options: Any) -> None:
+        with contextlib.suppress(OSError):  # the call reports it
+            if self._view.forgives_removal(
+                self._view.find(_stripped(path), options.get("dir_fd"), follow=False)
+            ):
+                return
+        original(path, *args, **options)
 
     def _truncate(self, original: Any, path: Any, length: int) -> None:
         flags = os.O_WRONLY | (0 if length else os.O_TRUNC)

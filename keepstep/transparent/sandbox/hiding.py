@@ -71,7 +71,7 @@ class Hiding:
     def born_ns(self, path: str, found: os.stat_result) -> int | None:
         """Return when the job created the file, or None if it is older than the job or is never hidden."""
         started_ns = self.history.started_ns
-        if not self.enabled or found.st_ctime_ns < started_ns or _NEVER_HIDDEN.search(path):
+        if found.st_ctime_ns < started_ns or _NEVER_HIDDEN.search(path):
             return None
         born_ns = kernel.birth_time_ns(self._real(path)) or _oldest_change_ns(self._real(path))
         if born_ns < started_ns or path_key(path) in self.history.preceding:
@@ -82,7 +82,11 @@ class Hiding:
 
     def hides(self, path: str, found: os.stat_result, *, listed: bool = False) -> bool:
         """Whether an existence check, or with `listed` a listing, misses the file."""
-        if path not in self._uncovered and (born_ns := self.born_ns(path, found)) is not None:
+        if (
+            self.enabled
+            and path not in self._uncovered
+            and (born_ns := self.born_ns(path, found)) is not None
+        ):
             if (commit_ns := self.history.first_commit_ns) is None:
                 return self.rank is None  # a script that does not know its rank waits for no other
             if born_ns >= commit_ns:

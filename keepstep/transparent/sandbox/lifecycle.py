@@ -152,10 +152,16 @@ def resumed_history(data: bytes, pauses: Sequence[tuple[int, int]]) -> bytes:
 
 
 def reveal() -> None:
-    """Stop hiding the job's files. Writes are still contained."""
+    """Stop hiding the job's files, because the script repeats a later segment. Writes are still contained."""
     if _current is not None:
         _current.refresh()
         _current.view.hiding.enabled = False
+
+
+def read_after_change(since_ns: int) -> str | None:
+    """Return a file or directory that the script has read since `reveal`, if it has changed since `since_ns`."""
+    consulted = {} if _current is None else _current.view.consulted
+    return next((path for path, changed_ns in list(consulted.items()) if changed_ns >= since_ns), None)
 
 
 def why_no_step() -> str:

@@ -12,7 +12,7 @@ import stat
 import sys
 from pathlib import PurePath
 
-from keepstep.transparent.sandbox import kernel, paths
+from keepstep.transparent.sandbox import checkpoints, kernel, paths
 from keepstep.transparent.sandbox.hiding import SMALL_BYTES, Hiding
 from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.originals import posix
@@ -40,6 +40,9 @@ class View:
         self._caches = places.caches()
         self._shared_caches = {folder for folder in self._caches if paths.is_directory(folder)}
         self.hiding = Hiding(history, self._is_exempt, self.real, f"{places.data}/pinned")
+        #: Once hiding has ended: when each real file or directory that the script has read was last changed.
+        self.consulted: dict[str, int] = {}
+        self._forgiven: set[str] = set()
 
     def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> Entry:
         """Resolve a path as the script gives it."""
@@ -119,14 +122,48 @@ class View:
     def for_open(self, entry: Entry, flags: int) -> str:
         """Return the location to open with these flags."""
         if not flags & WRITE_FLAGS or flags & os.O_DIRECTORY:  # O_TMPFILE changes no directory
+            self._consult(entry)
             if self._job_status(entry) is None:
                 return entry.location
             if (location := self.hiding.for_reading(entry.path)) is None:
                 raise kernel.error(errno.ENOENT, entry.path)
             return location
         if flags & os.O_CREAT:
-            entry = self._vacate(entry, exclusive=bool(flags & os.O_EXCL))
+            entry = self._with_parents(entry)
+            entry = self._vacate(entry, exclusive=bool(flags & os.O_EXCL) and self.hiding.enabled)
         return entry.path if self._in_place(entry) else self.shadow.for_open(entry, flags)
+
+    # Once hiding has ended, the script repeats a segment of the rank, on files that the job has changed since.
+
+    def _consult(self, entry: Entry) -> None:
+        if self.hiding.enabled or self._is_exempt(entry.path):
+            return
+        if self.has_written(entry) and not paths.is_directory(entry.location):
+            return
+        path = entry.path
+        while (found := paths.status(self.real(path))) is None and path != "/":  # it may have been removed
+            path = os.path.dirname(path)
+        if found is not None:
+            self.consulted[entry.path] = found.st_ctime_ns
+
+    def _with_parents(self, entry: Entry) -> Entry:
+        """Create the directories of a new file, which another rank would have made."""
+        if self.hiding.enabled or paths.status(entry.location):
+            return entry
+        if paths.status((parent := self.shadow.find(os.path.dirname(entry.path))).location):
+            return entry
+        self.make_directory(parent, 0o777)
+        return self.shadow.find(entry.path, follow=False)
+
+    def forgives_removal(self, entry: Entry) -> bool:
+        """Whether the entry is missing because the rank has probably removed it already. It is so only once."""
+        if self.hiding.enabled or paths.status(entry.location):
+            return False
+        self._consult(entry)
+        if entry.path in self._forgiven or not checkpoints.is_numbered(entry.path):
+            return False
+        self._forgiven.add(entry.path)
+        return True
 
     def for_creation(self, entry: Entry) -> str:
         """Return the location at which to create a link or a special file."""
@@ -165,6 +202,7 @@ class View:
 
     def names(self, folder: Entry) -> list[str]:
         """List a directory."""
+        self._consult(folder)
         names = self.shadow.names(folder)
         if folder.location != folder.path or self._is_exempt(folder.path):
             return names
@@ -185,6 +223,7 @@ class View:
 
     def make_directory(self, entry: Entry, mode: int) -> None:
         """Create a directory."""
+        entry = self._with_parents(entry)
         found = self._job_status(entry)
         if found is not None and stat.S_ISDIR(found.st_mode) and self.hiding.claim(entry.path, found):
             return
@@ -197,8 +236,9 @@ class View:
         if self.is_shared(entry):
             (posix.rmdir if directory else posix.unlink)(entry.path)
             return
-        self._check_replaceable(entry, directory=directory)
-        self._discard(entry)
+        if not self.forgives_removal(entry):
+            self._check_replaceable(entry, directory=directory)
+            self._discard(entry)
 
     def _check_replaceable(self, entry: Entry, *, directory: bool) -> None:
         if stat.S_ISDIR(posix.lstat(entry.location).st_mode) != directory:
@@ -211,6 +251,8 @@ class View:
 
     def rename(self, source: Entry, target: Entry) -> None:
         """Rename a file or a directory."""
+        if paths.status(source.location) is None:
+            self._consult(source)
         directory = stat.S_ISDIR(posix.lstat(source.location).st_mode)
         shared = self.is_shared(source), self.is_shared(target)
         if all(shared) or source.path == target.path:

@@ -148,3 +148,29 @@ sandbox.reveal()
 assert Path("latest.pt").read_text() == "trained"
 """
     )
+
+
+def test_later_segment_is_repeated_although_the_job_has_rotated_its_files(site):
+    run_rank(site)
+    before = site.files()
+    site.run(
+        SPARE.format(0)
+        + """
+began_ns = time.time_ns()
+sandbox.reveal()
+assert Path("log.txt").read_text() and sandbox.read_after_change(began_ns) is None
+os.remove("step-1.pt")
+shutil.rmtree("out/checkpoint-1")
+assert fails(FileNotFoundError, os.remove, "step-1.pt") and fails(FileNotFoundError, os.remove, "stop")
+os.mkdir("out/checkpoint-5")
+Path("out/staged/shard-1").write_text("new")
+os.rename("out/staged", "out/checkpoint-5")
+assert os.listdir("out/checkpoint-5") == ["shard-1"]
+time.sleep(0.02)  # file times are coarse
+job("touch resumed.pt")
+sandbox.reveal()
+Path("resumed.pt").read_bytes()
+assert sandbox.read_after_change(began_ns) == os.path.abspath("resumed.pt")
+"""
+    )
+    assert site.files() == before
