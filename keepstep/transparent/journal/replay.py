@@ -15,7 +15,9 @@ import os
 import re
 import shutil
 import stat
+import sys
 import tempfile
+import traceback
 from collections.abc import Callable
 
 from keepstep.transparent.journal.operations import (
@@ -203,13 +205,10 @@ class FileReplay:
         """Return whether an operation other than opening a file has happened already."""
         if effect in APPENDS:
             return self._take(effect, path, target) is not None
-        if (
-            (exposed := self._exposed)
-            and effect in NEED_PATH
-            and (effect, path) == (exposed.effect, exposed.path)
-        ):
+        if (exposed := self._exposed) and (effect, path) == (exposed.effect, exposed.path):
             self._exposed = None
-            if self._take(effect, path, target) is not None:
+            is_probe = effect is Effect.MKDIR and _script_expects_existing_file()
+            if not is_probe and self._take(effect, path, target) is not None:
                 return True
         fate = self._past.fate(path)
         is_own = not self._own.isdisjoint(lineage(path)) or (None, path) in self._copies
@@ -393,6 +392,15 @@ def _may_be_signal(operation: FileOperation) -> bool:
     ):
         return False
     return before.size_bytes <= MAX_MARKER_BYTES and not operation.path.endswith(checkpoints.SUFFIXES)
+
+
+def _script_expects_existing_file() -> bool:
+    """Whether the calling function of the script names the exception that `mkdir` would raise."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package != "keepstep" and package not in sys.stdlib_module_names:
+            return not {"FileExistsError", "OSError"}.isdisjoint(frame.f_code.co_names)
+    return False
 
 
 def _markers(operations: list[FileOperation]) -> set[str]:
