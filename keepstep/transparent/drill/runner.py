@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NoReturn
@@ -56,6 +57,7 @@ class Drill:
         self._rank, self._reporter = rank, reporter
         self._identity = identity = Identity.from_environment()
         self._tls = TlsFiles.from_environment()
+        self._began_ns = time.time_ns()
         self._case = self._download(address)
         self._player: Player | None = None  # once the snapshot is restored
         self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
@@ -245,6 +247,8 @@ class Drill:
 
     def _finish(self, result: DrillOutcome, detail: str) -> NoReturn:
         # Unlike a replacement, a drill repeats steps long after the rank, which has gone on changing its files.
+        if self._player is not None and sandbox.read_after_change(self._began_ns):
+            self._met_later_files = True
         if (
             self._met_later_files
             and result in ("failed", "unrepeatable", "crashed")
