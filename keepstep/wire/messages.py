@@ -12,7 +12,7 @@ from typing import Any, Literal
 from keepstep.core import events
 from keepstep.core.checkpoints.types import CheckpointSpec
 
-PROTOCOL_VERSION = 13
+PROTOCOL_VERSION = 14
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
