@@ -16,6 +16,7 @@ from tests.transparent.test_files import OWN_FILES
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
 
 COUNT = 3
+TOO_SHORT_FOR_A_THIRD = ("lightning_sharded.py", "trl_grpo.py")
 MIRROR = ("--redundancy", "mirror")
 JOBS = [
     Job(EXAMPLES / "plain.py"),
@@ -26,6 +27,7 @@ JOBS = [
     Job("epochs.py", ["--workers", "2"]),
     Job("gan.py"),
     Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES),
+    Job("late_settings.py", options=MIRROR),
     Job("lightning_fabric.py", preload=LIGHTNING),
     Job("lightning_sharded.py", preload=LIGHTNING, options=MIRROR),
     Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING),
@@ -35,6 +37,7 @@ JOBS = [
     Job("phases.py"),
     Job("preempted.py", ["zero"], options=MIRROR),
     Job("resources.py", ["fsdp", "30", "512"], options=MIRROR),
+    Job("saving.py", options=MIRROR),
     Job("several_optimizers.py"),
     Job("sharded.py", ["hsdp", "20"], ranks=4),
     Job("shared_setup.py", ["40", "8"]),
@@ -84,7 +87,8 @@ def test_script_passes_drills_in_a_row(tmp_path, request, job):
     folders = dict.fromkeys(("HOME", "HF_HOME", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR"), str(tmp_path))
     environment = {**folders, **job.environment}
     job = dataclasses.replace(job, options=(*job.options, *BACK_TO_BACK), environment=environment)
-    outcome = run_protected(tmp_path / "job", job, [Drills(count=COUNT, stop=True)])
+    count = COUNT - (job.script in TOO_SHORT_FOR_A_THIRD)
+    outcome = run_protected(tmp_path / "job", job, [Drills(count=count, stop=True)])
 
     results = [note.get("detail", note["result"]) for note in drill_results(outcome.run_dir)]
-    assert len(results) >= COUNT and set(results) == {"passed"}, outcome.describe()
+    assert len(results) >= count and set(results) == {"passed"}, outcome.describe()
