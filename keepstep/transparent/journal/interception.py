@@ -184,7 +184,7 @@ class Interceptor:
         if self.on_other_thread is not None:
             self._note_thread(src, options.get("src_dir_fd"))
         if not self._is_journaled() or (target := self._locate(dst, options.get("dst_dir_fd"))) is None:
-            return original(src, dst, **options)  # type: ignore[no-any-return]
+            return original(src, dst, **options)
         with self.suspended:
             folder = options.get("src_dir_fd")
             source = self._locate(src, folder) or (

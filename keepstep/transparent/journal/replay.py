@@ -169,7 +169,7 @@ class FileReplay:
             return fate.path if paths.is_directory(fate.path) else os.path.dirname(self._new_copy(path))
         if fate.destroyer is None and not fate.changed:
             return fate.path
-        kept = fate.destroyer and fate.destroyer.before.get(fate.path)
+        kept = None if fate.destroyer is None else fate.destroyer.before.get(fate.path)
         if fate.destroyer is not None and (kept is None or kept.contents is None):
             self._report(f"the script reads {path}, which the lost rank had replaced or removed by its end")
             return fate.path

@@ -38,7 +38,7 @@ def assumptions_of(image: Image, is_assumed: Callable[[Any], bool], compiler_rea
     """Return the assumptions of `image`. `is_assumed` gets the description of a storage."""
     table = image.table
     storages = {key for key, node in table.items() if node.kind == "storage" and is_assumed(node.meta)}
-    unguarded, guarded = set(image.header.unchecked) & table.keys(), set()
+    unguarded, guarded = set(image.header.unchecked) & table.keys(), set[int]()
     for key, node in table.items():
         if node.kind == "array":
             form, _, _, is_writeable, details = node.meta

@@ -252,10 +252,11 @@ def _native_fields(base: type) -> dict[str, _Field]:
     if base is NameError:
         return {"name": _optional(variables["name"])}
     if type_name(base) == "torch._C.TensorBase":
-        hooks = _optional(variables["_post_accumulate_grad_hooks"])
+        hooks: Any = _optional(variables["_post_accumulate_grad_hooks"])
+        gradient: Any = (_read_retained_gradient, _write_retained_gradient)
         return {
             "_post_accumulate_grad_hooks": _Field(*map(_without_overrides, hooks)),
-            "grad": _Field(*map(_without_overrides, (_read_retained_gradient, _write_retained_gradient))),
+            "grad": _Field(*map(_without_overrides, gradient)),
         }
     if type_name(base) == "multiprocessing.synchronize.Event":
         return {"is_set": _Field(_read_event, lambda event, is_set: event.set() if is_set else event.clear())}

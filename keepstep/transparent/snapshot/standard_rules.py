@@ -38,10 +38,10 @@ _DIALECT = (
     "strict",
 )
 _NAMESPACE_KEYS = ("__spec__", "__module__", "__builtins__")
-_ORDERED_ITERATOR = type(iter(OrderedDict()))
+_ORDERED_ITERATOR: type = type(iter(OrderedDict()))
 #: The view and the direction of each type of iterator.
 _ITERATORS: dict[type, tuple[str, bool]] = {
-    type(start(getattr({}, view)() if view else deque())): (view, start is reversed)  # type: ignore[operator]
+    type(start(getattr({}, view)() if view else deque())): (view, start is reversed)
     for view in ("keys", "values", "items", "")
     for start in (iter, reversed)
 }

@@ -42,7 +42,7 @@ def unguard(keys: Iterable[int]) -> None:
 
 def _announce(tensor: Any) -> None:
     try:
-        key = torch._C._storage_id(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)
+        key = torch._C._storage_id(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)  # type: ignore[attr-defined]
     except (RuntimeError, TypeError):  # it has no storage, or the call is about to be rejected
         return
     if (before_write := _guarded.pop(key, None)) is not None:

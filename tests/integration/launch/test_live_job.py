@@ -77,7 +77,7 @@ def assert_watch_redraws(job: FakeWorkerJob) -> None:
         nonlocal drawn
         drawn += os.read(leader, 4096)  # raises if the watcher has exited
         steps = set(re.findall(rb"running  step (\d+)  generation 0", drawn))
-        return len(steps) > 1 and drawn.count(b"playing") >= 4  # a read can end between title and rows
+        return len(steps) > 1 and drawn.count(b"training") >= 4  # a read can end between title and rows
 
     try:
         job.until(step_advanced)

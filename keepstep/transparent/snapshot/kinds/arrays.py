@@ -53,7 +53,7 @@ def _base(array: Any) -> Any:
 
 
 def _byte_tensor(array: Any) -> Any:
-    memory = _BYTES.from_address(_address(array))
+    memory: Any = _BYTES.from_address(_address(array))
     memory.owner = array
     torch = sys.modules["torch"]
     return torch.frombuffer(memory, dtype=torch.uint8, count=array.nbytes)
@@ -61,7 +61,7 @@ def _byte_tensor(array: Any) -> Any:
 
 def _mapped_owner(base: Any) -> Any:
     """Return the read-only memory map or the array whose memory `base` is, or None."""
-    owner = base.obj if type(base) is memoryview else base
+    owner: Any = base.obj if type(base) is memoryview else base
     if type(owner) is mmap.mmap:
         return owner if memoryview(owner).readonly else None
     return owner if type(owner) is _numpy().memmap and owner.flags.c_contiguous else None

@@ -85,7 +85,7 @@ def _match(pattern: Any, text: Any, start: int, end: int, spans: Any) -> Any:
 
 
 def _pairwise(source: Any, last: Any) -> Any:
-    pairs = itertools.pairwise(())
+    pairs: Any = itertools.pairwise(())
     cpython.write_pairwise(pairs, source, last)
     return pairs
 
@@ -210,8 +210,8 @@ class Reduced(Kind):
         if function is getattr and name.startswith("builtins."):
             function = _bind
         if type(function) is functools.partial:  # it would still be empty when it is called
-            keywords = tuple(function.keywords.items())
-            function, arguments = _call, (function.func, keywords, *function.args, *arguments)
+            arguments = (function.func, tuple(function.keywords.items()), *function.args, *arguments)
+            function = _call
         if (_is_bulky(arguments) or _is_bulky(state)) and not hasattr(type(obj), "__next__"):
             return describe_single(obj, Content.SEALED, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
@@ -355,7 +355,9 @@ class WeakReferences(Kind):
 
     def create(self, node: Node, existing: Any, restore: Restore) -> Any:
         target, callback, *subclass = restore.values(node.children)
-        build = functools.partial(weakref.ref.__new__, *subclass) if subclass else getattr(weakref, node.name)
+        build: Any = (
+            functools.partial(weakref.ref.__new__, *subclass) if subclass else getattr(weakref, node.name)
+        )
         return build(set(), None) if target is None else build(target, callback)
 
 
