@@ -15,7 +15,7 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Bulk
-from keepstep.transparent.snapshot.kinds.base import UNREAD, Capture, Description, Kind, Validity
+from keepstep.transparent.snapshot.kinds.base import UNREAD, Capture, Description, Kind, Scope, Validity
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.nodes import Node, split_children
@@ -183,7 +183,8 @@ class Walker:
         try:
             if key in self.capture.named:
                 description = self._describe_stored(obj)
-            elif key in self.known:
+            # A scope is made for one walk, often at the address of an earlier one.
+            elif key in self.known and type(obj) is not Scope:
                 description = Description("local", "known")
             else:
                 kind = kind_for(obj)

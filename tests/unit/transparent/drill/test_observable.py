@@ -42,7 +42,10 @@ class Slots:
 
 def differences(left, right, inline=(True, True)):
     stores = Slots(0, inline[0]), Slots(100, inline[1])
-    snapshots = [Heap(store).capture((), value) for store, value in zip(stores, (left, right), strict=True)]
+    snapshots = [
+        Heap(store, isolated=True).capture((), value)
+        for store, value in zip(stores, (left, right), strict=True)
+    ]
     assert not any(snapshot.problems for snapshot in snapshots)
     images = [decode(snapshot.pages) for snapshot in snapshots]
     found = observable_differences(*images, (stores[0].pages(), stores[1].pages()))
