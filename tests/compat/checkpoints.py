@@ -49,7 +49,8 @@ JOBS = {
 
 def run(folder: Path, job: StoredJob, options: Sequence[str], faults: Sequence[str]) -> tuple[int, str]:
     """Run `job` in `folder` with its checkpoint directory. Return the exit code and the console output."""
-    line = "-m keepstep run --job example --nproc-per-node 2 --log-dir run --checkpoint-dir checkpoints"
+    name = f"example-{os.getpid()}"  # jobs that run on one machine at the same time need different names
+    line = f"-m keepstep run --job {name} --nproc-per-node 2 --log-dir run --checkpoint-dir checkpoints"
     # A prefork server has chosen its kernels already.
     environment = {name: value for name, value in os.environ.items() if name != "TEST_PREFORK_SOCKET"}
     with subprocess.Popen(
