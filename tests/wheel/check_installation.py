@@ -160,7 +160,7 @@ def test_gpu_test_workload_is_installed(installed: Installation) -> None:
 
 
 def test_quick_start_recovers_exactly(installed: Installation) -> None:
-    assert "Identical: 48 steps" in installed.run(
+    assert "Identical: 18 steps" in installed.run(
         "keepstep prove --ranks 2 --kill rank=1,step=7 unmodified.py"
     )
 

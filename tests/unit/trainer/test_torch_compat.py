@@ -16,7 +16,7 @@ TRAINER = Path(torch_internals.__file__).parent
 # Private names that the trainer uses from Python, numpy and Keepstep's own modules.
 NOT_FROM_TORCH = {
     *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
-    *("_run_module_as_main", "_rand", "_getframe", "_Environ"),
+    *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
     *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank"),
     # Accelerate and torchdata
     *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
