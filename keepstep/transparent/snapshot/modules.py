@@ -29,13 +29,18 @@ _PACKAGE_FOLDERS = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os
 
 
 @functools.cache
+def _library_folders() -> tuple[str, ...]:
+    folders = (sysconfig.get_path("stdlib"), os.path.dirname(keepstep.__file__))
+    return tuple(os.path.realpath(folder) + os.sep for folder in folders)
+
+
+@functools.cache
 def _is_user_file(path: str) -> bool:
     path = os.path.realpath(path)
-    libraries = (sysconfig.get_path("stdlib"), os.path.dirname(keepstep.__file__))
     return (
         path.endswith(".py")
         and not any(folder in path for folder in _PACKAGE_FOLDERS)
-        and not path.startswith(tuple(os.path.realpath(folder) + os.sep for folder in libraries))
+        and not path.startswith(_library_folders())
     )
 
 
