@@ -67,12 +67,11 @@ class CommitPoint:
 
 @dataclass(frozen=True, slots=True)
 class Captured:
-    """The result of a capture. `native` and `omissions` are those of its heap's `Snapshot`."""
+    """The result of a capture. `native` is that of its heap's `Snapshot`."""
 
     state: SavedState
     native: Counter[str]
     problems: tuple[Problem, ...]
-    omissions: tuple[str, ...] = ()
 
 
 class ScriptState:
@@ -98,7 +97,7 @@ class ScriptState:
             step=step, site=site, heap=snapshot.pages, tensors=pages, groups=self.collectives.state()
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
-        return Captured(state, snapshot.native, problems, snapshot.omissions)
+        return Captured(state, snapshot.native, problems)
 
     def restore(
         self, point: CommitPoint, state: SavedState, image: Image, *, final: bool
@@ -143,22 +142,24 @@ class RouteTracker:
         if state.step == 0:
             results, files = self._collectives.take_results(), sandbox.record_first_commit()
             route = Route(setup_results=results, files=files, sites=(state.site,), native=captured.native)
-        elif new_site or (captured.native - route.native and len(route.waypoints) < MAX_WAYPOINTS):
+        elif new_site or (captured.native - route.native and self._can_add_waypoint()):
             route = self._with_waypoint(captured, new_site=new_site)
         problems = captured.problems
         if unbuildable := captured.native - route.native:
-            problems += (_too_many_objects(unbuildable),)
+            problems += (_unbuildable(min(unbuildable), len(route.waypoints)),)
         restorable = all(isinstance(problem, NoReplica) for problem in problems)
         self._route, self._previous = route, state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
         return Record(state, route), problems + ((unreachable,) if unreachable else ())
 
+    def _can_add_waypoint(self) -> bool:
+        return self._previous is not None and len(self._route.waypoints) < MAX_WAYPOINTS
+
     def _with_waypoint(self, captured: Captured, *, new_site: bool) -> Route:
         route, site = self._route, captured.state.site
         waypoints = route.waypoints
         if self._previous is None:
-            if new_site:
-                self._unreachable[site] = UNREACHABLE
+            self._unreachable[site] = UNREACHABLE
         else:
             waypoints += (
                 Waypoint(start=self._previous, results=self._collectives.take_results(), leads_to=site),
@@ -168,10 +169,12 @@ class RouteTracker:
         return dataclasses.replace(route, waypoints=waypoints, sites=sites, native=native)
 
 
-def _too_many_objects(unbuildable: Counter[str]) -> Problem:
+def _unbuildable(type_name: str, waypoints: int) -> Problem:
+    cause = "the state before that step could not be captured"
+    if waypoints >= MAX_WAYPOINTS:
+        cause = f"more than {MAX_WAYPOINTS} steps have made such objects"
     return Problem(
-        f"a new {min(unbuildable)}",
-        f"a replacement can only get it by running the step that made it, and more than {MAX_WAYPOINTS} steps "
-        "have made such objects",
+        f"a new {type_name}",
+        f"a replacement can only get it by running the step that made it, and {cause}",
         "Create them before training, or delete each before the next optimizer.step().",
     )

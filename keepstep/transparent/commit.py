@@ -72,7 +72,7 @@ class Commits:
         self._collectives = script.collectives
         self._recovery = recovery
         self._store = store
-        self._files = FileJournal(session, store, RECORD_CHECK)
+        self._files = FileJournal(session, store, RECORD_CHECK, on_full=census.withhold)
         self._mirror = mirror
         self._unreplicated: list[Problem] = []  # found by the last capture
         self._census = census
@@ -83,7 +83,6 @@ class Commits:
         self._reports = Reports(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._routes = RouteTracker(script.collectives)
-        self._warned: set[str] = set()
         self._uses_barriers = True
         self._collectives_before_update = 0
         self._committed_ns = 0
@@ -99,6 +98,8 @@ class Commits:
         lineage = self._session.machine.lineage
         self._routes.resume(record)
         self._census.restored(record.state.step)
+        if reason := self._script.heap.assumptions.unverified:
+            self._census.withhold(reason)
         self._report_assumptions()
         self._save(record, lineage.step, lineage.digest)
         self._store.mark_committed()
@@ -247,6 +248,8 @@ class Commits:
             self._census.at_commit_point(step)
             self._mirror.before_capture()
             captured = self._script.capture(point, step)
+            if reason := self._script.heap.why_unverified():
+                self._census.withhold(reason)
             self._census.after_capture()
             record, problems = self._routes.record(captured)
             problems += self._collectives.problems()
@@ -254,20 +257,11 @@ class Commits:
             session.log(traceback.format_exc())
             session.checks.disable(INTERNAL.format(error=f"{type(error).__name__}: {error}"), step)
             return None
-        self._warn_of(captured.omissions)
         self._unreplicated = [problem for problem in problems if isinstance(problem, NoReplica)]
         if others := [problem for problem in problems if not isinstance(problem, NoReplica)]:
             session.checks.failed(RECORD_CHECK, _listed(others), step)
             return None
         return record
-
-    def _warn_of(self, omissions: Sequence[str]) -> None:
-        for omission in omissions:
-            if omission not in self._warned:
-                self._warned.add(omission)
-                self._session.log(
-                    f"warning: a recovery of this rank would not count as bit-exact: {omission}"
-                )
 
     def _check_copies(self) -> None:
         """Report whether a replica or a mirror holds the step that has just been committed."""

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from keepstep.transparent.journal.operations import MAX_OPERATIONS
 from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_rows
 from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
@@ -82,3 +83,12 @@ def test_trackers_continue_one_run(tmp_path, framework, preload):
     assert [step for step, _ in rows] == list(range(len(rows)))
     if framework == "lightning":
         assert os.listdir(outcome.outputs / "lightning_logs") == ["version_0"]
+
+
+def test_a_full_journal_makes_the_job_unverified_for_a_few_steps(tmp_path):
+    job = Job("appending.py", ["--steps", "20", "--burst", str(MAX_OPERATIONS + 1)], spares=0)
+    outcome = run_protected(tmp_path, job)
+
+    notes = [note for note in outcome.ledger("note") if note.get("check") == "census"]
+    assert [note["outcome"] for note in notes] == ["passed", "failed", "passed"], outcome.describe()
+    assert notes[1]["step"] == 4 and f"more than {MAX_OPERATIONS} file operations" in notes[1]["detail"]

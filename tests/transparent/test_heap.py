@@ -18,8 +18,7 @@ def test_hooks_and_defaults_that_change_after_the_drills(tmp_path):
 def test_an_object_that_is_captured_in_part_is_named_before_and_after_a_failure(tmp_path):
     outcome = check(tmp_path, Job("hidden_state.py", ["omit"]), [Kill(18)])
     assert "logger: its digest is left out" in outcome.incidents[0]["unverified"], outcome.describe()
-    logs = "".join(path.read_text() for path in outcome.run_dir.glob("logs/worker-*.stderr"))
-    assert "would not count as bit-exact: logger: its digest is left out" in logs
+    assert "logger: its digest is left out" in outcome.console.partition("SIGKILL")[0]
 
 
 def test_a_late_setting_of_fsdp_and_a_kept_future(tmp_path):

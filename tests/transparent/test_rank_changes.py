@@ -2,6 +2,8 @@
 
 import pytest
 
+from keepstep.client.job import status_of
+from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import Job, Kill, check, run_protected
 from tests.transparent.harness.drills import DRILLS, Drills
 
@@ -20,7 +22,17 @@ def test_changes_to_large_data_hooks_settings_and_sizes_are_recovered_exactly(tm
 def test_data_that_cannot_be_checked_at_every_step_is_named(tmp_path):
     eager = {"TORCHDYNAMO_DISABLE": "1"}
     job = Job("rank_changes.py", ["images"], preload=("torch._dynamo",), environment=eager)
-    (incident,) = run_protected(tmp_path, job, [Kill(6)]).incidents
+    outcome = run_protected(tmp_path, job, [Kill(10)])
+    (incident,) = outcome.incidents
 
+    assert "images could not be checked" in outcome.console.partition("SIGKILL")[0], outcome.describe()
     assert "images" in incident["assumed_constant"]
     assert "images could not be checked" in incident["unverified"] and not incident["bit_exact"]
+
+
+def test_a_large_array_that_another_process_could_write_changes_the_status(tmp_path):
+    job = Job("rank_changes.py", ["shared"], environment={"TORCHDYNAMO_DISABLE": "1"})
+    outcome = run_protected(tmp_path, job)
+
+    verification = status_of(RunDirectory(outcome.run_dir))["verification"]
+    assert verification["census"] == "failed" and "labels could not be checked" in verification["reason"]

@@ -16,6 +16,7 @@ FULL_PASSES = frozenset({1, 2, 4, 16})  # commit points after the baseline; most
 SLICE_S = 0.0001  # per step, plus a share of the segment, so that a full pass follows a long evaluation
 SLICE_SHARE = 0.002
 MAX_CREDIT_S = 1.0
+WITHHELD_STEPS = 10  # keeps a reason that comes and goes from changing the status at every step
 #: What an incident calls the state that is compared in slices.
 LIBRARY_STATE = "objects deep inside the globals of libraries"
 FIX = "Keep this state in the script's own objects"
@@ -56,6 +57,7 @@ class Census:
         self._unconfirmed: list[tuple[Change, bool]] = []  # with whether the contents have stayed equal
         self._optional: dict[Variable, list[Change]] = {}  # just adopted, for equal replacements only
         self._failure = ""
+        self._withheld_reason, self._withheld_until_step = "", 0
         self._reported: tuple[bool, str] | None = None
 
     def at_commit_point(self, step: int) -> None:
@@ -83,9 +85,20 @@ class Census:
                 self._inventory.index()
         elif not self._failure:
             self._take_baseline()
-        self.passed = self._compared and not self._failure
-        verdict = self.passed, self._failure
-        if verdict != self._reported and (self.passed or self._failure):
+        if self._step >= self._withheld_until_step:
+            self._withheld_reason = ""
+        self._report_changes()
+
+    def withhold(self, reason: str) -> None:
+        """Fail for the next few steps, because a recovery from the latest snapshot would be unverified."""
+        self._withheld_reason, self._withheld_until_step = reason, self._step + WITHHELD_STEPS
+        self._report_changes()
+
+    def _report_changes(self) -> None:
+        reason = self._failure or self._withheld_reason
+        self.passed = self._compared and not reason
+        verdict = self.passed, reason
+        if verdict != self._reported and (self._compared or self._failure):
             self._reported = verdict
             self._report(*verdict)
 

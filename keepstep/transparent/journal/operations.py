@@ -112,7 +112,7 @@ class JournalWriter:
         self._store = store
         self._pages = [_line({"host": host})]
         self._count = self._size_bytes = self._kept_bytes = 0
-        self._full = False
+        self.full = False
 
     def inherit(self, journal: SegmentJournal) -> None:
         """Begin with the operations of this rank's earlier workers."""
@@ -125,14 +125,14 @@ class JournalWriter:
 
     def announce(self, effect: Effect, path: str, target: str = "") -> bool:
         """Store an operation that is about to happen. Returns False if the journal is full."""
-        if self._full:
+        if self.full:
             return False
         operation = FileOperation(effect, path, target)
         if effect is not Effect.PROGRAM:
             self._inspect(operation)
         self._add(operation)
         self._store(self._pages, True)
-        return not self._full
+        return not self.full
 
     def conclude(self, error: int) -> None:
         """Store the result of the operation that was announced last. A replacement can do without it."""
@@ -175,8 +175,8 @@ class JournalWriter:
         self._append(_line([*names, operation.before, operation.error, operation.truncated]))
 
     def _close(self) -> None:
-        if not self._full:
-            self._full = True
+        if not self.full:
+            self.full = True
             self._append(_line({"full": True}))
 
     def _append(self, line: bytes) -> None:

@@ -9,7 +9,7 @@ import io
 import logging
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
@@ -17,7 +17,12 @@ from keepstep.trainer.recovery.recovery import report_inexact
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
-from keepstep.transparent.journal.operations import JournalWriter, SegmentJournal
+from keepstep.transparent.journal.operations import (
+    MAX_JOURNAL_BYTES,
+    MAX_OPERATIONS,
+    JournalWriter,
+    SegmentJournal,
+)
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
@@ -25,6 +30,10 @@ from keepstep.transparent.sandbox.history import History, host_identity
 
 MAX_FORGIVEN_REMOVALS = 100
 
+TOO_MANY_OPERATIONS = (
+    f"the script makes more than {MAX_OPERATIONS} file operations, or {MAX_JOURNAL_BYTES >> 20} MiB of journal, "
+    "between two steps, and a replacement would repeat the later ones. Write fewer files, or append in larger pieces"
+)
 RAN_TWICE = (
     "Keepstep: this code ran twice, because this worker replaces one that was lost since the last "
     "optimizer.step(). The error may come from an effect of the first run."
@@ -40,10 +49,13 @@ class FileJournal:
 
     Args:
         check: The protection check that fails if the journal cannot be stored, because the record is then lost.
+        on_full: Gets the reason when a segment exceeds the journal's limits.
     """
 
-    def __init__(self, session: Session, store: RecordStore, check: str) -> None:
-        self._session, self._store, self._check = session, store, check
+    def __init__(
+        self, session: Session, store: RecordStore, check: str, on_full: Callable[[str], None]
+    ) -> None:
+        self._session, self._store, self._check, self._on_full = session, store, check, on_full
         self._host = ""
         self._writer: JournalWriter | None = None
         self._interceptor: interception.Interceptor | None = None
@@ -104,6 +116,8 @@ class FileJournal:
 
     def _save(self, pages: Sequence[bytes], durable: bool) -> None:
         session = self._session
+        if self._writer is not None and self._writer.full:
+            self._on_full(TOO_MANY_OPERATIONS)
         if self._is_donor():
             # Its migration's target has taken over in mid-segment, and must find all that this worker did.
             with session.lock:

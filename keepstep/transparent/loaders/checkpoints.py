@@ -174,6 +174,9 @@ class InlineStorages:
     def resolve(self, name: Any) -> object:
         return self._objects[name]
 
+    def assumed_arrays(self) -> tuple[Hashable, ...]:
+        return ()
+
     def is_assumed_constant(self, description: Any) -> bool:
         return False
 

@@ -7,7 +7,7 @@ import functools
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from itertools import chain
 from types import FrameType, FunctionType
 from typing import Any
@@ -47,6 +47,7 @@ _MAX_WALKS = 8  # of one capture, which walks again after it has worked around a
 _MAX_REPORTED = 8
 _MAX_UNSTORED = 16  # a replacement runs one more segment for each
 _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
+_STEADY_CAPTURES = 3  # that must assume the same data constant before its name is looked up
 _NOT_COVERED = (None, "named", "local", "problem")
 
 
@@ -69,6 +70,8 @@ class Heap:
         self.assumptions = Assumptions()
         self._omissions: tuple[str, ...] = ()
         self._omission_reasons: set[str] = set()
+        self._unchecked: tuple[tuple[int, ...], tuple[Hashable, ...]] = ((), ())  # containers and arrays
+        self._unchecked_since, self._unchecked_reason = 0, ""
         self._storages, self._isolated = storages, isolated
         self._walker = Walker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
@@ -121,6 +124,15 @@ class Heap:
         if self._image is None:
             self._image = decode(self._pages)
         return self._image
+
+    def why_unverified(self) -> str:
+        """Return why a restore of the last capture would not be known to be exact, or "". Call once per capture."""
+        walker, arrays = self._walker, self._storages.assumed_arrays()
+        if (unchecked := (walker.capture.bulk.unchecked(), arrays)) != self._unchecked:
+            self._unchecked, self._unchecked_since, self._unchecked_reason = unchecked, walker.number, ""
+        elif any(unchecked) and walker.number == self._unchecked_since + _STEADY_CAPTURES:
+            self._unchecked_reason = assumptions_of(self.image(), arrays.__contains__, "").unverified
+        return "; ".join(filter(None, (*self._omissions, self._unchecked_reason)))
 
     def scan_all(self) -> list[str]:
         """Check all data that is presumed constant. Return the paths of changes that recent captures have missed."""

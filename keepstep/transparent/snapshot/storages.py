@@ -31,6 +31,9 @@ class StorageStore(Protocol):
         numpy array arrives as a uint8 tensor over its memory, and as the same storage in every capture.
         """
 
+    def assumed_arrays(self) -> tuple[Hashable, ...]:
+        """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""
+
     def is_assumed_constant(self, description: Any) -> bool:
         """During a restore: return whether the captured process might have overlooked a write to the storage."""
 

@@ -10,7 +10,7 @@ import dataclasses
 import enum
 import weakref
 from collections import deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Hashable, Iterable
 from dataclasses import dataclass
 
 from torch import Tensor, UntypedStorage
@@ -83,6 +83,7 @@ class Slots:
         self.next_slot = 0
         self.held: dict[Entry, Held] = {}
         self.uncopied: list[str] = []  # labels of the changing storages for which `hold` found no memory
+        self.assumed_arrays: tuple[Hashable, ...] = ()  # descriptions of NumPy's storages with Flag.ASSUMED
         self._touched: set[Entry] = set()  # since the last `hold`
         self._strongly_held: set[Entry] = set()
         self._with_content: set[Entry] = set()
@@ -257,6 +258,7 @@ class Slots:
         assumed = dict.fromkeys(
             entry for entry in trusted if entry not in unchanged and entry not in suspects
         )
+        self.assumed_arrays = tuple(entry.description for entry in arrays if entry in assumed)
         flag = int(Flag.ASSUMED)
         for entry in self._reached:
             if bool(entry.flags & flag) != (entry in assumed):

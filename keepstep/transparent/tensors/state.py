@@ -300,6 +300,10 @@ class TensorState:
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
         return slots.reach(storage, tensor).description
 
+    def assumed_arrays(self) -> tuple[Hashable, ...]:
+        """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""
+        return self._holdings.slots.assumed_arrays
+
     def is_assumed_constant(self, description: Any) -> bool:
         """During a restore: return whether the lost rank might have overlooked a write to the storage."""
         assert self._restore is not None

@@ -23,6 +23,10 @@ from keepstep.transparent.trackers import wandb_log
 # How long a row may stay in the service: until the log is flushed, or until it is uploaded.
 OFFLINE_WINDOW_S, ONLINE_WINDOW_S = 5.0, 60.0
 MAX_RECENT_BYTES = 256 << 10
+_OVERFLOW = (
+    f"keepstep: warning: the rows that Weights & Biases may not have stored yet exceed {MAX_RECENT_BYTES >> 10} KiB, "
+    "so a failure of this rank could lose some of them. Training is not affected. Log less, or less often"
+)
 _FLUSH_INTERVAL_S = 0.5
 _IDENTITY = (
     *("run_id", "mode", "entity", "project", "run_name", "run_group", "run_job_type", "root_dir"),
@@ -42,6 +46,7 @@ class _Run:
         self.run, self.identity = run, identity
         self.recent: collections.deque[tuple[float, int, bool, bytes]] = collections.deque()
         self.recent_bytes = 0
+        self.has_overflowed = False
         self.metrics: dict[bytes, None] = {}
         self.first_new_step: int | None = None  # once resumed: the run already has the rows before it
 
@@ -55,6 +60,10 @@ class _Run:
             following_s = next(then_s for then_s, later, _, _ in self.recent if later > self.recent[0][1])
             if following_s > oldest_s and self.recent_bytes <= MAX_RECENT_BYTES:
                 break
+            if following_s > oldest_s and not self.has_overflowed:
+                self.has_overflowed = True
+                with contextlib.suppress(OSError):
+                    print(_OVERFLOW, file=sys.stderr, flush=True)
             self.recent_bytes -= len(self.recent.popleft()[3])
 
 

@@ -1,6 +1,7 @@
 """Appends a line to a log in every step, so code that runs twice shows in its output.
 
 --sharded: shard the model fully, so that no rank has a replica.
+--burst LINES: append that many more lines in step 3, one by one.
 --doomed RANK: the first target of that rank's migration dies in its warm-up, and the second right after the switch.
 """
 
@@ -29,6 +30,7 @@ def die_once(place):
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=200)
 parser.add_argument("--sharded", action="store_true")
+parser.add_argument("--burst", type=int, default=0)
 parser.add_argument("--doomed", type=int)
 args = parser.parse_args()
 
@@ -57,4 +59,6 @@ for step in range(args.steps):
     total += loss.item()
     with open(f"log{rank}.txt", "a") as log:
         print(step, total, file=log)
+        for line in range(args.burst if step == 3 else 0):
+            print(line, file=log, flush=True)
 dist.destroy_process_group()

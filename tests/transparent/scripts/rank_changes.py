@@ -1,6 +1,7 @@
 """Rank 1 alone changes large data, hooks and native settings at step 12. They all decide the loss from step 24 on."""
 
 import decimal
+import mmap
 import sys
 
 import numpy
@@ -28,6 +29,8 @@ optimizer = torch.optim.Adam(model.parameters(), 0.01)
 torch.manual_seed(1 + rank)
 samples = [{"path": f"images/{index:08d}.jpg", "skip": False} for index in range(100_000)]
 labels = numpy.zeros(3 << 20, numpy.uint8)
+if "shared" in sys.argv:
+    labels = numpy.frombuffer(mmap.mmap(-1, 8 << 20), numpy.uint8)
 images = [bytearray(8000) for _ in range(2000 if "images" in sys.argv else 0)]
 spreads = []
 for step in range(36):

@@ -32,6 +32,9 @@ class InlineStorages:
     def describe(self, storage, tensor):
         return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if storage.nbytes() else b""
 
+    def assumed_arrays(self):
+        return ()
+
     def is_assumed_constant(self, description):
         return False
 

@@ -4,6 +4,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 from keepstep.transparent.capture import MAX_WAYPOINTS, Captured, RouteTracker
+from keepstep.transparent.problems import Problem
 from keepstep.transparent.records import Record, Route, SavedState
 
 
@@ -30,3 +31,14 @@ def test_objects_beyond_the_last_waypoint_are_a_problem_while_they_exist():
     at_limit, beyond, freed = (problems for _, problems in run([*growing, {"Future": 1}])[-3:])
     assert not at_limit and not freed
     assert [problem.path for problem in beyond] == ["a new Future"]
+
+
+def test_an_object_that_is_made_after_an_uncapturable_step_is_a_problem_while_it_exists():
+    routes = RouteTracker(SimpleNamespace(take_results=bytes))
+    routes.resume(Record(state(0), Route(sites=("loop",))))
+    routes.record(Captured(state(1), Counter(), (Problem("thread", "it runs", "Join it."),)))
+
+    for step in (2, 3):
+        _, (problem,) = routes.record(Captured(state(step), Counter(Late=1), ()))
+        assert problem.path == "a new Late" and "could not be captured" in problem.reason
+    assert not routes.record(Captured(state(4), Counter(), ()))[1]

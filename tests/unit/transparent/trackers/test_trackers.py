@@ -6,10 +6,11 @@ import subprocess
 import sys
 import textwrap
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from keepstep.transparent.trackers import wandb_log
+from keepstep.transparent.trackers import wandb_log, wandb_runs
 from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_records, wandb_rows
 
 ROOT = Path(__file__).resolve().parents[4]
@@ -152,3 +153,14 @@ def test_wandb_log_keeps_records_across_blocks_and_stops_at_damage(tmp_path):
     assert list(wandb_log.read(str(path), 2)) == records[3:]
     os.truncate(path, path.stat().st_size - 1)
     assert list(wandb_log.read(str(path))) == records[:-1]
+
+
+def test_wandb_rows_beyond_the_limit_get_one_warning(capsys):
+    online = SimpleNamespace(_settings=SimpleNamespace(_offline=False))
+    recent = wandb_runs._Run(online, "")
+    for step in range(4):
+        recent.remember(step, True, bytes(wandb_runs.MAX_RECENT_BYTES // 4))
+    assert not capsys.readouterr().err
+    for step in range(4, 9):
+        recent.remember(step, True, b"row")
+    assert capsys.readouterr().err.count("could lose some of them") == 1
