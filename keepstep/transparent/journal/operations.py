@@ -17,6 +17,7 @@ from keepstep.transparent.sandbox.originals import files, posix
 
 MAX_OPERATIONS = 5000
 MAX_JOURNAL_BYTES = 16 << 20
+LIMITS_TEXT = f"{MAX_OPERATIONS} file operations, or {MAX_JOURNAL_BYTES >> 20} MiB of journal"
 MAX_KEPT_FILE_BYTES = 256 << 10  # the old contents of a larger file are not kept
 MAX_KEPT_BYTES = 4 << 20
 MAX_TREE_ENTRIES = 1000

@@ -23,8 +23,7 @@ from collections.abc import Callable
 from keepstep.transparent.journal.operations import (
     APPENDS,
     CREATIONS,
-    MAX_JOURNAL_BYTES,
-    MAX_OPERATIONS,
+    LIMITS_TEXT,
     MAX_TREE_ENTRIES,
     NEED_PATH,
     Effect,
@@ -42,10 +41,7 @@ _MAX_LINKS = 40
 _TEMPORARY_NAME = re.compile(r"tmp|temp(?![a-z])|temporary|\.part|\.incomplete|^\.|~$", re.IGNORECASE)
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".log")
 
-FULL = (
-    f"the lost rank made more than {MAX_OPERATIONS} file operations, or {MAX_JOURNAL_BYTES >> 20} MiB of journal, "
-    "since its last step, and the later ones happen twice"
-)
+FULL = f"the lost rank made more than {LIMITS_TEXT}, since its last step, and the later ones happen twice"
 
 
 class FileReplay:

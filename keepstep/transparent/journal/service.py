@@ -17,12 +17,7 @@ from keepstep.trainer.recovery.recovery import report_inexact
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
-from keepstep.transparent.journal.operations import (
-    MAX_JOURNAL_BYTES,
-    MAX_OPERATIONS,
-    JournalWriter,
-    SegmentJournal,
-)
+from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
@@ -31,8 +26,8 @@ from keepstep.transparent.sandbox.history import History, host_identity
 MAX_FORGIVEN_REMOVALS = 100
 
 TOO_MANY_OPERATIONS = (
-    f"the script makes more than {MAX_OPERATIONS} file operations, or {MAX_JOURNAL_BYTES >> 20} MiB of journal, "
-    "between two steps, and a replacement would repeat the later ones. Write fewer files, or append in larger pieces"
+    f"the script makes more than {LIMITS_TEXT}, between two steps, and a replacement would repeat the later ones. "
+    "Write fewer files, or append in larger pieces"
 )
 RAN_TWICE = (
     "Keepstep: this code ran twice, because this worker replaces one that was lost since the last "

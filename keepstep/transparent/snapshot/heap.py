@@ -70,6 +70,7 @@ class Heap:
         self.assumptions = Assumptions()
         self._omissions: tuple[str, ...] = ()
         self._omission_reasons: set[str] = set()
+        self._unchecked_containers: tuple[int, ...] = ()  # as of the last walk
         self._unchecked: tuple[tuple[int, ...], tuple[Hashable, ...]] = ((), ())  # containers and arrays
         self._unchecked_since, self._unchecked_reason = 0, ""
         self._storages, self._isolated = storages, isolated
@@ -128,7 +129,7 @@ class Heap:
     def why_unverified(self) -> str:
         """Return why a restore of the last capture would not be known to be exact, or "". Call once per capture."""
         walker, arrays = self._walker, self._storages.assumed_arrays()
-        if (unchecked := (walker.capture.bulk.unchecked(), arrays)) != self._unchecked:
+        if (unchecked := (self._unchecked_containers, arrays)) != self._unchecked:
             self._unchecked, self._unchecked_since, self._unchecked_reason = unchecked, walker.number, ""
         elif any(unchecked) and walker.number == self._unchecked_since + _STEADY_CAPTURES:
             self._unchecked_reason = assumptions_of(self.image(), arrays.__contains__, "").unverified
@@ -189,6 +190,7 @@ class Heap:
         self._site = self._stack.site(frames)
         aliases = capture.bulk.aliases(walker.keys())
         self._update_omissions()
+        self._unchecked_containers = capture.bulk.unchecked()
         header = Header(
             self._root,
             self._site,
@@ -196,7 +198,7 @@ class Heap:
             self._established,
             capture.bulk.unstored,
             aliases,
-            capture.bulk.unchecked(),
+            self._unchecked_containers,
             VERSION,
             self._omissions,
         )
