@@ -15,8 +15,8 @@ from tests.transparent.test_examples import EXAMPLES, tiny_model  # noqa: F401
 from tests.transparent.test_files import OWN_FILES
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
 
-# The libraries' scripts have few steps, of which a busy machine spends about five on each drill.
-COUNT, COUNT_WITH_LIBRARIES = 3, 2
+COUNT = 3
+TOO_SHORT_FOR_A_THIRD = ("lightning_sharded.py", "trl_grpo.py", "trl_sft.py")
 MIRROR = ("--redundancy", "mirror")
 JOBS = [
     Job(EXAMPLES / "plain.py"),
@@ -87,7 +87,7 @@ def test_script_passes_drills_in_a_row(tmp_path, request, job):
     folders = dict.fromkeys(("HOME", "HF_HOME", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR"), str(tmp_path))
     environment = {**folders, **job.environment}
     job = dataclasses.replace(job, options=(*job.options, *BACK_TO_BACK), environment=environment)
-    count = COUNT_WITH_LIBRARIES if job.preload else COUNT
+    count = COUNT - (job.script in TOO_SHORT_FOR_A_THIRD)
     outcome = run_protected(tmp_path / "job", job, [Drills(count=count, stop=True)])
 
     results = [note.get("detail", note["result"]) for note in drill_results(outcome.run_dir)]
