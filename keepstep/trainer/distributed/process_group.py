@@ -127,7 +127,7 @@ class ElasticGroup(ForwardingGroup):
         """Wait for an operation of the inner group. Raises RuntimeError if it failed or can never complete."""
         self.waiting = threading.get_ident() == _MAIN
         try:
-            wait_for_completion(work, self.registry.fabric)
+            wait_for_completion(work, self.registry.fabric, self.registry.outstanding)
         except AbandonedError:
             # Leak the inner group: its destructor would wait for the operation forever.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.inner))

@@ -8,6 +8,7 @@ C++.
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
@@ -34,8 +35,12 @@ class AbandonedError(RuntimeError):
     """An operation that gloo will never complete, because its connection ended in the middle of a message."""
 
 
-def wait_for_completion(work: Any, fabric: GlooFabric | None) -> None:
-    """Wait for an operation on `fabric`. Raises its error, or `AbandonedError` if it can never complete."""
+def wait_for_completion(work: Any, fabric: GlooFabric | None, others: deque[Operation]) -> None:
+    """Wait for an operation on `fabric`. Raises its error, or `AbandonedError` if it can never complete.
+
+    Those of `others` that complete meanwhile are marked in the flight recorder. Otherwise they would look slow, and
+    hide a deadlock.
+    """
     while True:
         try:
             work.wait(POLL_INTERVAL if fabric is None or not fabric.is_aborted else ABORTED_POLL_INTERVAL)
@@ -46,6 +51,9 @@ def wait_for_completion(work: Any, fabric: GlooFabric | None) -> None:
                 return
             if fabric is not None and fabric.is_quiesced:
                 raise AbandonedError("its connection ended in the middle of a message") from None
+        for operation in others.copy():
+            if (other := operation.work) is not None and other.is_completed():
+                operation.note_end()
 
 
 def result_of(arguments: tuple[Any, ...]) -> Any:

@@ -1,6 +1,10 @@
-"""Rank 0 calls a barrier in step 4 that rank 1 does not: before the forward pass, or after the backward pass."""
+"""Rank 0 calls a barrier in step 4 that rank 1 does not: before the forward pass, or after the backward pass.
+
+In the latter case, an asynchronous all-reduce completes while rank 0 waits in the barrier.
+"""
 
 import sys
+import time
 
 import torch
 import torch.distributed as dist
@@ -18,7 +22,11 @@ for step in run.steps(until=10):
         if is_due and sys.argv[1] == "before":
             dist.barrier()
         model(torch.ones(2, 4)).sum().backward()
-        if is_due and sys.argv[1] == "after":
-            dist.barrier()
+        if step.number == 4 and sys.argv[1] == "after":
+            time.sleep(run.rank)
+            work = dist.all_reduce(torch.ones(1), async_op=True)
+            if is_due:
+                dist.barrier()
+            work.wait()
         optimizer.step()
         optimizer.zero_grad()
