@@ -27,6 +27,7 @@ import psutil
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
+PYTHON = os.environ.get("WHEEL_PYTHON", sys.executable)
 TIMEOUT_S = 400
 STEPS = 48  # three epochs of the quick start
 ENVIRONMENT = {
@@ -93,7 +94,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation
     # Build from a copy: setuptools would pack stale files from an earlier build/.
     ignored = shutil.ignore_patterns(".*", "build", "*.egg-info", "__pycache__", "keepstep-runs")
     shutil.copytree(ROOT, folder / "source", ignore=ignored)
-    subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True, timeout=TIMEOUT_S)
+    subprocess.run([PYTHON, "-m", "venv", folder / "venv"], check=True, timeout=TIMEOUT_S)
     installation = Installation(folder)
     installation.run("pip wheel -q --no-deps ./source")
     [wheel] = folder.glob("keepstep-*.whl")

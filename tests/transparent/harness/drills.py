@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -41,12 +43,22 @@ def waiting_drill(run_dir: Path) -> int | None:
             if (
                 "keepstep.transparent.drill" in process.cmdline()
                 and process.environ().get("KEEPSTEP_RUN_DIR") == str(run_dir)
+                and _has_tcp_socket(process.pid)
                 and any(link.status == "ESTABLISHED" for link in process.net_connections("tcp"))
             ):
                 return process.pid
-        except psutil.Error:
+        except (psutil.Error, OSError):
             pass
     return None
+
+
+def _has_tcp_socket(pid: int) -> bool:
+    """Much cheaper than a list of connections, for which the kernel scans its whole table."""
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(OSError):  # not a socket
+            if os.getxattr(descriptor, "system.sockprotoname").startswith(b"TCP"):
+                return True
+    return False
 
 
 def hold_for_drill(step):
