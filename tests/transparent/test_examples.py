@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.transparent.harness import Job, Kill, check
-from tests.transparent.test_libraries import LIBRARIES, LIGHTNING, PICKLES
+from tests.transparent.test_libraries import LIBRARIES, LIGHTNING, TIMINGS
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "transparent"
 
@@ -30,7 +30,7 @@ def test_plain_example(tmp_path):
 def test_trainer_example(tmp_path, tiny_model):
     arguments = ["--model", str(tiny_model), "--text", str(tiny_model / "text"), "--steps", "8"]
     check(
-        tmp_path, Job(EXAMPLES / "hf_trainer.py", arguments, preload=LIBRARIES, volatile=PICKLES), [Kill(3)]
+        tmp_path, Job(EXAMPLES / "hf_trainer.py", arguments, preload=LIBRARIES, volatile=TIMINGS), [Kill(3)]
     )
 
 
@@ -40,6 +40,6 @@ def test_lightning_example(tmp_path):
         ["--epochs", "2"],
         preload=LIGHTNING,
         ignored=["*tfevents*"],
-        volatile=PICKLES,
+        volatile=["*.ckpt"],  # each holds its own absolute path
     )
     check(tmp_path, job, [Kill(9, ranks=(0,))])

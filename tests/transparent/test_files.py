@@ -27,7 +27,6 @@ OWN_FILES = Job(
     "own_files.py",
     inputs={"work/input": b"", "samples/stale": b"", "snapshot.pt": _earlier_snapshot()},
     ignored=["out/train-*.log"],
-    volatile=["*.pt"],
 )
 
 

@@ -32,11 +32,10 @@ LIBRARIES = (
 )
 LIGHTNING = ("lightning", "torchmetrics")
 STRICT = ("--require-protection",)
-# Pickles differ in how they share equal strings, and the trainer's state has timings.
-PICKLES = ("*.pt", "*.pth", "*.bin", "*.pkl", "*.ckpt", "*trainer_state.json")
+TIMINGS = ("*trainer_state.json",)
 
 
-HF_TRAINER = Job("hf_trainer.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT)
+HF_TRAINER = Job("hf_trainer.py", preload=LIBRARIES, volatile=TIMINGS, options=STRICT)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +70,7 @@ def test_hugging_face_trainer_resumes_in_a_new_job(tmp_path, hf_baseline):
 
 
 def test_hugging_face_trainer_with_peft(tmp_path):
-    job = Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=PICKLES, options=STRICT)
+    job = Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=TIMINGS, options=STRICT)
     check(tmp_path, job, random_kills(2, steps=25, ranks=2))
 
 
@@ -85,12 +84,12 @@ def test_trl_grpo_trainer(tmp_path):
 
 def test_accelerate(tmp_path):
     plan = [Kill(2, ranks=(0,)), Kill(6, at="evaluation"), Kill(13)]
-    check(tmp_path, Job("accelerate_loop.py", preload=LIBRARIES, volatile=PICKLES, options=STRICT), plan)
+    check(tmp_path, Job("accelerate_loop.py", preload=LIBRARIES, options=STRICT), plan)
 
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    job = Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING, volatile=PICKLES, options=STRICT)
+    job = Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING, options=STRICT)
     check(tmp_path, job, plan)
 
 
@@ -100,5 +99,5 @@ def test_lightning_trainer_with_fsdp(tmp_path):
 
 
 def test_lightning_fabric(tmp_path):
-    job = Job("lightning_fabric.py", preload=LIGHTNING, volatile=PICKLES, options=STRICT)
+    job = Job("lightning_fabric.py", preload=LIGHTNING, options=STRICT)
     check(tmp_path, job, random_kills(3, steps=18, ranks=2))

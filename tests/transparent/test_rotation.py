@@ -9,7 +9,7 @@ import pytest
 from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
 from tests.transparent.harness.plan import CATCH_UP
 
-ROTATING = Job("rotating.py", volatile=["*.pt"], preload=("numpy", "safetensors.torch"))
+ROTATING = Job("rotating.py", preload=("numpy", "safetensors.torch"))
 
 
 @pytest.fixture(scope="module")
