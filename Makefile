@@ -144,9 +144,11 @@ test-wheel: venv
 	  tests/wheel/check_installation.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
 
 venv-cuda:
-	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS)
+	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS) transformers accelerate
 
+# The first command builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
 test-cuda: venv-cuda
+	$(CUDA_VENV)/bin/python -m tests.cuda.stub -c "import torch._dynamo, torch.distributed.fsdp"
 	$(CUDA_VENV)/bin/python -m pytest tests/cuda --durations=5 --junitxml=$(JUNIT)/cuda.xml
 
 pythons: $(PYTHONS:%=python-%)

@@ -16,10 +16,10 @@ def test_crashed_test_process_does_not_hang_the_suite(tmp_path: Path) -> None:
     for name in "abc":
         (tmp_path / f"test_{name}.py").write_text("def test_quick():\n    pass\n")
     (tmp_path / "test_last.py").write_text(LAST)
-    alone = ("-p", "no:cacheprovider", "--rootdir", str(tmp_path))
+    alone = ("-p", "no:cacheprovider", "-p", "xdist.plugin", "--rootdir", str(tmp_path))
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-n", "2", *alone, str(tmp_path)],
-        env={"PATH": "", "PYTHONPATH": str(ROOT)},
+        env={"PATH": "", "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
         cwd=tmp_path,
         capture_output=True,
         text=True,
