@@ -46,13 +46,23 @@ def mirror_nodes(state: JobState, rank: int) -> set[str]:
 
 
 def rebuilds_without_survivor(state: JobState) -> bool:
-    """Return whether the mirrors can restore a job that has lost every worker, within the restart budget."""
+    """Return whether the agents can restore a job that has lost every worker, within the restart budget.
+
+    They hold the mirrors, and the tensors that ranks have stashed before a restart in place.
+    """
     mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident
+    restarted = set(() if incident is None else incident.restarted_in_place)
+    stashed = {state.shards.get(rank, rank) for rank in restarted}
     # In mid-recovery the reports lag behind, so the vote decides about these ranks.
-    recovering = () if incident is None else (*incident.replacements, *incident.restarted_in_place)
-    if len(mirrors.assigned()) < world_size or mirrors.uncovered.difference(recovering):
-        return False
-    return may_start_workers(state, world_size - len(state.reserves()) - len(state.members.starting()))
+    uncovered = mirrors.uncovered.difference(() if incident is None else incident.replacements)
+    for rank in range(world_size):
+        if state.shards.get(rank, rank) not in stashed and (
+            rank in uncovered or rank not in mirrors.assigned()
+        ):
+            return False
+    free_starts = sum(successor is None for old, successor in state.in_place.items() if state.is_member(old))
+    available = len(state.reserves()) + len(state.members.starting()) + free_starts
+    return may_start_workers(state, world_size - available)
 
 
 def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:

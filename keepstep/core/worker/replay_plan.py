@@ -32,11 +32,15 @@ class ChannelState:
 
 @dataclass(frozen=True, slots=True)
 class LogState:
-    """One rank's log. A channel that is missing from `channels` has no completed entries."""
+    """One rank's log. A channel that is missing from `channels` has no completed entries.
+
+    `is_replayable` is False if the rank has run a collective of this segment on the script's own tensors.
+    """
 
     worker: int
     rank: int
     channels: Mapping[str, ChannelState]
+    is_replayable: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,8 +66,8 @@ class ReplayPlan:
 
     Attributes:
         channels: The plan of each channel that some rank knows.
-        restart: The ranks whose workers must be restarted, because they have trimmed entries that another
-            member needs. `channels` treats their logs as empty.
+        restart: The ranks whose workers must be restarted, because their logs are not replayable, or lack
+            entries that another member needs. `channels` treats their logs as empty.
     """
 
     channels: Mapping[str, ChannelPlan]
@@ -120,7 +124,7 @@ def _ranks_to_restart(
     logs: Sequence[LogState], states: Mapping[str, Mapping[int, ChannelState]]
 ) -> frozenset[int]:
     """Return the smallest set of ranks whose restart lets all the others replay."""
-    restart: set[int] = set()
+    restart = {log.rank for log in logs if not log.is_replayable}
     for by_rank in states.values():
         start = min((state.completed for state in by_rank.values()), default=0)
         restart.update(rank for rank, state in by_rank.items() if state.retained_from > start)

@@ -109,7 +109,7 @@ class ParkingModel(TransparentMirrorModel):
         worker = state.worker(x)
         rank, history = rank_of(worker), history_of(worker)
         holds_state = worker.machine.phase in (P.RUN, P.GATE)
-        if holds_state and history not in self.offers(state, rank) and self.mirror_rules.park:
+        if holds_state and self.mirror_rules.park and self.must_park(state, worker):
             self.check_restart(state, worker)
             state.park(
                 rank, Parked(tensors=history) if self.mirror_rules.index_last else Parked(index=history)
@@ -117,6 +117,9 @@ class ParkingModel(TransparentMirrorModel):
             state.change(x, stage="parking")
         else:
             super().restart(state, x)
+
+    def must_park(self, state: ParkingState, worker: Worker) -> bool:
+        return history_of(worker) not in self.offers(state, rank_of(worker))
 
     def _recovery_thread(self, state: ParkingState, x: int, worker: Worker) -> Iterator[Option]:
         if worker.stage == "parking":

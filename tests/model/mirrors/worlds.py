@@ -10,12 +10,13 @@ from keepstep.core.types import RecoveryPlan, Vote
 from keepstep.core.worker.events import UpdateTorn
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.recovery_plan import compute_plan
+from tests.model.mirrors.direct import DirectModel, DirectRules, DirectWorld
 from tests.model.mirrors.model import MirrorModel, MirrorRules, MirrorWorld
 from tests.model.mirrors.parking import ParkingModel, ParkingRules, ParkingWorld
 from tests.model.mirrors.transparent import TransparentMirrorModel, TransparentMirrorRules
 from tests.model.suite import Mutant, Suite
 from tests.model.transparent.world import World as TransparentWorld
-from tests.model.transparent.worlds import UNREPLICATED
+from tests.model.transparent.worlds import SMALL, UNREPLICATED
 
 ONE = MirrorWorld(shards="a", spares=1, steps=3, crash=1)
 TWO = MirrorWorld(shards="ab", spares=1, steps=2, crash=1)
@@ -33,6 +34,8 @@ BOTH = replace(SHARD_GROUP, crash=2)
 ALONE = TransparentWorld(shards="a", segment=(), steps=2, crash=1, flaky=1, fine=True)
 NODE_LOSS = ParkingWorld(shards="ab", segment=UNREPLICATED.segment, steps=2)
 PARKED_CRASH = replace(NODE_LOSS, steps=1, crash=1)
+DIRECT = DirectWorld(shards="aa", segment=SMALL.segment, steps=2, crash=1)
+DIRECT_SHARDS = DirectWorld(shards="ab", segment=UNREPLICATED.segment, crash=1, mirrored=True)
 
 AnyWorld = MirrorWorld | TransparentWorld
 QUICK: dict[str, AnyWorld] = {
@@ -51,8 +54,17 @@ QUICK: dict[str, AnyWorld] = {
     "transparent mirrors: one rank, a retried step, a crash": ALONE,
     "transparent mirrors: one rank, migration, a crash": replace(ALONE, flaky=0, plan=1),
     "parking: a lost node": NODE_LOSS,
+    "direct: replicas, a crash": DIRECT,
+    "direct: replicas, a spurious failure": replace(DIRECT, crash=0, flaky=1),
+    "direct: mirrored shards, a crash": DIRECT_SHARDS,
 }
 FULL: dict[str, AnyWorld] = {
+    "direct: replicas, a crash, every phase": replace(DIRECT, fine=True),
+    "direct: replicas, two crashes": replace(DIRECT, steps=1, crash=2),
+    "direct: three replicas, a crash": replace(DIRECT, shards="aaa", steps=1),
+    "direct: replicas, migration, a crash": replace(DIRECT, steps=1, plan=1),
+    "direct: replicas, forced migration": replace(DIRECT, steps=1, crash=0, plan=1, timeout=1),
+    "direct: mirrored shards, a lost node": replace(DIRECT_SHARDS, steps=2, crash=0, nodes=1),
     "parking: a lost node and a crash": PARKED_CRASH,
     "parking: a lost node and a spurious failure": replace(NODE_LOSS, steps=1, flaky=1, fine=True),
     "parking: a lost node, migration": replace(NODE_LOSS, steps=1, plan=1),
@@ -76,6 +88,7 @@ _KINDS = {
     MirrorWorld: (MirrorModel, MirrorRules),
     TransparentWorld: (TransparentMirrorModel, TransparentMirrorRules),
     ParkingWorld: (ParkingModel, ParkingRules),
+    DirectWorld: (DirectModel, DirectRules),
 }
 
 
@@ -139,6 +152,10 @@ MUTANTS = {
     "log again": _without(ALONE, "is lost although", log_again=False),
     "keep before": _without(ALONE, "is lost although", keep_before=False),
     "park": _without(NODE_LOSS, "is lost although", park=False),
+    "report direct": _without(DIRECT, "output of an aborted collective", report_direct=False),
+    "abort late": _without(DIRECT, "output of an aborted collective", abort_late=False),
+    "stash last copy": _without(DIRECT, "is lost although", park=False),
+    "read replica": _without(DIRECT, "is lost although", read_replica=False),
     "index last": replace(_without(PARKED_CRASH, "incomplete parked tensors", index_last=False), slow=True),
     "keep parked": replace(_without(PARKED_CRASH, "is lost although", keep_parked=False), slow=True),
 }

@@ -13,6 +13,7 @@ from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan,
 from tests.model.transparent.world import Collective, Post, Result, Rules, State, Update, Worker, World
 
 CONNECTED = (P.RUN, P.GATE, P.UPDATE, P.ROLL)
+NOT_REPLAYABLE = -1  # in place of a log's length
 
 
 def rank_of(worker: Worker) -> int | None:
@@ -62,7 +63,12 @@ class Collectives:
             return None
         key = (logs, step)
         if key not in self._replay_plans:
-            states = [self._log_state(rank, self.script(step)[:count]) for rank, count in logs]
+            states = [
+                LogState(rank, rank, {}, is_replayable=False)
+                if count == NOT_REPLAYABLE
+                else self._log_state(rank, self.script(step)[:count])
+                for rank, count in logs
+            ]
             self._replay_plans[key] = compute_replay_plan(states, self.members)
         return self._replay_plans[key]
 

@@ -26,7 +26,17 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.invariants import Invariants
-from tests.model.transparent.world import Exchange, Machines, Record, Result, Rules, State, Update, World
+from tests.model.transparent.world import (
+    Exchange,
+    Machines,
+    Record,
+    Result,
+    Rules,
+    State,
+    Update,
+    Worker,
+    World,
+)
 
 
 class Workers(Invariants):
@@ -113,11 +123,15 @@ class Workers(Invariants):
             keeps = course is Course.KEEP or not self.rules.roll_is_empty
             exchange = state.exchanges[number]
             state.exchanges[number] = exchange._replace(
-                logs=exchange.logs | {(rank, keeps * len(worker.log))}
+                logs=exchange.logs | {(rank, keeps * self.reported(worker))}
             )
         if course is Course.ROLL and not self.world.fine:
             self.update(state, x)
         return f"{course}@{plan.target}"
+
+    def reported(self, worker: Worker) -> int:
+        """Return the number of completed collectives that the worker's log reports."""
+        return len(worker.log)
 
     def restart(self, state: State, x: int) -> None:
         self.check_restart(state, state.worker(x))
@@ -202,5 +216,7 @@ class Workers(Invariants):
         if len(worker.log) < len(self.world.segment) or len(worker.updates) == self.world.steps:
             state.bad = f"w{x} applies gradients that it does not hold"
         updates = (*worker.updates, self.update_of(worker))
-        state.change(x, updates=updates, log=(), stored="", signal=0, stage="held", stale=False)
+        state.change(
+            x, updates=updates, log=(), stored="", signal=0, stage="held", stale=False, launched=None
+        )
         self.dispatch(state, x, BlockEnded())

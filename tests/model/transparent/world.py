@@ -130,6 +130,7 @@ class Worker(NamedTuple):
     log: tuple[Result, ...] = ()  # the results of the current segment
     stored: str = ""  # the lineage under which the snapshot of this commit point was last stored
     signal: int = 0  # the planned generation that it gives to the barrier, or gets from it
+    launched: int | None = None  # the generation in which this segment has launched direct collectives
     serving: bool = False
     stale: bool = False  # it has voted as a donor from within a segment
 
