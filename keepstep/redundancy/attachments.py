@@ -27,7 +27,7 @@ def send_attachments(uplink: Uplink, attachments: Mapping[str, Tensor]) -> tuple
     pieces = {key: piece for name, data in attachments.items() for key, piece in _pieces(name, data)}
     for key, piece in pieces.items():
         if not uplink.holds(key):
-            uplink.put_parts([Part(("", "", ""), 0, piece)], overlap=False, key=key)
+            uplink.put_parts([Part(("", "", ""), 0, piece)], key=key)
     return tuple(pieces)
 
 

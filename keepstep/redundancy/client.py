@@ -35,6 +35,7 @@ Entry: TypeAlias = MirrorEntry
 
 STALL_TIMEOUT_S = 10.0  # without progress
 MAX_QUEUED = 65_536
+MAX_NEAR_READERS = 8
 _JOIN_TIMEOUT_S = 1.0
 _FAILURES = (OSError, ValueError, KeepstepError)
 
@@ -82,15 +83,18 @@ class MirrorClient:
 
         return MirrorWriter(node, open_mirror)
 
-    def lookup(self, rank: int, generation: int | None) -> list[MirrorReader]:
+    def lookup(self, rank: int, generation: int | None, near: str = "") -> list[MirrorReader]:
         """Return the mirrors of `rank` on all reachable nodes. The caller closes them.
 
         With a `generation` in which this worker runs the rank, earlier writers can no longer change them.
+        With `near`, that node comes first and only a few are opened: every node may hold a replica's tensors.
         """
         try:
             nodes = json.loads(self._locate(rank) or b"[]")
         except _FAILURES:
             return []
+        if near:
+            nodes = sorted(nodes, key=lambda node: node != near)[:MAX_NEAR_READERS]
         request = MirrorOpen(rank=rank, mode="read", generation=generation)
         readers = []
         for node in nodes:

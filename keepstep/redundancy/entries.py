@@ -33,7 +33,7 @@ def header(parts: Sequence[Part]) -> bytes:
 
 
 def payload_bytes(parts: Sequence[Part]) -> int:
-    return sum(_aligned(part.values.nbytes) for part in parts)
+    return sum([-(-part.values.nbytes // _ALIGNMENT) for part in parts]) * _ALIGNMENT
 
 
 def placed(parts: Sequence[Part], payload: Tensor) -> list[Tensor]:
@@ -43,6 +43,17 @@ def placed(parts: Sequence[Part], payload: Tensor) -> list[Tensor]:
         views.append(payload[offset : offset + part.values.nbytes].view(part.values.dtype))
         offset += _aligned(part.values.nbytes)
     return views
+
+
+def pack(parts: Sequence[Part], payload: Tensor) -> None:
+    """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
+    pieces, padding = [], payload.new_empty(_ALIGNMENT)
+    for part in parts:
+        if size := part.values.nbytes:
+            pieces.append(part.values.view(torch.uint8))
+        if size % _ALIGNMENT:
+            pieces.append(padding[: -size % _ALIGNMENT])
+    torch.cat(pieces, out=payload)
 
 
 def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[Part]:

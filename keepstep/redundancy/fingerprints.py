@@ -63,16 +63,19 @@ class PendingFingerprints:
         self._described: dict[str, tuple[list[Any], int, int]] = {}
         for name in contents.tensors if names is None else names:
             first = len(tensors)
-            facts: list[Any] = []
             values: list[tuple[str, str, Any]] = [("", "", contents.tensors[name])]
             for owner, state in sorted(contents.states[name].items()):
                 values += [(owner, key, state[key]) for key in sorted(state)]
-            for owner, key, value in values:
-                if isinstance(value, Tensor):
-                    tensors.append(value)
-                    facts.append((owner, key, value.dtype, value.numel()))
-                else:
-                    facts.append((owner, key, codec.encode(value), 0))
+            # `Contents` has no subclasses of Tensor.
+            tensors += [value for _, _, value in values if type(value) is Tensor]
+            facts = [
+                (
+                    owner,
+                    key,
+                    *((value.dtype, value.numel()) if type(value) is Tensor else (codec.encode(value), 0)),
+                )
+                for owner, key, value in values
+            ]
             self._described[name] = (facts, first, len(tensors))
         for owner in contents.attributes if owners is None else owners:
             shared = codec.encode(contents.shared[owner]) if contents.shared[owner] else b""

@@ -18,12 +18,14 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.redundancy.entries import Part
+from keepstep.redundancy.entries import Part, placed
 from keepstep.redundancy.fingerprints import Checksums
 from keepstep.redundancy.layout import Layout
 from keepstep.redundancy.scaling import find_factor, scaled
 from keepstep.redundancy.shard import Shard, plain
+from keepstep.redundancy.staging import can_keep_copies
 from keepstep.redundancy.uplink import Uplink
+from keepstep.transfer.device_budget import budget_of
 
 MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it waits for the barrier
 
@@ -122,16 +124,15 @@ class GradientLog:
         self._ready[name] = parameter
         for group in self._layout.groups_of([name]):
             names = [piece.name for piece in self._layout.groups[group] if piece.name in self._last_calls]
-            if self._misses[group] >= MAX_MISSES or not all(one in self._ready for one in names):
+            if self._misses[group] >= MAX_MISSES or not all(map(self._ready.__contains__, names)):
                 continue
             present = {one: found for one in names if (found := self._ready[one].grad) is not None}
             parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
-            key, copies = self._uplink.put_parts(parts, overlap=True)
-            if copies is not None:
-                kept = [
-                    Part(part.address, part.start, copy) for part, copy in zip(parts, copies, strict=True)
-                ]
-                self._sent[group] = _Sent(key, kept)
+            if not can_keep_copies(parts):
+                continue
+            key, payload = self._uplink.put_parts(parts)
+            copies = zip(parts, placed(parts, payload), strict=True)
+            self._sent[group] = _Sent(key, [Part(part.address, part.start, copy) for part, copy in copies])
 
 
 def _hooks_of(parameter: Tensor) -> dict[Any, Any]:
@@ -149,23 +150,33 @@ def _place(part: Part) -> tuple[object, ...]:
     return part.address, part.start, part.values.shape, part.values.dtype, part.values.device
 
 
+def _fits_twice(tensors: Sequence[Tensor]) -> bool:
+    return 2 * sum([one.nbytes for one in tensors]) <= budget_of(tensors[0].device).size_bytes
+
+
 def _verified_factors(groups: Mapping[int, tuple[Sequence[Part], Sequence[Part]]]) -> dict[int, float]:
     """Return the factor of each group whose early parts, multiplied by it, have the final parts' checksums."""
-    pairs = [
-        (group, early.values, final.values)
-        for group, (early_parts, final_parts) in groups.items()
-        for early, final in zip(early_parts, final_parts, strict=True)
-    ]
+    runs: list[tuple[int, list[Tensor], list[Tensor]]] = []  # each is compared as one tensor
+    for group, sides in groups.items():
+        early, final = ([part.values for part in parts] for parts in sides)
+        if early and early[0].is_cuda:  # FSDP produces gradients on its own stream
+            early[0].record_stream(torch.cuda.current_stream(early[0].device))
+        if len({one.dtype for one in early}) == 1 and early[0].is_cuda and _fits_twice(early):
+            runs.append((group, early, final))
+        else:
+            runs += [(group, [a], [b]) for a, b in zip(early, final, strict=True)]
+    pairs = [pair for _, early, final in runs for pair in zip(early, final, strict=True)]
     if not pairs:
         return {}
-    for _, early, _ in pairs:
-        if early.is_cuda:  # FSDP produces gradients on its own stream
-            early.record_stream(torch.cuda.current_stream(early.device))
-    _, largest, _ = max(pairs, key=lambda pair: pair[1].numel())
-    alike = [(a, b) for _, a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
+    largest = max((early for early, _ in pairs), key=Tensor.numel)
+    alike = [(a, b) for a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
     factor = find_factor(alike) if largest.numel() else 1.0
-    count = len(pairs)
-    tensors = [early for _, early, _ in pairs] + [final for _, _, final in pairs]
-    sums = Checksums(tensors, lambda at: scaled(tensors[at], factor) if at < count else tensors[at]).read()
-    different = {group for at, (group, _, _) in enumerate(pairs) if sums[at] != sums[count + at]}
+    count, pieces = len(runs), [early for _, early, _ in runs] + [final for _, _, final in runs]
+
+    def compared(at: int) -> Tensor:
+        whole = pieces[at][0] if len(pieces[at]) == 1 else torch.cat(pieces[at])
+        return scaled(whole, factor) if at < count else whole
+
+    sums = Checksums([tensors[0] for tensors in pieces], compared).read()
+    different = {group for at, (group, _, _) in enumerate(runs) if sums[at] != sums[count + at]}
     return dict.fromkeys(groups.keys() - different, factor)

@@ -15,8 +15,6 @@ from keepstep.redundancy.recipes import Findings, Recipe, Update, encode_index
 from keepstep.redundancy.shard import Contents
 from keepstep.redundancy.uplink import Uplink
 
-_OVERLAP_BYTES = 1 << 30  # GPU memory for the bases of one step; the rest is copied on the current stream
-
 
 class Log:
     """The recipes of one open mirror.
@@ -45,11 +43,9 @@ class Log:
     def send_bases(self, layout: Layout, contents: Contents, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
-        keys, packed_bytes = {}, 0
-        for group in sorted(groups):
-            parts = list(layout.base_parts(group, contents))
-            packed_bytes += sum(part.values.nbytes for part in parts)
-            keys[group], _ = self._uplink.put_parts(parts, overlap=packed_bytes <= _OVERLAP_BYTES)
+        keys = {
+            one: self._uplink.put_parts(list(layout.base_parts(one, contents)))[0] for one in sorted(groups)
+        }
         self.working = self.working.rebased(keys)
 
     def send_state(self, state: bytes, digest: str) -> None:
@@ -76,7 +72,7 @@ class Log:
         if missing and self._uplink.has_surplus(self._keys() | early):
             self.publish(early)
         for group, parts in missing.items():
-            logged[group] = self._uplink.put_parts(parts, overlap=False)[0], 1.0
+            logged[group] = self._uplink.put_parts(parts)[0], 1.0
         update = Update(
             working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
         )

@@ -137,7 +137,9 @@ def local(tensor: Tensor) -> Tensor:
 
 def plain(tensor: Tensor, name: str) -> Tensor:
     """Like `local`, but raise UnsupportedStateError unless the bytes can be read and written directly."""
-    part = local(tensor)
+    part = tensor._local_tensor if type(tensor) is DTensor else tensor
+    if type(part) is not Tensor or part.requires_grad:
+        part = local(tensor)
     if type(part) is not Tensor:
         raise UnsupportedStateError(f"{name} or its optimizer state is a {type(part).__name__}")
     if part.layout is not torch.strided or part.is_quantized or not (part.is_cpu or part.is_cuda):

@@ -86,14 +86,12 @@ class Uplink:
         """Queue an entry, and return its key."""
         return self._put([data], len(data))
 
-    def put_parts(
-        self, parts: Sequence[Part], *, overlap: bool, key: str = ""
-    ) -> tuple[str, list[Tensor] | None]:
-        """Queue a copy of the parts. Returns its key, and what `Stager.stage` returns of the copy."""
-        staged, copies = self._stager.stage(parts, overlap=overlap)
+    def put_parts(self, parts: Sequence[Part], *, key: str = "") -> tuple[str, Tensor]:
+        """Queue a copy of the parts. Returns its key and its payload, which is valid until `recycle`."""
+        staged, payload = self._stager.stage(parts)
         key = self._put(staged.chunks(), staged.size_bytes, key)
         self._sending.append((self._ticket, staged))
-        return key, copies
+        return key, payload
 
     def publish(self, index: bytes, lineages: Iterable[Lineage], keep: set[str], *, complete: bool) -> None:
         """Queue a new index, which deletes all entries but `keep`."""

@@ -9,7 +9,6 @@ initialized before the fork.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import importlib
 import json
@@ -22,6 +21,7 @@ from typing import Any
 
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.trainer.runtime.forked_exit import keep_inherited, run_and_exit
+from keepstep.trainer.runtime.local_rank import cuda_driver_is_initialized
 from keepstep.trainer.runtime.rank_environment import guard_rank_variables, recording_rank_reads
 from keepstep.trainer.runtime.script_runner import run, set_proc_cmdline
 from keepstep.trainer.runtime.spare_start import wait_for_rank
@@ -94,15 +94,6 @@ def _set_up_worker(request: Mapping[str, Any], descriptors: Sequence[int], error
     os.close(error_fd)
 
 
-def _cuda_is_initialized() -> bool:
-    """Whether anything, PyTorch or not, has initialized the driver, which makes CUDA unusable after a fork."""
-    try:
-        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
-    except OSError:
-        return False
-    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # fails before cuInit
-
-
 def preload_transparent_mode() -> None:
     """Import what a worker needs in transparent mode. If that fails, the worker finds out and reports it."""
     with contextlib.suppress(Exception):
@@ -123,7 +114,7 @@ def main(agent: socket.socket, modules: str) -> None:
             except Exception as error:
                 _reply(agent, {"error": f"{name}: {type(error).__name__}: {error}"})
                 return
-            if _cuda_is_initialized():
+            if cuda_driver_is_initialized():  # CUDA would be unusable after a fork
                 _reply(agent, {"unsafe": f"importing {name} initializes CUDA"})
                 return
     preload_transparent_mode()

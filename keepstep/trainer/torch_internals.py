@@ -132,6 +132,7 @@ INTERNALS: dict[str, str] = {
 if hasattr(torch.distributed, "ProcessGroupNCCL"):
     for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
         INTERNALS[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
+    INTERNALS["torch._C._cuda_hasPrimaryContext"] = NCCL
 
 # The equivalents in PyTorch 2.11 and 2.12.
 _PREDECESSORS = {

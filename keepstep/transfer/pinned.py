@@ -6,7 +6,9 @@ Only memory copies run here, on a side stream. They need no kernel and no alloca
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
+import os
 import queue
 import time
 from collections.abc import Iterator
@@ -18,6 +20,7 @@ from keepstep.transfer.protocol import CHUNK_BYTES
 
 BUFFERS = 4
 _POLL_S = 0.00002
+_CAPTURE_MODE_RELAXED = 2
 _READ_TIMEOUT_S = 4.0  # less than `StateServer.withdraw` waits for its readers
 _WRITE_TIMEOUT_S = 30.0
 
@@ -96,6 +99,19 @@ class DeviceBuffer:
             self._pool.copy(self.data[offset : offset + size], pinned[:size], deadline_s)
 
 
+def read_chunks(data: torch.Tensor) -> Iterator[memoryview]:
+    """Yield the bytes of a flat uint8 tensor that no kernel writes any more. Each chunk is valid until the next.
+
+    Raises:
+        OSError: If the device fails or does not respond.
+    """
+    pool = _pool(data.device)
+    with pool.acquire(_WRITE_TIMEOUT_S) as pinned:
+        for chunk in data.split(CHUNK_BYTES):
+            pool.copy(pinned[: len(chunk)], chunk, time.monotonic() + _WRITE_TIMEOUT_S)
+            yield memory_of(pinned)[: len(chunk)]
+
+
 Buffer = memoryview | DeviceBuffer
 
 
@@ -104,3 +120,10 @@ def flat(buffer: Buffer) -> Buffer:
     if not buffer.nbytes:
         return memoryview(b"")
     return buffer.cast("B") if isinstance(buffer, memoryview) else buffer
+
+
+def tolerate_graph_capture() -> None:
+    """By default, an event query in this thread would invalidate a CUDA graph capture in any other."""
+    with contextlib.suppress(OSError, AttributeError):
+        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
+        ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD).cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import random
+from collections import defaultdict
 from collections.abc import Iterable
 
 import torch
@@ -17,6 +18,7 @@ _COLUMNS = 509  # prime, so that faults at power-of-two strides fall into differ
 _ROW_BYTES = 8 * _COLUMNS
 _BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and more at half of it
 _CHUNK_BYTES = 16384 * _ROW_BYTES  # bounds the copy of an unaligned tensor
+_BATCH_BYTES = 32 << 20  # on a GPU, small tensors are packed: launching a kernel takes longer than running it
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -27,11 +29,42 @@ def as_bytes(tensor: Tensor) -> Tensor:
 def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
     """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
     rows = torch.zeros(count, _ROW_BYTES, dtype=torch.uint8, device=device)
-    for tensor, row in zip(tensors, rows.unbind(), strict=True):
-        _sum_columns(as_bytes(tensor), row)
+    batches: defaultdict[torch.dtype, dict[int, Tensor]] = defaultdict(dict)
+    batched_bytes = 0
+    for index, tensor in zip(range(count), tensors, strict=True):
+        if not tensor.is_cuda or tensor.nbytes > _BATCH_BYTES // 4 or tensor.itemsize > 8:
+            _sum_columns(as_bytes(tensor), rows[index])
+            continue
+        if tensor.nbytes:
+            batches[tensor.dtype][index] = tensor
+        batched_bytes += tensor.nbytes + _ROW_BYTES
+        if batched_bytes > _BATCH_BYTES:
+            batched_bytes = 0
+            while batches:
+                _sum_batch(batches.popitem()[1], rows)
+    for batch in batches.values():
+        _sum_batch(batch, rows)
     sums = rows.view(torch.int64)
     sums ^= (sums >> 31) & ((1 << 33) - 1)  # otherwise two flipped sign bits would cancel
     return sums.mul_(_weights(device)).sum(1)
+
+
+def _sum_batch(batch: dict[int, Tensor], rows: Tensor) -> None:
+    """Do what `_sum_columns` does for each tensor, with three kernels in all. The tensors share a dtype."""
+    first = next(iter(batch.values()))
+    sizes = [tensor.nbytes for tensor in batch.values()]
+    try:
+        zeros = first.new_zeros(_ROW_BYTES // first.itemsize)
+        padding = {size: zeros[: -size % _ROW_BYTES // first.itemsize] for size in set(sizes)}
+        padded = [one for tensor in batch.values() for one in (tensor, padding[tensor.nbytes])]
+        words = torch._utils._flatten_dense_tensors(padded).view(torch.uint8).view(torch.int64)
+        counts = torch.tensor([-(-size // _ROW_BYTES) for size in sizes], device="cpu")
+        owners = torch.tensor(list(batch), device="cpu").repeat_interleave(counts).pin_memory()
+        owners = owners.to(rows.device, non_blocking=True)
+        rows.view(torch.int64).index_add_(0, owners, words.view(len(owners), _COLUMNS))
+    except torch.OutOfMemoryError:
+        for index, tensor in batch.items():
+            _sum_columns(as_bytes(tensor), rows[index])
 
 
 def _sum_columns(data: Tensor, row: Tensor) -> None:

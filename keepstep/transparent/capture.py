@@ -135,6 +135,10 @@ class RouteTracker:
         """Continue from the record of the worker that this one replaces."""
         self._route, self._previous = record.route, record.state
 
+    def skip(self) -> None:
+        """Note a commit point without a capture."""
+        self._previous = None
+
     def record(self, captured: Captured) -> tuple[Record, tuple[Problem, ...]]:
         """Return the record of a capture, and what keeps it from being restored. Call once per commit point."""
         route, state = self._route, captured.state

@@ -8,17 +8,17 @@ from collections.abc import Sequence
 
 from torch.optim import Optimizer
 
-from keepstep.core.events import RecoveryAssumed
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.trainer.distributed.registry import Place
 from keepstep.trainer.loop.reports import Reports
-from keepstep.trainer.recovery.recovery import report_inexact, report_resumed
+from keepstep.trainer.recovery.recovery import report_assumed, report_inexact, report_resumed
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.session import Session
+from keepstep.transparent.backoff import CaptureBackoff
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import LIBRARY_STATE, Census
 from keepstep.transparent.checkpointing.saving import Saver
@@ -28,6 +28,7 @@ from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
+from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
 
@@ -84,6 +85,8 @@ class Commits:
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._routes = RouteTracker(script.collectives)
         self._uses_barriers = True
+        self._is_paused = False  # the last commit point had no capture, because the job is unprotected
+        self._backoff = CaptureBackoff(session)
         self._collectives_before_update = 0
         self._committed_ns = 0
         faults.at("setup")
@@ -111,19 +114,11 @@ class Commits:
 
     def _report_assumptions(self) -> None:
         """Tell the open incident what the restored snapshot had not checked at its commit point."""
-        session, assumptions = self._session, self._script.heap.assumptions
-        if (generation := session.machine.generation) is not None and not generation.fresh:
-            names = [name[:200] for name in assumptions.constant]
-            if len(names) > MAX_ASSUMED:
-                names[MAX_ASSUMED:] = [f"{len(names) - MAX_ASSUMED} more variables"]
-            session.link.send(
-                RecoveryAssumed(
-                    worker=session.worker,
-                    generation=generation.number,
-                    constant=(*names, LIBRARY_STATE),
-                    unverified=assumptions.unverified[:2000],
-                )
-            )
+        assumptions = self._script.heap.assumptions
+        names = [name[:200] for name in assumptions.constant]
+        if len(names) > MAX_ASSUMED:
+            names[MAX_ASSUMED:] = [f"{len(names) - MAX_ASSUMED} more variables"]
+        report_assumed(self._session, [*names, LIBRARY_STATE], assumptions.unverified)
 
     def before_update(self, point: CommitPoint) -> None:
         """Return when the step is committed. After a failure, that is once the replacement has caught up."""
@@ -190,6 +185,7 @@ class Commits:
         self._state_reports.at_end()
         self._saver.finish()
         if not (self._uses_barriers and steps):
+            self._collectives.wait_for_direct()
             return
         self._faults.end_block()
         # The worker stays masked after this barrier: it must not vote for a step that has no snapshot.
@@ -243,12 +239,18 @@ class Commits:
             return None
         session = self._session
         step = session.machine.step_count
+        is_needed = self._mirror.assigned or session.link.welcome.checkpoints is not None
+        self._is_paused = self._backoff.may_skip(step) and not is_needed
+        if self._is_paused:
+            self._routes.skip()
+            self._script.tensors.skip_capture()
+            return None
         try:
             self._verify_recovery()
             self._census.at_commit_point(step)
             self._mirror.before_capture()
             captured = self._script.capture(point, step)
-            if reason := self._script.heap.why_unverified():
+            if reason := self._script.heap.why_unverified() or autotuning.reason():
                 self._census.withhold(reason)
             self._census.after_capture()
             record, problems = self._routes.record(captured)
@@ -265,7 +267,7 @@ class Commits:
 
     def _check_copies(self) -> None:
         """Report whether a replica or a mirror holds the step that has just been committed."""
-        if not self._captures:
+        if not self._captures or self._is_paused:
             return
         checks, problems = self._session.checks, self._unreplicated
         step, alone = self._session.machine.step_count, any(isinstance(one, Alone) for one in problems)

@@ -24,11 +24,14 @@ from torch.optim import Optimizer
 
 from keepstep.errors import ProtectionError
 from keepstep.trainer import torch_internals
+from keepstep.trainer.runtime.devices import gpu_of
 from keepstep.trainer.runtime.forked_exit import flush_open_files
 from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.transparent.collectives import foreign
+from keepstep.transparent.snapshot import autotuning, cuda_rules
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.warmup import Restored
 
@@ -36,6 +39,7 @@ _BACKENDS = frozenset({"gloo", "nccl"})
 
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
+IN_GRAPH = "optimizer.step() is captured in a CUDA graph, whose replays Keepstep cannot see. Keep it outside."
 REPEATED_CLOSURE = (
     "the optimizer evaluates its closure more than once in a step, as LBFGS does. "
     "Use an optimizer that evaluates it once."
@@ -139,6 +143,11 @@ class _Hooks:
         if torch._C._current_graph_task_id() >= 0:
             observer.unsupported(IN_BACKWARD)
             return original(optimizer, *args, **kwargs)
+        if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
+            observer.unsupported(IN_GRAPH)
+            return original(optimizer, *args, **kwargs)
+        if reason := foreign.reason():
+            observer.unsupported(reason)
         caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
         has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
 
@@ -154,6 +163,7 @@ class _Hooks:
             return loss
 
         self._in_step = True
+        restore_device = _select_gpu(optimizer)
         zero.postpone_broadcast(optimizer)
         try:
             # Lightning runs forward and backward in the closure, so the commit point follows it.
@@ -172,9 +182,9 @@ class _Hooks:
                 if committed:
                     observer.after_update(optimizer)
             finally:
-                self._in_step = (
-                    False  # only now: the mirror steps copies of the optimizer to verify its replay
-                )
+                # Only now: the mirror steps copies of the optimizer to verify its replay.
+                self._in_step = False
+                restore_device()
         zero.broadcast(optimizer)
         return result
 
@@ -184,6 +194,14 @@ class _Hooks:
         self._ended = True
         flush_open_files()  # once all ranks have ended, nobody would write their contents again
         self._observer.script_ended(succeeded=succeeded)
+
+
+def _select_gpu(optimizer: Optimizer) -> Callable[[], object]:
+    """Make the optimizer's GPU the current one, which the script may never have selected. Returns how to undo that."""
+    gpu = gpu_of(optimizer) if torch.cuda.is_initialized() else None
+    if gpu is None:
+        return lambda: None
+    return functools.partial(torch.cuda._maybe_exchange_device, torch.cuda._exchange_device(gpu.index))
 
 
 def _obstacle(options: dict[str, Any]) -> str:
@@ -240,6 +258,9 @@ def install(factory: ObserverFactory = _start_worker) -> None:
     tensors.install()
     loaders.install(launch.applies)
     trackers.install()
+    foreign.install()
+    autotuning.install()
+    cuda_rules.count_graph_captures()
 
 
 def script_ended(succeeded: bool) -> None:

@@ -1,6 +1,6 @@
 """The recovery thread: reconnects, votes and starts the replay while the training thread runs or waits.
 
-A survivor is never interrupted. Its collectives stay pending until the replacement has caught up.
+A survivor is never interrupted. Its collectives stay pending until the replacement has caught up, or it restarts.
 """
 
 from __future__ import annotations
@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 import time
 import traceback
+from collections.abc import Sequence, Set
 from typing import Protocol
 
 import torch
@@ -40,8 +41,8 @@ from keepstep.wire.shared_memory import Phase
 class Receiver(Protocol):
     """A replacement that has yet to get its state."""
 
-    def before_vote(self) -> None:
-        """Look for its rank's mirror."""
+    def before_vote(self, *, is_held: bool) -> None:
+        """Look for its rank's mirror, or for a stash unless the shard `is_held` by a live rank."""
 
     def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
         """Get the state. Returns False if a newer generation intervened."""
@@ -131,12 +132,15 @@ class RecoveryThread:
         open_fabric(session, generation)
         assert session.store is not None
         self._tensors.before_rendezvous(session.store)
+        held_key, machine = f"held/{self._tensors.shard()}", session.machine
+        if machine.has_state and not machine.needs_mirror and session.worker in generation.ranks:
+            session.store.set(held_key, "1")
         rendezvous(session, generation)
         self._tensors.after_rendezvous(session.store)
         if session.worker in generation.ranks:  # a donor only serves its state
             self._collectives.connect(generation)
         if self.receiver is not None:
-            self.receiver.before_vote()
+            self.receiver.before_vote(is_held=session.store.check([held_key]))
         elif session.machine.needs_mirror:
             self._mirror.before_vote()
         self._connect_s = time.monotonic() - started_s
@@ -167,16 +171,18 @@ class RecoveryThread:
                 return
         receives = course in (Course.RECEIVE, Course.REBUILD)
         if receives and self.receiver is None:
-            self._restart("its state is older than that of the other ranks", holds_state=False)
+            self._restart("its state is older than that of the other ranks")
         if course is Course.KEEP and self.migration.stale:
-            self._restart("the other ranks have continued its step with a migration target", holds_state=True)
+            self._keep_state(generation, sources, {session.rank})
+            self._restart("the other ranks have continued its step with a migration target")
         plan = self._collectives.agree(generation, recovery_plan.target, keeps=course is Course.KEEP)
         if session.rank in plan.restart:
-            self._restart(
-                "it no longer holds the collectives that the replacement needs", holds_state=not receives
-            )
+            if not receives:
+                self._keep_state(generation, sources, plan.restart)
+            self._restart("it cannot replay the collectives that the replacement needs")
         if plan.restart:
             return  # their exits lead to another generation
+        self._collectives.abort_old_communicators()
         with session.lock:
             serving, session.serving = session.serving, None
         if serving is not None:
@@ -195,9 +201,14 @@ class RecoveryThread:
             self._settled, self.verification_due, self._progress.resumption_due = generation, True, True
             session.lock.notify_all()
 
-    def _restart(self, reason: str, *, holds_state: bool) -> None:
-        if holds_state and self._mirror.before_restart():
+    def _keep_state(self, generation: Generation, holders: Sequence[int], restart: Set[int | None]) -> None:
+        """Make sure that this rank's shard outlives the restart of these ranks. `holders` are workers."""
+        staying = (worker for worker in holders if worker in generation.ranks)
+        replica_stays = any(generation.rank_of(worker) not in restart for worker in staying)
+        if self._mirror.before_restart(generation.number, replica_stays=replica_stays):
             self._session.checks.passed(REPLICA_CHECK)
+
+    def _restart(self, reason: str) -> None:
         self._session.terminate(
             f"this rank restarts from its snapshot: {reason}", status=EXIT_RESTART_IN_PLACE
         )

@@ -157,9 +157,9 @@ class Replacement:
 
     # ---- the recovery thread --------------------------------------------------------------------
 
-    def before_vote(self) -> None:
-        """Look for the rank's mirror."""
-        self._rebuilder.before_vote()
+    def before_vote(self, *, is_held: bool) -> None:
+        """Look for the rank's mirror or stash."""
+        self._rebuilder.before_vote(is_held=is_held)
 
     def receive(self, generation: Generation, action: ReceiveState | RebuildState) -> bool:
         """Have the plan's snapshot restored, and get its tensors. Returns False if a newer generation intervened."""

@@ -13,12 +13,15 @@ from keepstep.core.events import CensusTaken, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
+from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.trainer.runtime import output
 from keepstep.trainer.runtime.agent_client import Identity
+from keepstep.trainer.runtime.devices import has_current_context, shown_gpu
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.progress import Progress
 from keepstep.trainer.runtime.rank_environment import set_rank_environment
+from keepstep.transfer.device_budget import budget_of
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
@@ -49,6 +52,7 @@ class Worker:
         session = self._session = TransparentSession(Identity.from_environment())
         uses_nccl = "nccl" in backend.lower() if backend else torch.cuda.is_available()
         session.device_type = "cuda" if uses_nccl else "cpu"
+        session.gpu = shown_gpu(None) if uses_nccl else None
         progress, faults = Progress(), Faults.from_environment(session)
         generation = self._await_generation(progress)
         self._rank = self._choose_rank(generation)
@@ -156,7 +160,14 @@ class Worker:
 
     def init_process_group(self, original: Callable[..., None], backend: str | None, **options: Any) -> None:
         """Create the default process group."""
+        if self._session.gpu is not None and options.get("device_id") is not None:
+            self._use_gpu(shown_gpu(options["device_id"]))
         self._script.collectives.init_process_group(original, backend, self._rank, **options)
+
+    def _use_gpu(self, gpu: torch.device) -> None:
+        self._session.gpu = gpu
+        if isinstance(fabric := self._session.fabric, NcclFabric) and fabric.device.index is None:
+            fabric.device = gpu
 
     def is_commit_point(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer's steps are commit points."""
@@ -170,6 +181,12 @@ class Worker:
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
         self._saver.inspect(point)
+        if has_current_context():  # the hooks have selected the optimizer's GPU, if it has one
+            gpu = torch.device("cuda", torch.cuda.current_device())
+            if self._session.gpu not in (None, gpu):
+                self._use_gpu(gpu)
+            if self._session.live and not self._session.groups.observing:
+                budget_of(gpu).step_ended()
         if self._replacement is None:
             self._commits.before_update(point)
             return None

@@ -9,8 +9,8 @@ from keepstep.core.types import Attempt, Lineage
 from keepstep.redundancy.mirror import Mirror
 from keepstep.redundancy.shard import Shard
 from keepstep.trainer.mirroring.codec import CODEC
-from keepstep.transparent.mirroring.parking import Parked, park, parked_lineage
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.transparent.mirroring.stash import Stash, stash_tensors, stashed_lineage
 from tests.support.mirrors import MirrorNodes, mirror_nodes
 from tests.support.tensor_ranks import SMALL, Job, Rank, Script
 
@@ -70,22 +70,22 @@ class MirroredJob(Job):
         replacement.session.machine.step_count = self.lost.step
         return replacement
 
-    def replace_from_parked(self) -> tuple[Rank, str]:
-        """Let `lost` run on and park its tensors. Returns its successor, and why that may be inexact."""
+    def replace_from_stash(self) -> tuple[Rank, str]:
+        """Let `lost` run on and stash its tensors. Returns its successor, and why that may be inexact."""
         digest, session = self.mirror.digest, self.lost.session
         self.mirror.close()
         self.lost.segment()
         session.mirrors, session.identity.node, session.machine.lineage = self._client, "node", self._lineage
-        assert park(session, self.lost.tensors, digest) == ""
+        stash_tensors(session, self.lost.tensors, 1, session.generation_number, digest)
         successor = self.warm_up()
         successor.session.store = None
         [reader] = self._client.lookup(1, None)
         with contextlib.closing(reader), successor.running():
-            assert parked_lineage(reader) == self._lineage
-            parked = Parked(reader)
-            assert successor.tensors.receive_stored(parked) == []
+            assert stashed_lineage(reader) == self._lineage
+            stash = Stash(reader)
+            assert successor.tensors.receive_stored(stash) == []
         successor.session.machine.step_count = self.lost.step
-        return successor, parked.verify(successor.tensors.mirrored_optimizers())
+        return successor, stash.verify(successor.tensors.mirrored_optimizers())
 
 
 @contextlib.contextmanager

@@ -58,7 +58,7 @@ def test_fsdp_passes_a_drill_and_survives_kills_of_all_ranks(tmp_path: Path, fsd
     assert not failed_checks(outcome)
 
 
-def test_survivor_whose_mirror_was_on_the_lost_node_parks_its_tensors(
+def test_survivor_whose_mirror_was_on_the_lost_node_stashes_its_tensors(
     tmp_path: Path, fsdp_baseline: Outcome
 ) -> None:
     plan = [

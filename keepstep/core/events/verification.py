@@ -155,7 +155,10 @@ DrillOutcome = Literal["passed", "unrepeatable", "failed", "unrestorable", "cras
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DrillFinished:
-    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why."""
+    """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why.
+
+    `copied_bytes` is what the rank has copied for it, while it could not train.
+    """
 
     worker: int
     drill: int
@@ -163,6 +166,7 @@ class DrillFinished:
     outcome: DrillOutcome
     detail: str = ""
     step: int = 0
+    copied_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

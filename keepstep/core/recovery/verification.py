@@ -25,6 +25,7 @@ from keepstep.core.state.verification import (
 
 MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
+BYTES_PER_INTERVAL = 4 << 30  # at 1.2 GB/s, copying this much takes 0.1% of the default hour
 MAX_KINDS = 16  # the first drills run back to back
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
@@ -121,7 +122,8 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
         _retry_later(state, "", now_s)
     else:
         found.retry_s = FIRST_RETRY_S
-        found.next_drill_s = now_s + (0.0 if found.unrestorable else state.config.drill_interval_s)
+        interval_s = state.config.drill_interval_s * max(1.0, event.copied_bytes / BYTES_PER_INTERVAL)
+        found.next_drill_s = now_s + (0.0 if found.unrestorable else interval_s)
 
 
 def _record_result(state: JobState, event: DrillFinished, result: str, detail: str) -> None:

@@ -7,6 +7,7 @@ first meet in the store, where waiting can be interrupted, and the timeout cover
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import functools
 import inspect
 import itertools
@@ -27,6 +28,8 @@ CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "
     "Keep collectives outside the graph, or set KEEPSTEP_DISABLE=1."
 )
+_NCCL_SUCCESS, _NCCL_IN_PROGRESS = 0, 7
+_LOADED_LIBRARIES = ctypes.CDLL(None)
 _INDEX_TYPES = (torch.int32, torch.int64)
 _ALL_TO_ALL = ("alltoall", "alltoall_base", "all_to_all_single")
 _CALLER_DEPTH = 8  # stack frames between a launch and the caller of the outer group
@@ -50,6 +53,7 @@ class NcclGroup:
         self.in_rendezvous = self.connecting = False
         self.has_batched_sends = False
         self._connected: set[str] = set()
+        self._communicator = 0  # NCCL's handle
         self._launching = threading.Lock()
         self._batch: list[_Call] | None = None
         self._setup_calls: list[_Call] = []  # keeps their tensors allocated
@@ -65,6 +69,8 @@ class NcclGroup:
     def barrier(self, opts: Any = None) -> Any:
         """A gloo barrier. If it names a GPU, it first waits for the current stream, as NCCL's does."""
         if opts is not None and opts.device_ids:
+            if self._fabric.device.index is None:
+                self._fabric.device = torch.device("cuda", opts.device_ids[0])
             self.create_communicator()  # scripts rely on this before batched sends between some ranks
             self._fabric.synchronize(())
         on_cpu = dist.BarrierOptions()
@@ -94,6 +100,8 @@ class NcclGroup:
         for given in (arguments[-1], *options.values()):
             if hasattr(given, "asyncOp"):
                 given.asyncOp = True  # a synchronous collective returns no handle
+        if name in _ALL_TO_ALL[1:] and len(arguments) > 3:
+            arguments = _with_split_sizes(arguments, self._group.size())
         try:
             call = _Call(name, arguments, options, self._new_work(name, arguments, tensor))
             if self._batch is None:
@@ -106,6 +114,8 @@ class NcclGroup:
         return call.work
 
     def _new_work(self, name: str, arguments: tuple[Any, ...], tensor: torch.Tensor) -> DeviceWork:
+        if not self._fabric.retries_steps:
+            return DeviceWork(self._fabric)
         if name == "broadcast" and _is_ddp_broadcast():
             # DDP copies the result into the model's buffers, which a replacement may copy from this rank.
             return DeviceWork(self._fabric, preserved=tensor)
@@ -155,6 +165,20 @@ class NcclGroup:
                 self.connecting = False
         for call in calls:
             call.work.native = native
+        if any(key == "communicator" for key, _ in new):
+            with contextlib.suppress(AttributeError, RuntimeError), torch.cuda.device(self._fabric.device):
+                self._communicator = self.backend._comm_ptr()
+
+    def has_error(self) -> bool:
+        """Ask NCCL about the communicator of all ranks. Never call this during or after an abort.
+
+        PyTorch stops asking once it has seen ncclInProgress, which any launch on a nonblocking communicator shows.
+        """
+        state, query = ctypes.c_int(), getattr(_LOADED_LIBRARIES, "ncclCommGetAsyncError", None)
+        if not self._communicator or query is None:
+            return False
+        query(ctypes.c_void_p(self._communicator), ctypes.byref(state))
+        return state.value not in (_NCCL_SUCCESS, _NCCL_IN_PROGRESS)
 
     def _enqueue(self, call: _Call) -> Any:
         return getattr(self._group, call.name)(*call.arguments, **call.options)
@@ -213,6 +237,14 @@ def first_tensor(value: Any) -> torch.Tensor | None:
     if isinstance(value, list | tuple):
         return next((found for item in value if (found := first_tensor(item)) is not None), None)
     return value if isinstance(value, torch.Tensor) else None
+
+
+def _with_split_sizes(arguments: tuple[Any, ...], ranks: int) -> tuple[Any, ...]:
+    """Spell out equal splits: without sizes, PyTorch takes a nonblocking communicator's ncclInProgress for an error."""
+    output, source, output_sizes, input_sizes, *rest = arguments
+    if output_sizes or input_sizes or any(not one.dim() or len(one) % ranks for one in (output, source)):
+        return arguments
+    return output, source, [len(output) // ranks] * ranks, [len(source) // ranks] * ranks, *rest
 
 
 def _is_ddp_broadcast() -> bool:

@@ -7,8 +7,6 @@ so a device that is still busy afterwards is the cause.
 
 from __future__ import annotations
 
-import contextlib
-import ctypes
 import math
 import os
 import threading
@@ -21,8 +19,9 @@ from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer.cuda.nccl import SETUP_TIMEOUT, NcclFabric
-from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.cuda.work import ASYNCHRONOUS_ERROR, DeviceWork
 from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.transfer.pinned import tolerate_graph_capture
 from keepstep.wire.shared_memory import Phase
 
 if TYPE_CHECKING:
@@ -32,12 +31,11 @@ INTERVAL_S = 0.25
 IDLE_S = 1.0  # the device is only queried after the host has made no progress for this long
 DEFERRED_POLL_S = 0.01
 _BLOCKED_RANKS = "blocked-ranks"
-_CAPTURE_MODE_RELAXED = 2
 
 
 def monitored_fabric(session: Session, hostname: str) -> NcclFabric:
     """Create the fabric of the session's current store, and start its monitor."""
-    fabric = NcclFabric(hostname, torch.device("cuda", torch.cuda.current_device()))
+    fabric = NcclFabric(hostname, session.gpu or torch.device("cuda", torch.cuda.current_device()))
     fabric.on_device_error = session.on_device_error
     fabric.monitor = threading.Thread(target=Monitor(session, fabric).run, name="keepstep-gpu", daemon=True)
     fabric.monitor.start()
@@ -57,10 +55,12 @@ class Monitor:
 
     def run(self) -> None:
         session, fabric = self._session, self._fabric
-        _tolerate_graph_capture()
+        tolerate_graph_capture()
         while not fabric.failure and not fabric.aborting.wait(INTERVAL_S):
             try:
                 fabric.collect_errors()
+                if any(group.has_error() for group in fabric.groups):  # only this thread aborts them
+                    fabric.failure = fabric.failure or ASYNCHRONOUS_ERROR
                 self._check_progress(time.monotonic())
             except Exception as error:
                 fabric.fail(error)
@@ -90,7 +90,7 @@ class Monitor:
     def _check_progress(self, now_s: float) -> None:
         session = self._session
         position = (session.groups.collectives, session.segment.phase_since_ns)
-        if position != self._position or not self._fabric.groups:
+        if position != self._position or not self._fabric.groups or self._fabric.device.index is None:
             self._position, self._moved_s, self._heartbeat = position, now_s, None
         idle = now_s - self._moved_s >= IDLE_S
         stalled = idle and self._device_stalled()
@@ -143,10 +143,3 @@ class Monitor:
             return configured_s or math.inf
         defaults = HangConfig()
         return max(defaults.floor_s, defaults.pace_factor * self._session.segment.workload.step_s)
-
-
-def _tolerate_graph_capture() -> None:
-    """By default, an event query in this thread would invalidate a CUDA graph capture in any other."""
-    with contextlib.suppress(OSError, AttributeError):
-        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
-        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))

@@ -17,7 +17,7 @@ import torch.distributed as dist
 
 from keepstep.errors import ProtectionError
 from keepstep.trainer.cuda.group import NcclGroup
-from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.cuda.work import ASYNCHRONOUS_ERROR, DeviceWork
 from keepstep.trainer.distributed.gloo import BACKEND, OPERATION_TIMEOUT, GlooFabric
 
 # Must be set before the first group is created.
@@ -35,19 +35,30 @@ ENVIRONMENT = {
     "NCCL_NVLS_ENABLE": "0",
 }
 SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
-POLL_S = 0.0001
+POLL_S, _MAX_POLL_S = 0.0001, 0.005
 # An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
 ABORT_DELAY_S = 0.05
 EXIT_POLL_S = 0.25
 _EXITED_RANKS = "exited-ranks"
 
 
+def poll_interval_s(since_s: float) -> float:
+    """Return a pause that makes a wait, which began at `since_s`, at most half a percent longer."""
+    return min(_MAX_POLL_S, POLL_S + (time.monotonic() - since_s) / 200)
+
+
 class NcclFabric(GlooFabric):
-    """Gloo for CPU tensors and NCCL for CUDA tensors, both of one generation."""
+    """Gloo for CPU tensors and NCCL for CUDA tensors, both of one generation.
+
+    Attributes:
+        device: Has no index until the script has shown its GPU. Using another one would create a context there.
+        retries_steps: The script continues after an abort, as in model-aware mode.
+    """
 
     def __init__(self, hostname: str, device: torch.device) -> None:
         super().__init__(hostname)
         self.device = device
+        self.retries_steps = True
         self.stream: Any = None  # the training stream, once a commit barrier has shown it
         self.groups: list[NcclGroup] = []
         self.failure = ""  # the first error of any communicator
@@ -90,14 +101,15 @@ class NcclFabric(GlooFabric):
     def check_device(self) -> None:
         """Call `on_device_error` if the CUDA context has a persistent error."""
         try:
-            torch.cuda.default_stream(self.device).query()
+            if self.device.index is not None:
+                torch.cuda.default_stream(self.device).query()
         except RuntimeError as error:
             self.on_device_error(error)
 
     def collect_errors(self) -> None:
         """Record what PyTorch's watchdog has found. Makes no CUDA call."""
         if not self.failure and any(group.backend.get_error().name != "SUCCESS" for group in self.groups):
-            self.failure = "NCCL reported an asynchronous error"
+            self.failure = ASYNCHRONOUS_ERROR
 
     def aborted_on_device(self) -> torch.Tensor:
         """Return whether an abort has begun by the time the current stream gets here, as a device tensor."""
@@ -160,6 +172,8 @@ class NcclFabric(GlooFabric):
         """Abort all communicators concurrently, since one can block behind another. False on timeout."""
         if self._aborted_flag is not None:
             self._aborted_flag.fill_(True)
+        if self.device.index is None:  # no communicator exists yet
+            return True
         time.sleep(ABORT_DELAY_S)
         if any(group.connecting for group in self.groups):  # PyTorch cannot interrupt a setup
             timeout_s += setup_timeout_s
@@ -172,7 +186,7 @@ class NcclFabric(GlooFabric):
             torch.cuda.set_device(self.device)
             torch.cuda.synchronize()
 
-        return _run_concurrently([synchronize], timeout_s)
+        return self.device.index is None or _run_concurrently([synchronize], timeout_s)
 
     def wait_aborted(self) -> None:
         """The monitor exits the process if the abort misses its deadline."""

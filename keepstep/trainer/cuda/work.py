@@ -8,6 +8,8 @@ from typing import Any, Protocol
 
 import torch
 
+ASYNCHRONOUS_ERROR = "NCCL reported an asynchronous error"
+
 
 class Communicators(Protocol):
     """The NCCL communicators of one generation (`NcclFabric`), as their groups and operations use them."""
@@ -15,6 +17,7 @@ class Communicators(Protocol):
     device: torch.device
     failure: str
     may_hold_unsent_data: bool
+    retries_steps: bool
     aborting: threading.Event
 
     def check(self) -> None: ...
@@ -57,7 +60,7 @@ class DeviceWork:
             if self.event is not None:
                 self.event.wait(stream)
             elif (native := self.native) is not None:
-                native.wait()  # with a timeout it would block the host, and abort on expiry
+                native.block_current_stream()  # after an error, `wait` would abort the communicator
                 self._restore_if_aborted()
                 self.event, self.native = stream.record_event(), None
         except RuntimeError as error:
@@ -89,11 +92,25 @@ class DeviceWork:
             return True
         try:
             if (native := self.native) is not None:
-                return bool(native.is_completed())
+                if completed := bool(native.is_completed()):
+                    self._note_error(native)
+                return completed
             return self.event is not None and bool(self.event.query())
         except RuntimeError as error:
             fabric.fail(error)
             return True
+
+    def _note_error(self, native: Any) -> None:
+        """Tell the fabric if PyTorch has completed the operation with an error, while its kernel still waits."""
+        outcome = native.get_future_result()
+        if outcome.done() and outcome.value():
+            self._fabric.fail(RuntimeError(ASYNCHRONOUS_ERROR))
+
+    def confirm(self) -> bool:
+        """Return whether the result is known to be valid, without waiting. No stream has to wait for it then."""
+        if self.is_completed() and self.is_success():
+            self._succeeded, self.native = True, None
+        return self._succeeded
 
     def is_success(self) -> bool:
         return self._succeeded or not (self._fabric.failure or self._fabric.aborting.is_set())

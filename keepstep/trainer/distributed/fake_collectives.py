@@ -39,9 +39,12 @@ def _own_part(output: torch.Tensor, whole: torch.Tensor, size: int, rank: int) -
 
 
 def _lists_gather(size: int, rank: int, outputs: Any, inputs: Any, *_: Any) -> None:
-    for targets, own in zip(outputs, inputs, strict=False):
+    for targets, own in zip(outputs or [], inputs, strict=False):
         for target in targets:
-            target.copy_(own)
+            if target.numel() == own.numel():
+                target.copy_(own.reshape(target.shape))
+            else:  # NCCL lets the ranks' sizes differ
+                target.zero_()
 
 
 def _single_gather(size: int, rank: int, output: Any, own: Any, *_: Any) -> None:
@@ -104,12 +107,6 @@ def _zeros(size: int, rank: int, outputs: Sequence[torch.Tensor], *_: Any) -> No
         output.zero_()
 
 
-def _gather(size: int, rank: int, outputs: Any, inputs: Any, *_: Any) -> None:
-    for targets, own in zip(outputs or [], inputs, strict=False):
-        for target in targets:
-            target.copy_(own)
-
-
 def _nothing(size: int, rank: int, *_: Any) -> None:
     """Leave the arguments unchanged, for a broadcast, a barrier or a send."""
 
@@ -123,7 +120,7 @@ FAKES: dict[str, Callable[..., None]] = {
     "send": _nothing,
     "allgather": _lists_gather,
     "allgather_coalesced": _by_rank_gather,
-    "gather": _gather,
+    "gather": _lists_gather,
     "all_gather_single": _single_gather,
     "_allgather_base": _single_gather,
     "all_gather_single_coalesced": _many_gather,

@@ -12,13 +12,15 @@ import torch.distributed as dist
 from keepstep.trainer.distributed import c10d_compat, fake_collectives
 
 BACKEND_NAME = "keepstep"
+_ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
 
 
 class ForwardingGroup(dist.ProcessGroup):
     """A process group that passes every collective to `collective`."""
 
-    def __init__(self, name: str, group_rank: int, size: int) -> None:
-        super().__init__(group_rank, size)  # type: ignore[call-arg]
+    def __init__(self, name: str, group_rank: int, size: int, store: dist.Store | None = None) -> None:
+        """C++ code, such as the rendezvous of symmetric memory, may use the `store`."""
+        super().__init__(*([store] if store is not None and _ACCEPTS_STORE else []), group_rank, size)  # type: ignore[call-arg, arg-type]
         self._own_rank = group_rank
         self._own_name = name
         self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread

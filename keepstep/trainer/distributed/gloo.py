@@ -21,7 +21,9 @@ on gloo's connections, at no cost while they are healthy.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
+import resource
 import select
 import socket
 import threading
@@ -40,6 +42,7 @@ import torch.distributed as dist
 from keepstep.trainer.runtime.priority import batch_threads
 
 BACKEND = dist.ProcessGroup.BackendType
+_FILES_PER_PEER = 3  # a connection, and its duplicates for watching and aborting it
 OPERATION_TIMEOUT = timedelta(days=7)
 # By this time every live member has received the new generation.
 HOLD_S = 5.0
@@ -96,6 +99,16 @@ def _shut_down_reads(connection: socket.socket) -> bool:
     return True
 
 
+def _allow_open_files(count: int) -> None:
+    """Raise the soft limit if `count` more files would take most of it. Under torchrun, NCCL groups need no sockets."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(OSError, ValueError):
+        needed = 2 * (len(os.listdir("/proc/self/fd")) + count)
+        if soft != resource.RLIM_INFINITY and soft < needed:
+            wanted = needed if hard == resource.RLIM_INFINITY else min(needed, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 class GlooFabric:
     """The gloo device of one generation, shared by all its groups: one listener, one event loop."""
 
@@ -132,6 +145,7 @@ class GlooFabric:
 
         `requested` is the script's `pg_options`, which only NCCL uses.
         """
+        _allow_open_files(_FILES_PER_PEER * size)
         options = dist.ProcessGroupGloo._Options()  # type: ignore[attr-defined]
         options._devices = [self._device]
         options._timeout = timedelta(seconds=connect_timeout_s)

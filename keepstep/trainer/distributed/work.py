@@ -69,7 +69,7 @@ def _flattened(result: Any) -> list[torch.Tensor]:
     return [result] if isinstance(result, torch.Tensor) else []
 
 
-def _completed_future(result: Any) -> torch.futures.Future[Any]:
+def completed_future(result: Any) -> torch.futures.Future[Any]:
     """Return a completed future of `result`. Waiting for it orders CUDA streams after the current one."""
     tensors = _flattened(result)
     devices: list[Any] = list({tensor.device for tensor in tensors if tensor.is_cuda})
@@ -303,7 +303,7 @@ class BackgroundWork(_Work):
     def get_future(self) -> Any:
         if isinstance(self._work, DeviceWork):  # NCCL's future would hide an abort
             self.wait()
-            return _completed_future(self._result)
+            return completed_future(self._result)
         return self._work.get_future()
 
     def result(self) -> list[torch.Tensor]:
@@ -346,7 +346,7 @@ class GuardedWork(_Work):
         future = self._operation.future()
         if future is None:
             self.wait()
-            return _completed_future(self._result)
+            return completed_future(self._result)
         self._waits.handed_ns = time.monotonic_ns()
         return future
 
@@ -374,4 +374,4 @@ class BatchWork(_Work):
 
     def get_future(self) -> Any:
         self.wait()
-        return _completed_future(self.result())
+        return completed_future(self.result())

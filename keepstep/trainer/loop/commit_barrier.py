@@ -36,6 +36,7 @@ from keepstep.trainer.runtime.session import Session
 from keepstep.trainer.state.tensor_bytes import StartedCopy
 from keepstep.trainer.validation.late_backward import reject_late_backward
 from keepstep.trainer.validation.update_inputs import RegistrationChecker
+from keepstep.transfer.device_budget import budget_of
 from keepstep.wire.shared_memory import Phase
 
 _GRADIENTS_COMPLETED, _BARRIER_PASSED = GradientsCompleted(), BarrierPassed()  # reused in every step
@@ -247,6 +248,7 @@ class CommitBarrier:
                 raise
         if not groups.finish_outstanding():
             return False
+        budget_of(fabric.device).step_ended()
         with self._prefetch.reading(copy):
             self._loop.before_barrier(final_barriers, optimizer)
         return True

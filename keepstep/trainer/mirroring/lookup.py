@@ -39,12 +39,19 @@ class MirrorLookup:
         )  # by node; never voted again, or recovery would not end
         session.on_abort.append(self.close)
 
-    def before_vote(self) -> None:
-        """Set the lineages that the vote lists. Call before `Connected`."""
+    def before_vote(self, stash_rank: int | None = None) -> None:
+        """Set the lineages that the vote lists. Call before `Connected`.
+
+        Args:
+            stash_rank: Where to look if this rank has no mirror. All its replicas may read there.
+        """
         session, rank = self._session, self._session.rank
         self.close()
         if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
             self._look_up(rank)
+            mirrored = tuple(self._found)
+        elif session.machine.needs_mirror and stash_rank is not None:
+            self._look_up(stash_rank, is_shared=True)
             mirrored = tuple(self._found)
         else:
             mirrored = self.earlier_steps()
@@ -94,10 +101,13 @@ class MirrorLookup:
         for reader in readers:
             reader.close()
 
-    def _look_up(self, rank: int) -> None:
+    def _look_up(self, rank: int, *, is_shared: bool = False) -> None:
         session = self._session
         is_writer = self._assignment is not None and bool(self._assignment.node)  # must not fence itself
-        self._readers = session.mirrors.lookup(rank, None if is_writer else session.generation_number)
+        generation = None if is_writer or is_shared else session.generation_number
+        self._readers = session.mirrors.lookup(
+            rank, generation, near=session.identity.node if is_shared else ""
+        )
         found: dict[Lineage, MirrorReader] = {}
         for reader in self._readers:
             try:

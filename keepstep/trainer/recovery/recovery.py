@@ -10,13 +10,13 @@ from __future__ import annotations
 import enum
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch.distributed as dist
 
-from keepstep.core.events import RecoveryInexact, RecoveryPlanned, Resumed, StateReceived
+from keepstep.core.events import RecoveryAssumed, RecoveryInexact, RecoveryPlanned, Resumed, StateReceived
 from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
@@ -165,6 +165,20 @@ def report_inexact(session: Session, reason: str) -> None:
     if reason and generation is not None and not generation.fresh:
         session.link.send(
             RecoveryInexact(worker=session.worker, generation=generation.number, reason=reason[:2000])
+        )
+
+
+def report_assumed(session: Session, constant: Sequence[str], unverified: str = "") -> None:
+    """Tell the open incident which state a restore has taken on trust."""
+    generation = session.machine.generation
+    if generation is not None and not generation.fresh:
+        session.link.send(
+            RecoveryAssumed(
+                worker=session.worker,
+                generation=generation.number,
+                constant=tuple(constant),
+                unverified=unverified[:2000],
+            )
         )
 
 

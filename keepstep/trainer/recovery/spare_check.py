@@ -89,7 +89,9 @@ def free_host_bytes() -> int:
 
 
 def device_of(session: Session) -> torch.device:
-    """Return the device that this worker trains on."""
+    """Return the device that this worker trains on, or the CPU while that is not known."""
+    if session.gpu is not None:
+        return torch.device("cpu") if session.gpu.index is None else session.gpu
     if session.device_type == "cuda":
         return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")))
     return torch.device("cpu")

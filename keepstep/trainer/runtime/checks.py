@@ -56,6 +56,11 @@ class Checks:
     def failing(self) -> bool:
         return bool(self._successes)
 
+    @property
+    def failed_last(self) -> bool:
+        """Whether some check has had no success since its last failure."""
+        return 0 in self._successes.values()
+
     def failed(self, check: str, reason: str, step: int) -> None:
         """Record a failure. It is reported only once until the check passes."""
         if check not in self._successes:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -11,6 +13,7 @@ import torch.distributed as dist
 CUDA_BACKEND = "cpu:gloo,cuda:nccl"
 
 # With any other value, NCCL's watchdog aborts communicators or exits a surviving rank on its own.
+_MAX_CONF_CHARS = 1 << 20
 _REQUIRED_SETTINGS = frozenset(
     {
         "TORCH_NCCL_ASYNC_ERROR_HANDLING",
@@ -45,6 +48,27 @@ def select_cuda_device(backend: str | None) -> None:
             torch.cuda.set_device(device)
 
 
+def has_current_context() -> bool:
+    """Return whether the current GPU is in use. If not, most CUDA calls would create a context there."""
+    native: Any = torch._C
+    return torch.cuda.is_initialized() and native._cuda_hasPrimaryContext(torch.cuda.current_device())
+
+
+def shown_gpu(device_id: torch.device | int | None) -> torch.device:
+    """Return the GPU that an unmodified script has chosen so far, without an index if it has not. Creates no context."""
+    if device_id is not None:
+        return torch.device("cuda", device_id) if isinstance(device_id, int) else device_id
+    if has_current_context():
+        return torch.device("cuda", torch.cuda.current_device())
+    return torch.device("cuda", 0 if torch.cuda.device_count() == 1 else None)  # type: ignore[arg-type]
+
+
+def gpu_of(optimizer: torch.optim.Optimizer) -> torch.device | None:
+    """Return the GPU of an optimizer's first parameter that is on one."""
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    return next((parameter.device for parameter in parameters if parameter.is_cuda), None)
+
+
 def other_gpu_warning(tensors: Mapping[str, torch.Tensor]) -> str | None:
     """Return a warning if one of `tensors` is on a GPU other than the current one."""
     for name, tensor in tensors.items():
@@ -56,10 +80,21 @@ def other_gpu_warning(tensors: Mapping[str, torch.Tensor]) -> str | None:
     return None
 
 
+def _names_in_nccl_files() -> set[str]:
+    """Return the NCCL_* settings of the files that NCCL reads."""
+    lines: list[str] = []
+    for path in (os.environ.get("NCCL_CONF_FILE") or os.path.expanduser("~/.nccl.conf"), "/etc/nccl.conf"):
+        with contextlib.suppress(OSError), open(path, encoding="utf-8", errors="replace") as file:
+            lines += file.read(_MAX_CONF_CHARS).splitlines()
+    return {line.partition("=")[0] for line in lines if line.startswith("NCCL_") and "=" in line}
+
+
 def apply_nccl_settings(settings: Mapping[str, str]) -> list[str]:
     """Export `settings`, and return a notice for each inherited value that had to be overridden."""
-    notices = []
+    notices, configured = [], _names_in_nccl_files()
     for name, value in settings.items():
+        if name in configured:  # a variable would override it
+            continue
         inherited = os.environ.setdefault(name, value)
         if inherited != value and name in _REQUIRED_SETTINGS:
             os.environ[name] = value

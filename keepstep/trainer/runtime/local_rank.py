@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
+import ctypes
 import os
 import sys
 from collections.abc import Sequence
@@ -32,11 +32,16 @@ def device_order_is_fixed() -> bool:
         if getattr(sys.modules.get(name), check, bool)():
             return True
     # The driver reads the variable once, and torch.cuda.is_available() is enough to make it do so.
-    for descriptor in Path("/proc/self/fd").iterdir():
-        with contextlib.suppress(OSError):
-            if os.readlink(descriptor).startswith(str(DEV / "nvidia")):
-                return True
-    return False
+    return cuda_driver_is_initialized()
+
+
+def cuda_driver_is_initialized() -> bool:
+    """Whether anything, PyTorch or not, has initialized the driver. Open device files may be NVML's instead."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    return bool(driver.cuDeviceGetCount(ctypes.byref(ctypes.c_int())) == 0)  # fails before cuInit
 
 
 def reordered(devices: Sequence[str], slot: int, local_rank: int) -> list[str] | None:

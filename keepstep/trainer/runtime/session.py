@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
+import torch
+
 from keepstep.core.actions import (
     Announce,
     Prepare,
@@ -110,6 +112,8 @@ class Session:
         self._past_barriers = False
         self.warming_up = False
         self.device_type = "cpu"
+        # In transparent mode, the script's GPU. It has no index until the script has shown which one that is.
+        self.gpu: torch.device | None = None
         self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
         self.on_announce: Callable[[], None] = lambda: None  # runs on the listener thread
         self.on_abort: list[Callable[[], None]] = []  # unblock other waits of the training thread

@@ -48,6 +48,11 @@ class Agreement:
     expected: Mapping[str, Expected] = field(default_factory=dict)
     has_replacements: bool = False
 
+    def replayed(self, name: str) -> int:
+        """Return how many entries of a channel must go through the log, because another member has them in its own."""
+        expected = self.expected.get(name)
+        return max(self.plan.channel(name).held, 0 if expected is None else expected.count)
+
     def mismatch(self, entry: Entry) -> str:
         """Return how a replacement's entry differs from that of the other members, or an empty string."""
         expected = self.expected.get(entry.channel.name)
@@ -72,8 +77,7 @@ class Agreement:
     def shortfall(self, log: Log) -> str:
         """At a commit point, return which collectives a replacement has left out, or an empty string."""
         for name, expected in self.expected.items():
-            issued = log.channels[name].issued if name in log.channels else 0
-            if issued < expected.count:
+            if (issued := log.issued(name)) < expected.count:
                 return (
                     f"the replacement took another path: it ran {issued} collectives on {name[:100]}, "
                     f"but the other ranks ran {expected.count}"
@@ -89,6 +93,7 @@ def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: C
         report = {
             "channels": {name: [one.completed, one.retained_from, one.issued] for name, one in own.items()},
             "problem": str(next(iter(log.problems.values()))) if keeps and log.problems else "",
+            "replayable": log.is_replayable or not keeps,
             "replacement": is_replacement,
             "batched": sorted(batched),
         }
@@ -134,7 +139,12 @@ def _fetch_signatures(store: AgentStore, key: str, limit_s: float) -> tuple[int,
 
 def _plan(workers: Sequence[int], reports: Sequence[Any]) -> ReplayPlan:
     logs = [
-        LogState(worker, rank, {name: ChannelState(*one[:2]) for name, one in report["channels"].items()})
+        LogState(
+            worker,
+            rank,
+            {name: ChannelState(*one[:2]) for name, one in report["channels"].items()},
+            report["replayable"],
+        )
         for rank, (worker, report) in enumerate(zip(workers, reports, strict=True))
     ]
     names = {name for log in logs for name in log.channels}

@@ -37,6 +37,10 @@ def is_replayable(name: str, arguments: Sequence[Any]) -> bool:
     return name != "recv_anysource" and len(arguments) >= _POSITIONAL_ARGUMENTS.get(name, 2)
 
 
+def _is_all_to_all(name: str) -> bool:
+    return "alltoall" in name or "all_to_all" in name
+
+
 def tensors_in(value: Any) -> list[Tensor]:
     """Return the tensors in nested lists, in order."""
     found: list[Tensor] = []
@@ -118,6 +122,10 @@ class Call:
     def output_bytes(self) -> int:
         return total_bytes(self.output_shapes)
 
+    @property
+    def input_bytes(self) -> int:
+        return total_bytes(self.input_shapes)
+
     def arguments(self, outputs: Sequence[Tensor], inputs: Sequence[Tensor]) -> list[Any]:
         """Return the arguments with other tensors. In place, `inputs` is ignored."""
         arguments: list[Any] = _with_tensors(self.template, iter([*outputs, *inputs]))
@@ -127,6 +135,11 @@ class Call:
         """Record the call's start in a flight recorder, and return its position."""
         peer = self.template[1] if self.name in MESSAGES else 0
         return recorder.enter(CODES[self.name], self.output_bytes, peer)
+
+    @property
+    def has_computed_sizes(self) -> bool:
+        """Whether the script chooses how much each member gets, which a replacement may compute differently."""
+        return _is_all_to_all(self.name) and (self.name == "alltoall" or any(self.template[2:4]))
 
     def release(self) -> None:
         """Drop the script's tensors: FSDP relies on their memory being freed."""
@@ -138,7 +151,7 @@ class Call:
         if name in MESSAGES:
             size = sum(one.nbytes for one in (*self.input_shapes, *self.output_shapes))
             return f"{name} of {size} bytes", size
-        if "alltoall" in name or "all_to_all" in name:  # sizes differ between members
+        if _is_all_to_all(name):  # sizes differ between members
             return name, 0
         shapes = self.input_shapes if name == "gather" else self.output_shapes
         if name == "reduce_scatter":

@@ -10,13 +10,13 @@ from typing import Any
 
 import torch
 
-from keepstep.trainer.cuda.nccl import POLL_S, NcclFabric
+from keepstep.trainer.cuda.nccl import NcclFabric, poll_interval_s
 from keepstep.trainer.cuda.work import DeviceWork
 from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
 from keepstep.trainer.distributed.p2p import ThreadedWork
+from keepstep.transfer.pinned import tolerate_graph_capture
 
 OnEnd = Callable[[Exception | None], None]
-_MAX_POLL_S = 0.005
 
 
 def _error_of(wait: Callable[..., Any], *arguments: Any) -> Exception | None:
@@ -95,11 +95,12 @@ class DeviceWatcher:
 
     def _run(self) -> None:
         torch.cuda.set_device(self._fabric.device)
+        tolerate_graph_capture()
         # The training stream may be busy with kernels that the result's copy must not wait for.
         with torch.cuda.stream(torch.cuda.Stream(priority=-1)):
             while self._await_work():
                 if not self._poll():
-                    time.sleep(min(_MAX_POLL_S, POLL_S + (time.monotonic() - self._busy_since_s) / 200))
+                    time.sleep(poll_interval_s(self._busy_since_s))
 
     def _await_work(self) -> bool:
         with self._changed:

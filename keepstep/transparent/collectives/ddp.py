@@ -1,6 +1,6 @@
 """DDP's reducers: buckets that cost one copy, and a bucket layout that a replacement can take on.
 
-A reducer reads a bucket's result from the tensor that the future returns, so it can read the log's buffer.
+A reducer reads a bucket's result from the tensor that the future returns, so on a CPU it reads the log's buffer.
 
 After its first backward pass, a reducer rebuilds its buckets in the order of rank 0's gradients, which it
 broadcasts. The layout affects rounding, and a replacement must broadcast only if the lost rank would have.
@@ -20,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.trainer.distributed.forwarding import ForwardingGroup
 from keepstep.trainer.distributed.work import DoneWork
+from keepstep.transparent.collectives.direct import DirectWork
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
 from keepstep.transparent.collectives.scratch import copy_all
 from keepstep.transparent.collectives.work import PendingWork
@@ -160,7 +161,7 @@ def _accept_pending_works() -> None:
     register_builtin = DistributedDataParallel._register_builtin_comm_hook
 
     def set_forward_pass_work_handle(reducer: Any, work: Any, static_world_size: bool) -> None:
-        if isinstance(work, PendingWork | DoneWork):
+        if isinstance(work, PendingWork | DirectWork | DoneWork):
             work = torch._C._distributed_c10d._create_work_from_future(work.get_future())  # type: ignore[attr-defined]
         set_handle(reducer, work, static_world_size)
 

@@ -1,7 +1,8 @@
 """Runs the log's entries on one generation's inner groups: first the replay, then new collectives.
 
-Entries are launched in the order of issue. The caller launches its own entry unless others are waiting, and
-then a thread does. Each launch has its own buffers, so one that a failure leaves behind can do no harm.
+gloo's and NCCL's entries are each launched in the order of issue. The caller launches its own entry unless others
+are waiting, and then a thread does. Each launch has its own buffers, so one that a failure leaves behind can do no
+harm. Only a few of DDP's buckets have buffers on the GPU at once: a bucket holds its input until it gets its result.
 """
 
 from __future__ import annotations
@@ -12,19 +13,23 @@ import threading
 import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch import Tensor
 
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.trainer.cuda.nccl import NcclFabric
 from keepstep.trainer.cuda.work import DeviceWork
 from keepstep.trainer.runtime import error_classifier
+from keepstep.transfer.device_budget import budget_of
+from keepstep.transfer.tensor_checksum import as_bytes
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import was_received
+from keepstep.transparent.collectives.buckets import BucketResult
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.completion import DeviceWatcher, HostWatcher
 from keepstep.transparent.collectives.link import Link
@@ -34,6 +39,7 @@ from keepstep.transparent.problems import Problem
 
 # Beyond this, a replay only runs entries at the same time that originally did, and needs no more memory.
 REPLAY_WINDOW_BYTES, REPLAY_WINDOW_ENTRIES = 64 << 20, 64
+MAX_RUNNING_BUCKETS = 3
 
 
 @dataclass(eq=False, slots=True)
@@ -51,6 +57,18 @@ class _Launch:
     error: Exception | None = None
 
 
+@dataclass(slots=True)
+class _Queue:
+    """The entries of one backend that wait for their launch, and whether some thread is launching."""
+
+    batches: deque[list[Entry]] = field(default_factory=deque)
+    is_launching: bool = False
+
+    @property
+    def is_busy(self) -> bool:
+        return self.is_launching or bool(self.batches)
+
+
 class Dispatcher:
     """Create it under the log's lock. `eager` names NCCL groups that need their communicator before any entry."""
 
@@ -59,8 +77,8 @@ class Dispatcher:
         self.plan = plan
         self._log = log
         self._eager = sorted(eager)
-        self._queue: deque[list[Entry]] = deque()
-        self._is_launching = False
+        self._queues = {transport: _Queue() for transport in channels.TRANSPORTS}
+        self._buckets: set[_Launch] = set()  # that are running
         self._repeats: set[_Launch] = set()
         self._ended: dict[Entry, _Launch] = {}  # before earlier entries of their channel
         self._host = HostWatcher()
@@ -69,17 +87,22 @@ class Dispatcher:
         for entry in log.entries():
             if entry.index >= plan.channel(entry.channel.name).start:
                 entry.is_reusable = False  # a launch of an earlier generation may still read its buffers
-                if entry.batch is not None and self._queue and self._queue[-1][0].batch is entry.batch:
-                    self._queue[-1].append(entry)
+                batches = self._queue_of(entry).batches
+                if entry.batch is not None and batches and batches[-1][0].batch is entry.batch:
+                    batches[-1].append(entry)
                 else:
-                    self._queue.append([entry])
-        if self._queue or self._eager:
-            self._start_thread()
+                    batches.append([entry])
+        for transport, queue in self._queues.items():
+            if queue.batches or (self._eager and transport == "cuda"):
+                self._start_thread(queue)
+
+    def _queue_of(self, entry: Entry) -> _Queue:
+        return self._queues[entry.call.device.type]
 
     @property
     def has_backlog(self) -> bool:
         """Whether an entry has yet to be launched. Hold the log's lock."""
-        return self._is_launching or bool(self._queue)
+        return any(queue.is_busy for queue in self._queues.values())
 
     @property
     def is_idle(self) -> bool:
@@ -95,12 +118,13 @@ class Dispatcher:
 
     def enqueue(self, entries: list[Entry]) -> bool:
         """Accept new entries, under the log's lock. If this returns True, the caller must call `launch`."""
-        if not self.has_backlog and entries[0].group in self.link.inners:
-            self._is_launching = True
+        queue = self._queue_of(entries[0])
+        if not queue.is_busy and entries[0].group in self.link.inners and self._has_room(entries[0]):
+            queue.is_launching = True
             return True
-        self._queue.append(entries)
-        if not self._is_launching:
-            self._start_thread()
+        queue.batches.append(entries)
+        if not queue.is_launching:
+            self._start_thread(queue)
         return False
 
     def launch(self, entries: list[Entry]) -> None:
@@ -115,19 +139,21 @@ class Dispatcher:
             raise
         finally:
             with self._log.lock:
-                self._is_launching = False
-                if self._queue:
-                    self._start_thread()
+                queue = self._queue_of(entries[0])
+                queue.is_launching = False
+                if queue.batches:
+                    self._start_thread(queue)
                 self._log.lock.notify_all()
 
-    def _start_thread(self) -> None:
-        self._is_launching = True
-        threading.Thread(target=self._run, name="keepstep-replay", daemon=True).start()
+    def _start_thread(self, queue: _Queue) -> None:
+        queue.is_launching = True
+        threading.Thread(target=self._run, args=(queue,), name="keepstep-replay", daemon=True).start()
 
-    def _run(self) -> None:
+    def _run(self, queue: _Queue) -> None:
         try:
-            self._create_communicators()
-            while entries := self._next():
+            if queue is self._queues["cuda"]:
+                self._create_communicators()
+            while entries := self._next(queue):
                 try:
                     with self._on_own_stream(entries):
                         self._launch(entries)
@@ -139,18 +165,25 @@ class Dispatcher:
             self.link.session.log(traceback.format_exc())
             self.link.session.terminate("a collective could not be replayed", status=EXIT_PEER_LOST)
 
-    def _next(self) -> list[Entry]:
-        link, lock = self.link, self._log.lock
+    def _next(self, queue: _Queue) -> list[Entry]:
+        link, lock, batches = self.link, self._log.lock, queue.batches
         with lock:
-            lock.wait_for(lambda: link.is_closed or not self._queue or self._may_launch(self._queue[0][0]))
-            if self._queue and not link.is_closed:
-                return self._queue.popleft()
-            self._is_launching = False
+            lock.wait_for(lambda: link.is_closed or not batches or self._may_launch(batches[0][0]))
+            if batches and not link.is_closed:
+                return batches.popleft()
+            queue.is_launching = False
             lock.notify_all()
             return []
 
+    def _has_room(self, entry: Entry) -> bool:
+        if not (entry.is_bucket and self._buckets):
+            return True
+        needed_bytes = entry.call.output_bytes + sum(one.result.nbytes for one in self._buckets)
+        fits = needed_bytes <= budget_of(entry.call.device).size_bytes
+        return fits and len(self._buckets) < MAX_RUNNING_BUCKETS
+
     def _may_launch(self, entry: Entry) -> bool:
-        if entry.group not in self.link.inners:
+        if entry.group not in self.link.inners or not self._has_room(entry):
             return False
         repeats = self._repeats
         if (
@@ -216,6 +249,7 @@ class Dispatcher:
         with self._log.lock:
             link.operations.update(dict.fromkeys(launches, entries[0].group))
             self._repeats.update(one for one in launches if one.is_repeat)
+            self._buckets.update(one for one in launches if one.entry.is_bucket)
             self._record_start(launches)
         if isinstance(works[-1], DeviceWork):  # a batch is one operation
             assert isinstance(link.fabric, NcclFabric)
@@ -240,8 +274,14 @@ class Dispatcher:
         if call.is_shared and entry.index < plan.held:
             # Some member has acted on this result, so it stands, whatever the replacement would contribute.
             assert plan.holder is not None
-            result = entry.result if plan.holder == self.link.rank else self._take(entry)
+            is_holder = plan.holder == self.link.rank
+            result = entry.result if is_holder and not entry.is_bucket else self._take(entry, outputs)
             assert result is not None
+            if is_holder and entry.is_bucket:
+                assert (
+                    entry.result is not None and entry.result.buffer is not None and result.buffer is not None
+                )
+                result.buffer.copy_(entry.result.buffer)
             options = dist.BroadcastOptions()
             options.rootRank = channels.group_ranks(entry.group).index(plan.holder)
             return _Launch(entry, "broadcast", [[result.buffer], options], {}, result, is_repeat, True)
@@ -249,7 +289,7 @@ class Dispatcher:
         if call.is_sparse:
             result = Scratch(None, [one.clone() for one in sources])
         else:
-            result = self._take(entry)
+            result = self._take(entry, outputs)
             # gloo leaves the rest of a buffer unchanged if the message is shorter.
             is_host_receive = call.name == "recv" and not is_repeat and call.device.type == "cpu"
             if is_host_receive or (call.in_place and (call.name != "broadcast" or call.is_source)):
@@ -257,8 +297,16 @@ class Dispatcher:
         arguments = call.arguments(result.tensors, () if inputs is None else inputs.tensors)
         return _Launch(entry, call.name, arguments, call.options, result, is_repeat)
 
-    def _take(self, entry: Entry) -> Scratch:
-        return self._log.allocate(entry.call.output_shapes, entry.call.device)
+    def _take(self, entry: Entry, outputs: list[Tensor]) -> Scratch:
+        """Return buffers for a result. If the GPU is full, those are the script's own `outputs`."""
+        try:
+            return self._log.pool.take(entry.call.output_shapes, entry.call.device)
+        except torch.OutOfMemoryError:
+            with self._log.lock:
+                if self.link.is_closed or len(outputs) != 1 or not outputs[0].is_contiguous():
+                    raise
+                self._log.is_replayable = False
+            return Scratch(as_bytes(outputs[0].detach()), [outputs[0].detach()])
 
     def _is_failure(self, launch: _Launch, error: Exception, *, at_launch: bool) -> bool:
         """Return whether a lost peer may have caused `error`, as opposed to the script's arguments."""
@@ -297,6 +345,9 @@ class Dispatcher:
             if self.link.is_broken:  # the log is frozen, and NCCL may have produced garbage
                 return
             for launch in launches:
+                if launch.entry.is_bucket:
+                    self._buckets.discard(launch)
+                    log.lock.notify_all()
                 if launch.is_repeat:
                     self._repeats.discard(launch)
                     log.lock.notify_all()
@@ -330,7 +381,9 @@ def _deliver(launch: _Launch) -> None:
             adopt_all(call.outputs, launch.result.tensors)
     elif not entry.lends:
         copy_all(call.outputs, launch.result.tensors)
-    if call.outputs and call.outputs[0].is_cuda and not entry.lends:
+    if entry.is_bucket:
+        entry.in_bucket = BucketResult.of(call.outputs[0])
+    if call.outputs and call.outputs[0].is_cuda:
         # Once the host has seen the copy end, every stream may use or free the tensors.
         torch.cuda.current_stream(call.outputs[0].device).synchronize()
     for observer in entry.observers:

@@ -50,12 +50,12 @@ class LoggedGroup(ForwardingGroup):
     def __init__(
         self,
         spec: GroupSpec,
-        name: str,
-        group_rank: int,
+        options: Any,
         issue: Callable[[LoggedGroup, list[RawCall], Mode], Any],
         table: GroupTable,
     ) -> None:
-        super().__init__(name, group_rank, len(spec.ranks))
+        """`options` is PyTorch's `_DistributedBackendOptions`."""
+        super().__init__(options.group_id, options.group_rank, len(spec.ranks), options.store)
         self.spec = spec
         self.issue = issue
         self._table = table

@@ -1,12 +1,13 @@
-"""What happens when the script calls a collective: it is faked in a warm-up, logged, or passed through."""
+"""What happens when the script calls a collective: it is faked in a warm-up, logged, direct, or passed through."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
 import threading
+import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -20,14 +21,19 @@ from keepstep.trainer.distributed import fake_collectives
 from keepstep.trainer.distributed.barriers import BARRIER_TAG
 from keepstep.trainer.distributed.process_group import IN_LOADER_WORKER
 from keepstep.trainer.distributed.work import BatchWork, DoneWork
+from keepstep.trainer.runtime import error_classifier
+from keepstep.trainer.runtime.devices import has_current_context
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import Agreement
 from keepstep.transparent.collectives.calls import MESSAGES, Call, is_replayable, tensors_in
+from keepstep.transparent.collectives.direct import DirectOperations, DirectWork
 from keepstep.transparent.collectives.dispatcher import Dispatcher
 from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup, Mode, RawCall
+from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Log
-from keepstep.transparent.collectives.results import Results
+from keepstep.transparent.collectives.results import Key, Results
+from keepstep.transparent.collectives.routing import Router
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
@@ -73,21 +79,27 @@ class Issuer:
         lasting_problems: Those that apply to all later segments too.
         timed_out: The error of each group whose timeout has expired. As with gloo, it cannot be used again.
         counts_unlogged: Commit barriers are in use, so misaligned ranks must be detected even without a log.
+        has_untracked_work: A script's thread has launched NCCL operations, which may wait for later steps.
     """
 
     def __init__(
         self, session: Session, log: Log, table: GroupTable, results: Results, diverged: Callable[[str], None]
     ) -> None:
+        self._session = session
         self._groups = session.groups
         self._segment = session.segment
         self._log = log
         self._table = table
         self._results = results
         self._diverged = diverged
+        self.router = Router(log)
+        self.direct = DirectOperations()
+        self._unobserved: dict[object, tuple[str, DirectWork]] = {}  # with their channels
         self.dispatcher: Dispatcher | None = None
         self.agreement: Agreement | None = None
         self.lasting_problems: dict[str, Problem] = {}
         self.counts_unlogged = True
+        self.has_untracked_work = False
         self.timed_out: dict[str, str] = {}
         self.tap: Tap | None = None
 
@@ -126,7 +138,11 @@ class Issuer:
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self._log.retains and self.agreement is None:
             return self._pass_through(group, calls, mode, None)
-        return self._log_and_launch(group, calls, mode)
+        parsed = [Call(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
+        names = [_channel_name(group, call) for call in parsed]
+        if parsed[0].device.type == "cuda" and (link := self._direct_link(group, parsed, names, mode)):
+            return self._launch_direct(link, group, calls, parsed, names, mode)
+        return self._log_and_launch(group, parsed, names, mode)
 
     def _before_device_barrier(self, group: LoggedGroup, device_ids: list[int]) -> None:
         """Wait for what NCCL's barrier would: the group's collectives and the current stream."""
@@ -135,11 +151,20 @@ class Issuer:
             fabric.device = torch.device("cuda", device_ids[0])
         if torch.cuda.is_initialized():
             self.wait_for_device(f"{group.spec.key}/cuda")
+        if has_current_context():
             torch.cuda.current_stream().synchronize()
 
     def wait_for_device(self, channel: str | None = None) -> None:
-        """Wait for the NCCL entries of one channel or all. No stream knows when their results will arrive."""
-        if not self._log.pending or threading.current_thread() is not threading.main_thread():
+        """Wait for the NCCL entries of one channel or all. No stream knows when their results will arrive.
+
+        For direct collectives, only the current stream waits.
+        """
+        if threading.current_thread() is not threading.main_thread():
+            return
+        self.observe_direct(channel)
+        if channel is not None:
+            self.direct.block_stream(channel)
+        if not self._log.pending:
             return
         with self._log.lock:
             latest = [one.entries[-1] for one in self._log.channels.values() if one.completed < one.issued]
@@ -148,11 +173,100 @@ class Issuer:
         for work in works:
             work.wait()
 
+    # ---- direct ---------------------------------------------------------------------------------
+
+    def _direct_link(
+        self, group: LoggedGroup, calls: list[Call], names: list[str], mode: Mode
+    ) -> Link | None:
+        """Return the link on which to launch the calls directly, or None if they must be logged."""
+        log, key = self._log, group.spec.key
+        with log.lock:
+            if not self.router.is_direct(calls, is_bucket=mode is Mode.BUCKET):
+                return None
+            while True:
+                # Another member has them in its log, and may have their results.
+                if (agreed := self.agreement) and any(
+                    log.issued(one) < agreed.replayed(one) for one in names
+                ):
+                    return None
+                if (link := self._ready_link(key)) is not None and not link.is_broken:
+                    log.is_replayable = False
+                    log.unlogged.update(names)
+                    return link
+                log.lock.wait(POLL_S)
+
+    def _ready_link(self, key: str) -> Link | None:
+        """Return the link if a call on this group would follow all logged ones. Hold the log's lock."""
+        if (ready := self.dispatcher) is not None and not ready.has_backlog and key in ready.link.inners:
+            return ready.link
+        groups = self._groups
+        if (groups.observing and groups.failed) or (groups.poisoned and self._session.released):
+            raise RuntimeError(groups.failed or "the other ranks have exited")
+        return None
+
+    def _launch_direct(
+        self,
+        link: Link,
+        group: LoggedGroup,
+        raw: list[RawCall],
+        calls: list[Call],
+        names: list[str],
+        mode: Mode,
+    ) -> DirectWork:
+        key = group.spec.key
+        observers: list[Callable[[], Any]] = []
+        inner, recorder = link.inners[key], link.recorders.get(key)
+        for call, name in zip(calls, names, strict=True):
+            if (result_key := None if mode is Mode.BUCKET else self._reserve(call)) is not None:
+                observers.append(functools.partial(self._record_outputs, result_key, call))
+            if self.tap is not None:
+                observers.append(
+                    functools.partial(self.tap.issued(name, call.name, _sent(call)), call.outputs)
+                )
+        try:
+            with inner.batch() if mode is Mode.BATCH else contextlib.nullcontext():
+                work = [getattr(inner, name)(*arguments, **options) for name, arguments, options in raw][-1]
+        except RuntimeError as error:
+            if error_classifier.is_invalid_argument(error):
+                raise
+            self._hold_script(link, error)
+        positions = [] if recorder is None else [call.enter(recorder) for call in calls]
+        self.direct.add(names[0], work, key, calls[0].name, positions)
+        outputs = [one for call in calls for one in (call.inputs if call.name == "send" else call.outputs)]
+        handle = DirectWork(work, outputs, observers, functools.partial(self._hold_script, link))
+        if observers:
+            self._unobserved[work] = (names[0], handle)
+            observers.append(functools.partial(self._unobserved.pop, work))
+        return handle
+
+    def _record_outputs(self, key: Key, call: Call) -> None:
+        """Copy a result to the host. Within the allowance nothing waits for that before the next commit point."""
+        is_pinned = self._results.is_within_allowance(key)
+        buffer = torch.empty(call.output_bytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+        result = Scratch.over(buffer, call.output_shapes)
+        for target, output in zip(result.tensors, call.outputs, strict=True):
+            target.copy_(output.detach(), non_blocking=is_pinned)
+        _record(self._results, key, result)
+
+    def observe_direct(self, channel: str | None = None) -> None:
+        """Record the results of the direct collectives that the script has not waited for."""
+        for name, work in list(self._unobserved.values()):
+            if channel in (None, name):
+                work.wait()
+
+    def _hold_script(self, link: Link, error: RuntimeError) -> NoReturn:
+        """Keep the script from the outputs of a failed direct collective. The recovery ends this process."""
+        link.fail(str(error))
+        while not (self._groups.observing or self._session.released):
+            time.sleep(POLL_S)
+        raise error
+
     # ---- logged ---------------------------------------------------------------------------------
 
-    def _log_and_launch(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
+    def _log_and_launch(self, group: LoggedGroup, calls: list[Call], names: list[str], mode: Mode) -> Any:
         log, batch = self._log, object() if mode is Mode.BATCH else None
-        entries = [self._entry(group, call, mode is Mode.BUCKET, batch) for call in calls]
+        pairs = zip(calls, names, strict=True)
+        entries = [self._entry(group, call, name, mode is Mode.BUCKET, batch) for call, name in pairs]
         works = [entry.work for entry in entries]
         mismatch = ""
         with log.lock:
@@ -169,28 +283,30 @@ class Issuer:
             dispatcher.launch(entries)
         return _one_work(works)
 
-    def _entry(self, group: LoggedGroup, raw: RawCall, lends: bool, batch: object) -> Entry:
-        log, call = self._log, Call(*raw, group.getRank(), nccl=group.spec.uses_nccl)
-        name, on_device = _channel_name(group, call), call.device.type == "cuda"
-        for_reducer = lends and not on_device  # an error of NCCL ends the process
-        lends = lends and call.is_shared and call.outputs[0].device == call.device
+    def _entry(self, group: LoggedGroup, call: Call, name: str, of_reducer: bool, batch: object) -> Entry:
+        log, on_device = self._log, call.device.type == "cuda"
+        for_reducer = of_reducer and not on_device  # an error of NCCL ends the process
+        is_bucket = of_reducer and on_device and call.is_shared
+        lends = for_reducer and call.is_shared and call.outputs[0].device == call.device
         work = PendingWork(
             call.inputs if call.name == "send" else call.outputs,
             self._groups.waits,
             self.is_recovering,
             device=next((one.device for one in call.outputs if one.is_cuda), None),
-            early_future=lends or not on_device or call.name in MESSAGES,
+            early_future=is_bucket or not on_device or call.name in MESSAGES,
             for_reducer=for_reducer,
         )
         if call.name == "barrier":  # gloo's own timeout would run during a recovery
-            options = raw[1][0]
+            options = call.template[0]
             work.timeout_s, options.timeout = max(0.0, options.timeout.total_seconds()), _UNSET_TIMEOUT
         with log.lock:
-            entry = Entry(log.channel(name), group.spec.key, call, work, lends=lends, batch=batch)
+            entry = Entry(
+                log.channel(name), group.spec.key, call, work, lends=lends, is_bucket=is_bucket, batch=batch
+            )
         if call.is_sparse:
             entry.inputs = Scratch(None, [one.detach().to(call.device, copy=True) for one in call.inputs])
         elif call.inputs and not (call.in_place and call.is_shared):  # those stay intact while it is pending
-            entry.inputs = log.allocate(call.input_shapes, call.device)
+            entry.inputs = log.pool.take(call.input_shapes, call.device)
             copy_all(entry.inputs.tensors, call.inputs)
         if on_device:
             entry.ready = torch.cuda.current_stream(call.device).record_event()
@@ -201,15 +317,20 @@ class Issuer:
 
     def _observers(self, entry: Entry) -> list[Callable[[Scratch], None]]:
         observers: list[Callable[[Scratch], None]] = []
-        call, results = entry.call, self._results
-        key = None if entry.lends or not self._log.retains else results.key(call.name, call.output_bytes)
-        if key is not None and results.reserve(key, call.output_bytes, call.outputs):
+        call = entry.call
+        if (key := None if entry.lends or entry.is_bucket else self._reserve(call)) is not None:
             entry.is_reusable = False
-            observers.append(functools.partial(_record, results, key))
+            observers.append(functools.partial(_record, self._results, key))
         if self.tap is not None:
             done = self.tap.issued(entry.channel.name, call.name, _sent(call))
             observers.append(lambda result: done(result.tensors))
         return observers
+
+    def _reserve(self, call: Call) -> Key | None:
+        """Return the key under which to record the call's result for a warm-up, if any."""
+        results, size_bytes = self._results, call.output_bytes
+        key = results.key(call.name, size_bytes) if self._log.retains else None
+        return key if key is not None and results.reserve(key, size_bytes, call.outputs) else None
 
     # ---- passed through -------------------------------------------------------------------------
 
@@ -224,14 +345,13 @@ class Issuer:
             if problem is None and self.counts_unlogged:
                 log.unlogged.update([_channel_name(group, call) for call in parsed])
             if problem is not None:
+                self.has_untracked_work |= any(call.device.type == "cuda" for call in parsed)
                 log.problems.setdefault(problem[0], Problem(calls[0][0], *problem))
-            while (ready := self.dispatcher) is None or ready.has_backlog or key not in ready.link.inners:
-                if self._groups.observing and self._groups.failed:
-                    raise RuntimeError(self._groups.failed)
+            while (link := self._ready_link(key)) is None:
                 log.lock.wait(POLL_S)
             is_final = not log.retains and self.agreement is None
-            ready.link.note_unlogged(key, parsed, self._table.timeout_s(key) if is_final else None)
-            inner = ready.link.inners[key]
+            link.note_unlogged(key, parsed, self._table.timeout_s(key) if is_final else None)
+            inner = link.inners[key]
         if isinstance(inner, NcclGroup) and problem is CAPTURED:
             inner = inner.unguarded
         batched = isinstance(inner, NcclGroup) and mode is Mode.BATCH

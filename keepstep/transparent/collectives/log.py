@@ -1,6 +1,7 @@
 """The collective log: what this rank needs to replay its collectives since the last commit point.
 
-If all members get the same result, the log keeps the result. Otherwise it keeps the inputs.
+If all members get the same result, the log keeps the result. Otherwise it keeps the inputs. On a GPU it only has
+small collectives and DDP's buckets (see `routing`), and the results of those stay in the buckets until a failure.
 
 Above a budget, the oldest completed entries of a channel are trimmed. That is routine where no two members
 are replicas, because they can all restart from their snapshots. Elsewhere it leaves the segment unprotected.
@@ -20,8 +21,9 @@ import torch
 from keepstep.inputs.host_memory import read_host_memory
 from keepstep.inputs.quantities import QuantityError, size_bytes
 from keepstep.transparent.collectives import channels
+from keepstep.transparent.collectives.buckets import BucketResult
 from keepstep.transparent.collectives.calls import Call
-from keepstep.transparent.collectives.scratch import Pool, Scratch, Shape
+from keepstep.transparent.collectives.scratch import Pool, Scratch
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
 
@@ -46,6 +48,7 @@ class Entry:
         group: The key of its group.
         work: The script's handle, until the entry is complete.
         lends: The caller reads the result from the log's buffer, which saves a copy.
+        is_bucket: It is one of DDP's buckets on a GPU. `in_bucket` then stands for `result`.
         batch: Equal for entries that must be launched together.
         observers: Called with the result before the script can see it.
         ready: On a GPU, an event after which other streams may use its tensors.
@@ -60,6 +63,8 @@ class Entry:
     inputs: Scratch | None = None
     result: Scratch | None = None
     lends: bool = False
+    is_bucket: bool = False
+    in_bucket: BucketResult | None = None
     batch: object = None
     observers: Sequence[Callable[[Scratch], None]] = ()
     ready: Any = None
@@ -96,9 +101,11 @@ class Log:
     Attributes:
         find_shards: Returns each rank's shard. It is empty in the first steps, which cannot be recovered anyway.
         in_setup: This is the job's first segment.
+        limit_bytes: How much memory the channels that cannot be trimmed may take.
         pending: The number of entries whose works have not been finished.
         retains: False once no replay can happen.
-        unlogged: By channel, the number of collectives that were passed through since then.
+        is_replayable: False if this rank must restart after a failure, as after a direct collective.
+        unlogged: By channel, the number of collectives of this segment that have bypassed the log.
     """
 
     def __init__(self) -> None:
@@ -109,12 +116,12 @@ class Log:
         self.in_setup = True
         self.problems: dict[str, Problem] = {}
         self.pending = 0
-        self.retains = True
+        self.retains = self.is_replayable = True
         self.unlogged: Counter[str] = Counter()
         self._clock = 0
         self._bytes = {True: 0, False: 0}  # by `is_trimmable`
         self._shard_limit = _setting(SHARD_LIMIT_VARIABLE, DEFAULT_SHARD_LIMIT_BYTES)
-        self._limits: dict[torch.device, int] = {}
+        self.limit_bytes = _setting(LIMIT_VARIABLE, int(DEFAULT_MEMORY_SHARE * _host_memory_bytes()))
         self._trimmable: dict[str, bool] = {}
 
     def channel(self, name: str) -> Channel:
@@ -123,6 +130,10 @@ class Log:
         if found is None:
             found = self.channels[name] = Channel(name, self._is_trimmable(name))
         return found
+
+    def issued(self, name: str) -> int:
+        """Return the number of a channel's entries."""
+        return self.channels[name].issued if name in self.channels else 0
 
     def _is_trimmable(self, name: str) -> bool:
         key = name.rpartition("/")[0]  # scripts may use a new tag in every step
@@ -157,7 +168,9 @@ class Log:
         entry.completed_at, entry.work = self._clock, None
         entry.call.release()
         channel.completed += 1
-        if entry.call.is_shared:
+        if entry.in_bucket is not None:
+            unneeded = result
+        elif entry.call.is_shared:
             entry.result, entry.inputs, unneeded = result, None, entry.inputs
         else:
             unneeded = result
@@ -166,24 +179,11 @@ class Log:
         kept = entry.result or entry.inputs
         entry.nbytes = ENTRY_OVERHEAD_BYTES + (0 if kept is None else kept.nbytes)
         self._bytes[channel.is_trimmable] += entry.nbytes
-        limit = self._limit(channel, entry.call.device)
+        limit = self.retains * (self._shard_limit if channel.is_trimmable else self.limit_bytes)
         retained = channel.overlap + EXTRA_RETAINED if self.retains else 0
         while self._bytes[channel.is_trimmable] > limit and self._trim(channel, retained):
             if not channel.is_trimmable:
                 self._report_full(f"more than {limit >> 20} MiB")
-
-    def _limit(self, channel: Channel, device: torch.device) -> int:
-        if not self.retains:
-            return 0
-        if channel.is_trimmable:
-            return self._shard_limit
-        return self.limit_bytes(device)
-
-    def limit_bytes(self, device: torch.device) -> int:
-        """Return how much memory the channels that cannot be trimmed may take."""
-        if device not in self._limits:
-            self._limits[device] = _setting(LIMIT_VARIABLE, int(DEFAULT_MEMORY_SHARE * _memory_bytes(device)))
-        return self._limits[device]
 
     def _trim(self, channel: Channel, retained: int) -> bool:
         if channel.completed - channel.retained_from <= retained:
@@ -195,17 +195,20 @@ class Log:
             self.pool.give(entry.result or entry.inputs)
         return True
 
-    def allocate(self, shapes: Sequence[Shape], device: torch.device) -> Scratch:
-        """Return new buffers, at the expense of all completed entries if the GPU is full. Needs no lock."""
-        try:
-            return self.pool.take(shapes, device)
-        except torch.OutOfMemoryError:
+    def save_buckets(self) -> None:
+        """Copy the results that DDP's buckets hold to the host. Call once the log is frozen, without the lock."""
+        with self.lock:
+            entries = [entry for entry in self.entries() if entry.in_bucket is not None]
+        for entry in entries:
+            assert entry.in_bucket is not None
+            saved = entry.in_bucket.to_host() if self.is_replayable else None
             with self.lock:
-                for channel in self.channels.values():
-                    while self._trim(channel, 0):
-                        if not channel.is_trimmable:
-                            self._report_full("all of the GPU's free memory")
-            return self.pool.take(shapes, device)
+                if saved is not None:
+                    entry.result, entry.in_bucket, entry.is_reusable = Scratch(saved, []), None, False
+                elif (
+                    self.channels.get(entry.channel.name) is entry.channel
+                ):  # else the step has been committed
+                    self.is_replayable = False
 
     def finish(self, finished: Finished) -> None:
         """Finish the works of completed entries. Call without the lock: their callbacks may block."""
@@ -256,7 +259,7 @@ class Log:
         self.pool.age()
         self.channels, self.problems = {}, {}
         self.unlogged.clear()
-        self.in_setup = False
+        self.in_setup, self.is_replayable = False, True
         self._bytes = {True: 0, False: 0}
 
 
@@ -267,10 +270,8 @@ def _setting(variable: str, default: int) -> int:
         return default
 
 
-def _memory_bytes(device: torch.device) -> int:
+def _host_memory_bytes() -> int:
     """Return the memory that this rank may count on."""
-    if device.type == "cuda":
-        return int(torch.cuda.get_device_properties(device).total_memory)
     ranks = max(1, _setting("LOCAL_WORLD_SIZE", 1))
     return (
         read_host_memory().total_bytes or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")

@@ -135,6 +135,10 @@ class Results:
         site.omitted.add(target)
         return False
 
+    def is_within_allowance(self, key: Key) -> bool:
+        """Return whether a reserved result is among the few that every segment may have."""
+        return key not in self._beyond_allowance
+
     def record(self, key: Key, result: torch.Tensor | bytes) -> None:
         """Keep a reserved result. Nothing may write to a tensor afterwards."""
         if key in self._beyond_allowance and isinstance(result, torch.Tensor):

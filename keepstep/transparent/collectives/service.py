@@ -6,8 +6,10 @@ import atexit
 import contextlib
 import functools
 import json
+import math
 import os
 import threading
+import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -16,12 +18,14 @@ import torch
 from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.exit_codes import EXIT_FAILED
-from keepstep.trainer.cuda.nccl import NcclFabric
+from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
+from keepstep.trainer.cuda.nccl import NcclFabric, poll_interval_s
 from keepstep.trainer.distributed.gloo import wait_until_idle
 from keepstep.trainer.distributed.store import AgentStore
 from keepstep.trainer.distributed.work import BatchWork, DoneWork
+from keepstep.trainer.runtime.devices import has_current_context
 from keepstep.trainer.runtime.session import Session
+from keepstep.transfer.pinned import tolerate_graph_capture
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
 from keepstep.transparent.collectives.alignment import (
@@ -30,6 +34,7 @@ from keepstep.transparent.collectives.alignment import (
     was_found_misaligned,
 )
 from keepstep.transparent.collectives.ddp import Reducers
+from keepstep.transparent.collectives.direct import DirectWork
 from keepstep.transparent.collectives.dispatcher import Dispatcher
 from keepstep.transparent.collectives.groups import (
     GroupSpec,
@@ -79,7 +84,7 @@ def install() -> None:
     objects.install()
     patch_split_group()
     patch_set_timeout()
-    for kind in (PendingWork, DoneWork, BatchWork):
+    for kind in (PendingWork, DirectWork, DoneWork, BatchWork):
         register_rule(kind, _CompletedWorkRule())
 
 
@@ -101,13 +106,13 @@ class Collectives:
         log = self._log = Log()
         self._table, self._reducers = GroupTable(), Reducers()
         # Both the process and its record in shared memory hold them.
-        self._results = Results(lambda: log.limit_bytes(torch.device("cpu")) // 2)
+        self._results = Results(lambda: log.limit_bytes // 2)
         self._issuer = Issuer(
             session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
         )
         self._log.find_shards = find_shards
         self._alignment = AlignmentCheck(self._log, self._table)
-        self._clock = TimeoutClock(log, self._table, session.segment)
+        self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
         self._link: Link | None = None
         self._closed_links: list[Link] = []
         self._recorders: dict[str, GroupRecorder | None] = {}
@@ -188,7 +193,7 @@ class Collectives:
             self._connect_new_group(dispatcher.link, spec)
         if not (self._session.groups.solo or uses_nccl):  # as with gloo, wait for the other members
             self._await_members(spec.key)
-        group = LoggedGroup(spec, options.group_id, options.group_rank, self._issuer.issue, self._table)
+        group = LoggedGroup(spec, options, self._issuer.issue, self._table)
         self._kept.append(group)
         return group
 
@@ -271,8 +276,7 @@ class Collectives:
     def disconnect(self) -> None:
         """Freeze the log and abort gloo's operations. Safe to call at any time.
 
-        NCCL's are aborted in `connect`. An aborted kernel can pass garbage to a peer that has yet to learn of
-        the failure, and whose log would keep it as a valid result.
+        NCCL's are left to `abort_old_communicators`.
         """
         session = self._session
         with session.lock:
@@ -289,6 +293,16 @@ class Collectives:
         if link is not None:
             self._batched |= link.batched_groups()
             self._closed_links.append(link)
+        self._log.save_buckets()
+
+    def abort_old_communicators(self) -> None:
+        """Call once all members have frozen their logs, and none has to restart.
+
+        An aborted kernel passes garbage to its peers. A log would keep that as a valid result, and after a direct
+        collective the script would compute with it.
+        """
+        for closed in self._closed_links:
+            closed.finish_abort()
 
     def connect(self, generation: Generation) -> None:
         """Connect the world group, after `rendezvous`. Raises on a failure or an abort.
@@ -296,11 +310,9 @@ class Collectives:
         The caller clears `session.groups.poisoned` afterwards. In a fresh generation, collectives then run
         without `agree` and `start_replay`.
         """
-        for closed in self._closed_links:
-            closed.finish_abort()
         link = self._link = Link(self._session, generation, self._log.lock, self._recorders)
         if isinstance(link.fabric, NcclFabric):
-            link.fabric.may_abort = self._is_past_recovery
+            link.fabric.may_abort, link.fabric.retries_steps = self._may_abort, False
         link.fabric.on_hangup = lambda host: self._on_hangup(link, host)
         if self._watcher.ident is None:
             self._watcher.start()
@@ -313,13 +325,18 @@ class Collectives:
     def _is_past_recovery(self) -> bool:
         return self._ended.is_set() or self._session.released or self._session.groups.observing
 
+    def _may_abort(self) -> bool:
+        is_blocked = self._issuer.direct.any_running and self._session.groups.poisoned
+        return self._is_past_recovery() and not is_blocked
+
     def _on_hangup(self, link: Link, host: str) -> bool:
         """A peer's exit is only a failure if this rank still needs it. Returns False to be called again."""
         if not self._ended.is_set():
             with contextlib.suppress(*LINK_ERRORS):
                 if was_found_misaligned(link):  # without the barrier at exit, a peer may simply have finished
                     self._on_misaligned()
-        if not self._log.pending and (self._ended.is_set() or self._log.in_setup):
+        is_idle = not (self._log.pending or self._issuer.direct.poll(link))
+        if is_idle and (self._ended.is_set() or self._log.in_setup):
             return False
         link.fail(f"lost the connection to a rank at {host}")
         return self._session.groups.poisoned or self._session.groups.observing
@@ -371,14 +388,35 @@ class Collectives:
                         return False
                     log.lock.wait(POLL_S)
                 shortfall = "" if issuer.agreement is None else issuer.agreement.shortfall(log)
+            if not self.wait_for_direct():
+                return False
         finally:
             self._alignment.at_commit_point = False
         if shortfall:
             self.on_diverged(shortfall)
-        if isinstance(fabric := self._session.fabric, NcclFabric) and torch.cuda.is_initialized():
-            fabric.stream = torch.cuda.current_stream(fabric.device)
-            fabric.stream.synchronize()  # a device error must surface before the step commits
+        if log.retains and has_current_context():
+            self._synchronize_device()
         return not self.misaligned
+
+    def wait_for_direct(self, limit_s: float = math.inf) -> bool:
+        """Return whether all direct collectives have completed. After a failure, the recovery ends the wait."""
+        began_s = time.monotonic()
+        while self._issuer.direct.poll(self._link):
+            if self._gives_up() or time.monotonic() > began_s + limit_s:
+                return False
+            time.sleep(poll_interval_s(began_s))
+        return True
+
+    def _synchronize_device(self) -> None:
+        """Wait for all streams: any of them may write what a snapshot reads, or be about to report an error."""
+        self._issuer.observe_direct()
+        stream = torch.cuda.current_stream()
+        if isinstance(fabric := self._session.fabric, NcclFabric):
+            fabric.stream = stream
+        if self._issuer.has_untracked_work:
+            stream.synchronize()
+        else:
+            torch.cuda.synchronize()
 
     def _gives_up(self) -> bool:
         return self.misaligned or self._session.released
@@ -434,6 +472,7 @@ class Collectives:
         with self._log.lock:
             self._log.clear()
             self._results.clear()
+            self._issuer.router.clear()
             destroyed = self._table.commit()
             self._is_replacement, self._issuer.agreement = False, None
             link, has_replayed = self._link, self._issuer.dispatcher is not None
@@ -455,8 +494,14 @@ class Collectives:
 
     def _watch(self) -> None:
         session = self._session
+        if session.device_type == "cuda":
+            tolerate_graph_capture()
         while not self._closed.wait(WATCH_INTERVAL_S):
             if session.released and session.groups.poisoned:
+                if self._issuer.direct.any_running:
+                    session.terminate(
+                        "the other ranks have exited during a collective", status=EXIT_PEER_LOST
+                    )
                 self._log.fail_pending(RuntimeError("the other ranks have exited"))
             with contextlib.suppress(*LINK_ERRORS):  # if the store is lost, a new generation brings another
                 self._check_waits()
@@ -520,7 +565,7 @@ class Collectives:
         if os.getpid() != pid:
             return
         if (
-            self._log.pending
+            (self._log.pending or not self.wait_for_direct(JOIN_S))
             and isinstance(self._session.fabric, NcclFabric)
             and not self._is_past_recovery()
         ):

@@ -13,6 +13,7 @@ from collections.abc import Hashable
 from typing import NamedTuple
 
 from keepstep.transparent.collectives.calls import MESSAGES
+from keepstep.transparent.collectives.direct import DirectOperations
 from keepstep.transparent.collectives.groups import GroupTable
 from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Log
@@ -37,8 +38,9 @@ class TimeoutClock:
         blocked_in: The key of a group and COMMIT_BARRIER or NEW_GROUP, while the training thread waits there.
     """
 
-    def __init__(self, log: Log, table: GroupTable, segment: WorkerSegment) -> None:
+    def __init__(self, log: Log, direct: DirectOperations, table: GroupTable, segment: WorkerSegment) -> None:
         self._log = log
+        self._direct = direct
         self._table = table
         self._segment = segment
         self.blocked_in: tuple[str, str] | None = None
@@ -64,6 +66,9 @@ class TimeoutClock:
         waits, position, limit_of = [], (link.generation.number, link.barriers), self._table.timeout_s
         if (blocked_in := self.blocked_in) is not None:
             waits.append(Wait(*blocked_in, limit_of(blocked_in[0]), position))
+        waits += [
+            Wait(one.group, one.name, limit_of(one.group), one.number) for one in self._direct.poll(link)
+        ]
         with self._log.lock:
             for channel in self._log.channels.values():
                 if (entry := channel.next_pending()) is None or (work := entry.work) is None:

@@ -83,6 +83,7 @@ class DrillLauncher:
                 outcome=outcome.result,
                 detail=outcome.detail,
                 step=outcome.step,
+                copied_bytes=outcome.copied_bytes,
             )
         )
 

@@ -30,6 +30,7 @@ class Outcome:
     result: DrillOutcome
     detail: str = ""
     step: int = 0
+    copied_bytes: int = 0
 
     def to_bytes(self) -> bytes:
         """Serialize the outcome."""

@@ -59,6 +59,8 @@ class Drill:
         self._tls = TlsFiles.from_environment()
         self._began_ns = time.time_ns()
         self._case = self._download(address)
+        results = (output for call in self._case.calls for output in call.outputs)
+        self._copied_bytes = sum(data.nbytes for data in (*self._case.tensors, *results))
         self._player: Player | None = None  # once the snapshot is restored
         self._rebuilding: MirrorSource | None = None  # until the update that completes a rebuild
         self._process_values: verdict.ProcessValues | None = None
@@ -259,7 +261,7 @@ class Drill:
                 f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",
             )
         log(f"{result}: {detail}" if detail else result)
-        self._reporter.finish(Outcome(result, detail, self._case.first.state.step))
+        self._reporter.finish(Outcome(result, detail, self._case.first.state.step, self._copied_bytes))
 
     @contextlib.contextmanager
     def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:

@@ -13,8 +13,8 @@ from keepstep.trainer.mirroring.assignment import MirrorAssignment
 from keepstep.trainer.mirroring.lookup import MirrorLookup
 from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.capture import CommitPoint
-from keepstep.transparent.mirroring import parking
 from keepstep.transparent.mirroring.sources import restorable
+from keepstep.transparent.mirroring.stash import stash_rank, stash_tensors
 from keepstep.transparent.tensors import TensorState, zero
 
 ARGUMENTS = "optimizer.step() is called with arguments, which a replacement could not pass again"
@@ -143,28 +143,29 @@ class RankMirror:
         with contextlib.closing(self._lookup):
             self._lookup.before_vote()
 
-    def before_restart(self) -> bool:
-        """Make sure that this worker's successor finds its tensors. Returns whether they had to be parked.
+    def before_restart(self, generation: int, *, replica_stays: bool) -> bool:
+        """Make sure that this worker's successor finds its tensors. Returns whether they replace a lost mirror.
 
         A lost node takes other ranks' mirrors with it, and those ranks cannot build new ones in mid-segment.
         """
         session, node = self._session, self._assignment.node
-        rank, lineage = session.rank, session.machine.lineage
-        if rank is None or not node or not session.machine.has_state:
+        rank, lineage = session.rank if node else stash_rank(self._tensors), session.machine.lineage
+        if rank is None or not session.machine.has_state or (replica_stays and not node):
             return False
-        digest = self._mirror.digest if self._begun == lineage else ""
-        session.on_announce = lambda: None
-        self._mirror.assign("", rank, session.generation_number)  # unlike `close`, this is thread-safe
-        for reader in session.mirrors.lookup(rank, None):
+        digest, own = self._mirror.digest if node and self._begun == lineage else "", session.identity.node
+        if node:
+            session.on_announce = lambda: None
+            self._mirror.assign("", rank, generation)  # unlike `close`, this is thread-safe
+        for reader in session.mirrors.lookup(rank, None, near=own):
             with contextlib.closing(reader), contextlib.suppress(MirrorError):
                 if lineage in restorable(reader):
                     return False
-        if failure := parking.park(session, self._tensors, digest):
-            session.log(
-                f"no mirror holds this rank's tensors, and they cannot be left with its agent: {failure}"
-            )
+        try:
+            stash_tensors(session, self._tensors, rank, generation, digest)
+        except MirrorError as error:
+            session.log(f"no mirror holds this rank's tensors, and it leaves none with its agent: {error}")
             return False
-        own = session.identity.node
         session.log(f"no mirror holds this rank's tensors, so they were left with the agent of {own}")
-        session.link.send(MirrorChanged(worker=session.worker, rank=rank, node=node, covered_on=own))
-        return True
+        if node:
+            session.link.send(MirrorChanged(worker=session.worker, rank=rank, node=node, covered_on=own))
+        return bool(node)

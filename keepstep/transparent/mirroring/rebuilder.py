@@ -19,13 +19,15 @@ from keepstep.redundancy.client import MirrorError, MirrorReader
 from keepstep.redundancy.rebuild import RebuildError
 from keepstep.trainer.mirroring.lookup import MirrorLookup
 from keepstep.trainer.rank_state.fetch import retry_lookup
-from keepstep.trainer.recovery.recovery import TransferResult
+from keepstep.trainer.recovery.recovery import TransferResult, report_assumed
 from keepstep.trainer.runtime.faults import Faults
 from keepstep.trainer.runtime.session import Session
-from keepstep.transparent.mirroring.parking import Parked, parked_lineage
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
+from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
 from keepstep.transparent.tensors import TensorState
+
+STASHED_TENSORS = "parameters and optimizer state, where a custom kernel writes to them between two updates"
 
 
 class Rebuilder:
@@ -50,10 +52,10 @@ class Rebuilder:
 
     # ---- the recovery thread --------------------------------------------------------------------
 
-    def before_vote(self) -> None:
-        """Set the lineages that the vote lists."""
+    def before_vote(self, *, is_held: bool) -> None:
+        """Set the lineages that the vote lists. `is_held` if a replica is alive, so that no stash is needed."""
         if self.result is None or self._lineage is None:
-            self._lookup.before_vote()
+            self._lookup.before_vote(None if is_held else stash_rank(self._tensors))
         else:
             self._session.machine.mirrored = (self._lineage,)
 
@@ -70,8 +72,8 @@ class Rebuilder:
         """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
         session = self._session
         self._faults.at("transfer_target")
-        if parked_lineage(self._lookup.reader_for(lineage)) == lineage:
-            result = self._unpark(lineage)
+        if stashed_lineage(self._lookup.reader_for(lineage)) == lineage:
+            result = self._read_stash(lineage)
         else:
             with session.lock:
                 self._done, self.requested = Future(), lineage
@@ -91,12 +93,14 @@ class Rebuilder:
             self._lookup.reject(lineage)
             raise ProtectionError(f"cannot rebuild from the mirror on {reader.node}: {error}") from error
 
-    def _unpark(self, lineage: Lineage) -> TransferResult:
+    def _read_stash(self, lineage: Lineage) -> TransferResult:
         started_s = time.monotonic()
         with self._reading(lineage) as reader:
-            source = Parked(reader)
+            source = Stash(reader)
             inexact = self._tensors.receive_stored(source)
         inexact += filter(None, [source.verify(self._tensors.mirrored_optimizers())])
+        if not source.has_checksum:
+            report_assumed(self._session, [STASHED_TENSORS])
         for reason in inexact:
             self._session.protected.mark_inexact(reason, once=True)
         return TransferResult(source.read_bytes, time.monotonic() - started_s, (), not inexact, reader.node)

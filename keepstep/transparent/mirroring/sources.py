@@ -15,13 +15,13 @@ from keepstep.redundancy.rebuild import Rebuilt, reachable, rebuild
 from keepstep.redundancy.shard import Shard
 from keepstep.trainer.mirroring.codec import CODEC
 from keepstep.trainer.recovery.recovery import TransferResult
-from keepstep.transparent.mirroring.parking import parked_lineage
+from keepstep.transparent.mirroring.stash import stashed_lineage
 
 
 def restorable(reader: MirrorReader) -> list[Lineage]:
     """Return the lineages to which a replacement can be restored from a mirror."""
-    parked = parked_lineage(reader)
-    return [*reachable(reader), *([] if parked is None else [parked])]
+    stashed = stashed_lineage(reader)
+    return [*reachable(reader), *([] if stashed is None else [stashed])]
 
 
 class MirrorSource:

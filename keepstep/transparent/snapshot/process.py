@@ -9,6 +9,7 @@ import sys
 from typing import Any
 
 from keepstep.transparent.snapshot.compiler import CompilerState
+from keepstep.transparent.snapshot.cuda_rules import graph_captures
 from keepstep.transparent.snapshot.kinds.base import Scope
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.settings import NativeSettings
@@ -49,6 +50,8 @@ class ProcessState:
             state["<torch>"] = Scope(BOOKKEEPING, {"hook id": hook_id, "compiler": self.compiler.capture()})
             if torch.cuda.is_initialized():
                 state["<torch.cuda.random>"] = to_bytes(torch.cuda.get_rng_state())
+            if captures := graph_captures():
+                state["<CUDA graphs>"] = captures
         return state
 
     def restore(self, state: dict[str, Any]) -> None:

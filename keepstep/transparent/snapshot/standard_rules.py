@@ -21,7 +21,7 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
-from keepstep.transparent.snapshot import files, library_rules
+from keepstep.transparent.snapshot import cuda_rules, files, library_rules
 from keepstep.transparent.snapshot.caches import CachedFunctions
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
@@ -358,6 +358,7 @@ def register() -> None:
     """Register the built-in rules. Those for libraries go by name, so that nothing is imported."""
     files.register()
     library_rules.register()
+    cuda_rules.register()
     rules: dict[Any, Rule] = {
         _random.Random: _PythonGenerators(),
         "torch._C.Generator": _TorchGenerators(),

@@ -126,7 +126,7 @@ class Capturer:
                 gradients, left_out = holdings.gradients.for_snapshot(self.stepping, self._slot_of, logged)
                 for index, region in () if division is None else division.in_snapshot.items():
                     slots.reach(region.storage, region.tensor, slot_of_region(index))
-                samples = memory.sample(layout.views)
+                samples = layout.sample()
                 review = holdings.retention.start_review(layout, samples)
                 memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
                 holdings.retention.review(review)

@@ -62,7 +62,7 @@ class Division:
 
     def digest(self, samples: Sequence[Segment]) -> int:
         """Reduce the samples of all regions to a number that a rebuild must reproduce."""
-        return sum(zlib.crc32(samples[index]) for index in self._restored)
+        return sum(map(zlib.crc32, map(samples.__getitem__, self._restored)))
 
     def state_orders(self) -> dict[str, list[int]]:
         """Return the parameters' indices in the order of each optimizer's `state`, unless that is ascending."""

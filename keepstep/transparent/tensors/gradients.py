@@ -291,7 +291,7 @@ class Gradients:
                 self._watch(kept, parameter, gradient)
 
     def _watch(self, kept: _Gradient, parameter: Tensor, gradient: Tensor) -> None:
-        if gradient._base is not None:
+        if type(gradient) is Tensor and gradient._base is not None:
             # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
             parameter.grad = gradient = gradient.detach()
         kept.version, kept.reference = _version(gradient), weakref.ref(gradient)
@@ -300,6 +300,8 @@ class Gradients:
 
     def note_use(self, kept: _Gradient, gradient: Tensor, *, read: bool) -> None:
         """Handle the script's first use of a watched gradient, before it happens."""
+        if read:
+            memory.await_stream(gradient)
         with self._lock:
             kept.reference = None
             if not read:

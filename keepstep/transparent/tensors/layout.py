@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from keepstep.trainer.state.tensors import versions
 from keepstep.trainer.state.value_format import Segment
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.memory import Geometry, allocate, fits, view_of
+from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, allocate, fits, view_of
 from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in
 
@@ -99,6 +99,7 @@ class Layout:
         self._counters: list[Tensor] = []  # tensors whose version counters cover the regions
         self._counted: list[Region] = []
         self._locals: list[Tensor] = []
+        self._selection: Selection | None = None
         self._distributed: list[tuple[Any, Tensor, Region]] = []
         for (ordinal, position), tree in values.trees.items():
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
@@ -145,13 +146,18 @@ class Layout:
         if isinstance(tensor, DTensor):
             self._distributed.append((tensor, tensor._local_tensor, region))
 
+    def sample(self) -> Reading:
+        """Sample all regions, none of which may be `resized`."""
+        self._selection = self._selection or Selection(self.views, sampled=True)
+        return Reading(self._selection)
+
     def covers(self, values: Values) -> bool:
         """Return whether `values` has the same tensors, in the same memory."""
         return (
             len(values.tensors) == len(self._tensors)
             and list(values.trees) == self._owners
             and all(map(operator.is_, values.tensors, self._tensors))
-            and all(tensor._local_tensor is local for tensor, local, _ in self._distributed)
+            and not [tensor for tensor, local, _ in self._distributed if tensor._local_tensor is not local]
             and list(map(Tensor.data_ptr, self._locals)) == self.addresses
             and not self.resized()
         )
@@ -189,10 +195,13 @@ class Layout:
 
     def digests(self, samples: Sequence[Segment]) -> dict[str, int]:
         """Reduce the regions' samples to one number per optimizer, which is equal on replicas."""
-        parts: dict[int, list[Segment]] = {}
-        for region, value in zip(self.regions, samples, strict=True):
-            parts.setdefault(region.ordinal, []).append(value)
-        return {str(ordinal): zlib.crc32(b"".join(values)) for ordinal, values in parts.items()}
+        ordinals = [region.ordinal for region in self.regions]
+        return {
+            str(own): zlib.crc32(
+                b"".join([one for one, ordinal in zip(samples, ordinals, strict=True) if ordinal == own])
+            )
+            for own in dict.fromkeys(ordinals)
+        }
 
 
 def placement_of(tensor: Tensor) -> Any:

@@ -12,6 +12,7 @@ import hashlib
 import math
 import struct
 import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -23,12 +24,12 @@ from keepstep.trainer.replicas.checksums import checksums
 from keepstep.trainer.state.tensor_bytes import device_bytes
 from keepstep.trainer.state.tensors import dtype_named
 from keepstep.trainer.state.value_format import Segment
+from keepstep.transfer.device_budget import budget_of
 
 CHUNK_BYTES = 2 << 20  # the unit of checksums
 SAMPLE_BYTES = 24
 _WHOLE_BYTES = 64  # the sample of a smaller tensor is the tensor
 _CHUNKS_PER_CALL = 1024  # bounds the scratch memory of a checksum
-_DEVICE_RESERVE = 0.1  # share of a GPU's memory that copies leave free
 _ALWAYS_GRANTED_BYTES = 64 << 10  # a copy of this size is made however little host memory is free
 _READING_LASTS_S = 1.0
 
@@ -96,15 +97,9 @@ def copy_to_host(data: Tensor) -> Tensor | None:
 
 
 def copy_of(data: Tensor) -> Tensor | None:
-    """Return a copy on the same device. For a GPU that is nearly full, and for the CPU, see `copy_to_host`."""
-    if data.is_cuda and data.nbytes > CHUNK_BYTES:
-        free_bytes, total_bytes = torch.cuda.mem_get_info(data.device)
-        if free_bytes - data.nbytes < _DEVICE_RESERVE * total_bytes:
-            return copy_to_host(data)
-    try:
-        return copy_to_host(data) if data.is_cpu else data.clone()
-    except torch.OutOfMemoryError:
-        return copy_to_host(data)
+    """Return a copy on the same device. Beyond a GPU's budget, and for the CPU, see `copy_to_host`."""
+    buffer = budget_of(data.device).allocate(data.nbytes) if data.is_cuda else None
+    return copy_to_host(data) if buffer is None else buffer.copy_(data)
 
 
 def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
@@ -127,29 +122,41 @@ def write(storage: UntypedStorage, content: bytes) -> None:
         ctypes.memmove(storage.data_ptr(), content, len(content))
 
 
-class Reading:
-    """The bytes of some tensors. Those on a device are packed there at once, and reach the host in `fetch`."""
+class Selection:
+    """The bytes to read of some dense tensors: all, or a sample. It can be reused while their sizes stay the same.
+
+    Attributes:
+        on_host: The index, tensor and stride of each CPU tensor.
+        on_device: For each device, the views to read, and the index and size of each.
+    """
 
     def __init__(self, views: Sequence[Tensor], *, sampled: bool) -> None:
-        self._values: list[Segment] = []
-        self._pending: list[tuple[Tensor, list[tuple[int, int]]]] = []
-        on_device: dict[torch.device, list[tuple[int, Tensor]]] = {}
-        append = self._values.append
+        self.count, self.is_sampled = len(views), sampled
+        self.on_host: list[tuple[int, Tensor, int]] = []
+        on_device: defaultdict[torch.device, dict[int, Tensor]] = defaultdict(dict)
         for index, data in enumerate(views):
             size = data.nbytes
             stride = (size // SAMPLE_BYTES) | 1 if sampled and size > _WHOLE_BYTES else 1
-            if not size:
-                append(b"")
-            elif data.is_cpu:
-                memory = memoryview(_Memory.from_address(data.data_ptr()))[:size:stride]
-                append(memory.tobytes() if sampled else memory)
-            else:
-                append(b"")
-                flat = data.as_strided((data.numel(),), (1,)).view(torch.uint8)
-                on_device.setdefault(data.device, []).append((index, flat[::stride]))
-        for parts in on_device.values():
-            packed = torch.cat([part for _, part in parts])
-            self._pending.append((packed, [(index, part.numel()) for index, part in parts]))
+            if size and data.is_cpu:
+                self.on_host.append((index, data, stride))
+            elif size:
+                flat = data.as_strided((size // data.itemsize,), (1,)).view(torch.uint8)
+                on_device[data.device][index] = flat[::stride]
+        self.on_device = [
+            (list(parts.values()), list(zip(parts, map(Tensor.numel, parts.values()), strict=True)))
+            for parts in on_device.values()
+        ]
+
+
+class Reading:
+    """The bytes of some tensors. Those on a device are packed there at once, and reach the host in `fetch`."""
+
+    def __init__(self, selection: Selection) -> None:
+        self._values: list[Segment] = [b""] * selection.count
+        for index, data, stride in selection.on_host:
+            memory = memoryview(_Memory.from_address(data.data_ptr()))[: data.nbytes : stride]
+            self._values[index] = memory.tobytes() if selection.is_sampled else memory
+        self._pending = [(torch.cat(parts), places) for parts, places in selection.on_device]
 
     @property
     def values(self) -> list[Segment]:
@@ -164,7 +171,12 @@ def sample(views: Sequence[Tensor]) -> Reading:
 
     The spacing is odd, so a sample covers every byte position within an element.
     """
-    return Reading(views, sampled=True)
+    return Reading(Selection(views, sampled=True))
+
+
+def read(views: Sequence[Tensor]) -> Reading:
+    """Read all bytes of each dense tensor."""
+    return Reading(Selection(views, sampled=False))
 
 
 def fetch(readings: Iterable[Reading]) -> None:
@@ -214,6 +226,15 @@ def fingerprint(size_bytes: int, sums: Sequence[int]) -> str:
 
 def fingerprints(views: Sequence[Tensor]) -> list[str]:
     return [fingerprint(data.numel(), sums) for data, sums in zip(views, chunk_sums(views), strict=True)]
+
+
+def await_stream(data: Tensor) -> None:
+    """Wait until a copy of `data` would start at once. Call before taking a lock that a recovery needs.
+
+    After a failure, a stream that waits for a direct collective never continues.
+    """
+    if data.is_cuda and not torch.cuda.is_current_stream_capturing():
+        torch.cuda.current_stream(data.device).synchronize()
 
 
 class DeviceOrder:

@@ -127,13 +127,13 @@ class Peers:
         return self._store() is not None and self._neighbor() is not None
 
     def announce(self, summary: dict[str, Any]) -> None:
-        """Publish a summary of this snapshot. The commit barrier makes it visible to the other ranks."""
+        """Publish a summary of this snapshot, or an empty one in its place. The commit barrier makes it visible to the other ranks."""
         store, step = self._store(), self._session.machine.step_count
-        if store is None:
+        if store is None or self._neighbor() is None:
             return
         try:
             store.set(_summary_key(self._session.rank, step), json.dumps({**summary, "step": step}))
-            self._published = (store, step)
+            self._published = (store, step) if summary else None
         except (ProtectionError, TimeoutError):
             pass
 
@@ -156,7 +156,7 @@ class Peers:
         except (ProtectionError, TimeoutError):
             return None
         if summary is not None and summary["step"] == step:
-            return neighbor, summary
+            return (neighbor, summary) if len(summary) > 1 else None  # else it has skipped its capture
         # In a generation's first step, the replica may have announced to the previous one.
         return (neighbor, None) if step > self._store_since[1] else None
 

@@ -78,7 +78,7 @@ class Retention:
         self._copies, self._saved = dict(self._buffers), {}
         self._updates += 1
         memory.copy_all(list(self._buffers.values()), [region.data for region in copied])
-        self._samples = memory.sample(layout.views)
+        self._samples = layout.sample()
         self._sums, self._probe = {}, None
         if len(copied) == len(layout.regions):
             return
@@ -142,8 +142,8 @@ class Retention:
         if self._probe is not None:
             _, piece, copy = self._probe
             probed = [(piece != copy).any()] if piece.is_cuda else [piece, copy]
-        now = samples if old is layout else memory.sample(old.views)
-        return [self._samples, now, Reading(probed, sampled=False)]
+        now = samples if old is layout else old.sample()
+        return [self._samples, now, memory.read(probed)]
 
     def review(self, readings: list[Reading]) -> None:
         """Learn which regions the script has written since the update."""
@@ -187,10 +187,16 @@ class Retention:
         same = {region for region, value in zip(whole, now, strict=True) if value == expected[region]}
         return same - layout.written_since(self._versions) - self._saved.keys()
 
-    def save(self, key: int) -> None:
-        """Copy a region to the host, because the script is about to write it. `key` is from `interception`."""
-        region = None if self.layout is None else self.layout.by_key.get(key)
+    def unsaved(self, key: int) -> Region | None:
+        """Return the region of a key from `interception`, unless it has a copy. This needs no lock."""
+        region = None if (layout := self.layout) is None else layout.by_key.get(key)
         if region is None or region.name in self._copies or region.storage.nbytes() != region.data.numel():
+            return None
+        return region
+
+    def save(self, key: int) -> None:
+        """Copy a region to the host, because the script is about to write it."""
+        if (region := self.unsaved(key)) is None:
             return
         if region.data.is_cuda and torch.cuda.is_current_stream_capturing():
             return  # the write is only recorded, and a copy would break the recording

@@ -164,7 +164,7 @@ class Slots:
         self._first_capture = False
         self._place()
         self._readings = [
-            Reading([self._reached[entry][0] for entry in self._inline], sampled=False),
+            memory.read([self._reached[entry][0] for entry in self._inline]),
             memory.sample([self._reached[entry][0] for entry in self._guarded]),
         ]
         return self._readings
@@ -191,7 +191,7 @@ class Slots:
             is_private = entry.content is None and not entry.flags & (Flag.INITIAL | Flag.SHARED)
             if is_private and entry.size_bytes <= self._room_bytes:
                 self._room_bytes -= entry.size_bytes
-                self._store(entry, Reading([self._reached[entry][0]], sampled=False).values[0])
+                self._store(entry, memory.read([self._reached[entry][0]]).values[0])
                 self._guarded.remove(entry)
                 self._inline.append(entry)
 

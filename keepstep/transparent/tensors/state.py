@@ -175,6 +175,12 @@ class TensorState:
         if stand_ins:
             report_inexact(self._session, f"the gradients of {list_names(stand_ins)} were lost")
 
+    def skip_capture(self) -> None:
+        """Call at a commit point without a capture. Nothing is kept for a replacement until the next one."""
+        with self._holdings.lock:
+            self._holdings.slots.hold()  # lets go of the script's tensors
+        self.peers.announce({})
+
     def after_capture(self) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
         """Return the pages that belong to the capture, and what cannot be restored. A warm-up has none."""
         assert self._capture is not None
@@ -230,6 +236,8 @@ class TensorState:
     @_never_raises
     def _before_write(self, key: int) -> None:
         """Save a region that the script is about to write. Any thread."""
+        if (region := self._holdings.retention.unsaved(key)) is not None:
+            memory.await_stream(region.data)
         with self._holdings.lock:
             if self._holdings.update is not None and not self._session.groups.observing:
                 self._holdings.retention.save(key)

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.trainer.state import generators, serialization
@@ -94,8 +95,10 @@ class Copier:
         copied = dict(mapping)
         for key, value in copied.items():
             kind = type(value)
-            if kind is Tensor:
+            if kind is Tensor or kind is DTensor:
                 self.tensors.append(value)
+            elif kind is dict and depth < _MAX_DEPTH and len(value) <= _MAX_ITEMS:
+                copied[key] = self._mapping(value, depth + 1)
             elif kind not in _ATOMS:
                 copied[key] = self._copy(value, depth + 1)
         return copied

@@ -20,10 +20,8 @@ set_rank_environment(0)
 print(os.environ["LOCAL_RANK"], os.environ["CUDA_VISIBLE_DEVICES"])
 """
 OPEN_DRIVER = """
-import pathlib
 from keepstep.trainer.runtime import local_rank
-local_rank.DEV = pathlib.Path({folder!r})
-driver = open(local_rank.DEV / "nvidiactl", "w")
+local_rank.cuda_driver_is_initialized = lambda: True
 """
 
 
@@ -47,7 +45,7 @@ def test_warning_when_the_driver_is_already_open(
     node: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
-    shown, warning = run_on_slot_2(node, OPEN_DRIVER.format(folder=str(tmp_path)) + SHOW)
+    shown, warning = run_on_slot_2(node, OPEN_DRIVER + SHOW)
     assert shown == "2 4,5,6" and "rank 0 now has LOCAL_RANK=2 instead of 0" in warning
 
 

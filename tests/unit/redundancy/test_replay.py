@@ -8,9 +8,9 @@ from torch import nn, optim
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from keepstep.redundancy.gradients import GradientLog
 from keepstep.redundancy.rebuild import RebuildError
 from keepstep.redundancy.recipes import read_index
-from keepstep.redundancy.uplink import Uplink
 from tests.support.mirrored_rank import Net, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
@@ -134,14 +134,15 @@ def test_snapshot_rolls_evenly_when_one_tensor_dominates(nodes):
 @pytest.fixture
 def sent_at_barrier(monkeypatch):
     """The steps in which a group of gradients had to be sent at the barrier."""
-    steps, original = set(), Uplink.put_parts
+    steps, original = set(), GradientLog.finish
 
-    def put_parts(uplink, parts, *, overlap):
-        if not overlap:
-            steps.add(uplink.step)
-        return original(uplink, parts, overlap=overlap)
+    def finish(log, gradients):
+        sent, missing = original(log, gradients)
+        if missing:
+            steps.add(log._uplink.step)
+        return sent, missing
 
-    monkeypatch.setattr(Uplink, "put_parts", put_parts)
+    monkeypatch.setattr(GradientLog, "finish", finish)
     return steps
 
 

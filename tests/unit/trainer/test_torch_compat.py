@@ -24,6 +24,8 @@ NOT_FROM_TORCH = {
 }
 # Attributes that PyTorch sets only on some objects, so their absence proves nothing.
 OPTIONAL_ATTRIBUTES = {
+    "_comm_ptr",
+    *("_C", "_cuda_hasPrimaryContext"),  # listed in CUDA builds only
     "_in_backward_optimizers",
     "_pin_memory_thread",
     "_pin_memory_thread_done_event",

@@ -221,3 +221,15 @@ def test_a_failed_census_does_not_keep_drills_from_checking_the_restore() -> Non
         job.send(CensusTaken(worker=worker, ok=False, detail="library.counter", drill_address="here:0"))
     finish_drill(job, "unrestorable", "the script ended during the warm-up")
     assert not protection(job)["on"]
+
+
+def test_a_drill_that_copies_much_delays_the_next() -> None:
+    job = verified()
+    [order] = of(StartDrill, job.advance_time(3601))
+    job.send(
+        DrillFinished(
+            worker=order.worker, drill=order.drill, rank=order.rank, outcome="passed", copied_bytes=12 << 30
+        )
+    )
+    assert not of(StartDrill, job.advance_time(3 * 3600 - 10))
+    assert of(StartDrill, job.advance_time(20))

@@ -8,6 +8,7 @@ import gc
 import os
 import queue
 import random
+import resource
 import subprocess
 import sys
 import threading
@@ -214,3 +215,17 @@ def test_failure_reason_omits_gloo_source_location_and_advice() -> None:
     )
     assert shorten_error(text) == "commit barrier: Read error [127.0.0.1]:5: Connection reset by peer"
     assert shorten_error("[1] is no reason") == "[1] is no reason"
+
+
+def test_connecting_raises_a_limit_of_open_files_that_is_nearly_reached() -> None:
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    low = max(map(int, os.listdir("/proc/self/fd"))) + 20
+    needed = [os.open(os.devnull, os.O_RDONLY) for _ in range(low)]
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (low := max(needed) + 20, limits[1]))
+        GlooFabric("127.0.0.1").connect(dist.HashStore(), 0, 1, 10.0)
+        assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > low
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+        for descriptor in needed:
+            os.close(descriptor)

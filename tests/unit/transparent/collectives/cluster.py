@@ -10,6 +10,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import torch.distributed as dist
+
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.trainer.distributed.gloo import GlooFabric
@@ -37,6 +39,7 @@ class Rank:
             fabric=None,
             local_barrier=None,
             released=False,
+            device_type="cpu",
             retired_stores=[],
             log=print,
         )
@@ -50,6 +53,7 @@ class Rank:
             global_ranks_in_group=list(ranks),
             group_rank=ranks.index(self.rank),
             group_id="group",
+            store=dist.HashStore(),
             timeout=timedelta(minutes=30),
         )
         return self.collectives.create_group(options, None, False)

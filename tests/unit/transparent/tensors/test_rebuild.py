@@ -112,18 +112,18 @@ class NudgesOnce(Script):
             self.model[0].weight.detach().numpy()[0, 1] += 0.5
 
 
-def test_parked_tensors_are_those_right_after_the_update():
+def test_stashed_tensors_are_those_right_after_the_update():
     with mirrored_job(scripts.Decays) as job:
         job.train(4)
-        successor, inexact = job.replace_from_parked()
+        successor, inexact = job.replace_from_stash()
         assert inexact == ""
         job.assert_continues(successor)
 
 
-def test_missed_write_to_parked_tensors_makes_the_recovery_inexact():
+def test_missed_write_to_stashed_tensors_makes_the_recovery_inexact():
     with mirrored_job(NudgesOnce, LARGE) as job:
         job.train(4)
-        assert "in a way that Keepstep missed" in job.replace_from_parked()[1]
+        assert "in a way that Keepstep missed" in job.replace_from_stash()[1]
 
 
 def test_mirror_that_differs_from_the_snapshot_is_rejected():

@@ -1,6 +1,6 @@
-"""Leave a rank's tensors with its own agent while it restarts in place, if it has lost its mirror.
+"""Leave a rank's tensors with its own agent while it restarts in place, if no mirror or replica keeps them.
 
-What is parked is what a replica would serve: the state right after the last update.
+The stash holds what a replica would serve: the state right after the last update.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
-from keepstep.redundancy.client import MirrorReader, MirrorWriter
+from keepstep.redundancy.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.redundancy.fingerprints import digest_of
 from keepstep.redundancy.shard import Shard
 from keepstep.trainer.mirroring.codec import CODEC
@@ -26,31 +26,37 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState, memory
 from keepstep.transparent.tensors.holdings import Offering
 
-_PREFIX = "parked/"
+_PREFIX = "stash/"
 _INDEX = f"{_PREFIX}index"  # written last
 _ATTEMPTS = 3  # the script runs on until it needs a collective, and may write a tensor meanwhile
 
 
-def park(session: Session, tensors: TensorState, digest: str) -> str:
-    """Store the worker's state. Returns "" or why that failed.
+def stash_rank(tensors: TensorState) -> int | None:
+    """Return the rank under which a shard without mirrors is stashed, so that all its replicas find it."""
+    return None if tensors.peers.own is None else min(tensors.peers.own["ranks"])
+
+
+def stash_tensors(session: Session, tensors: TensorState, rank: int, generation: int, digest: str) -> None:
+    """Store the worker's state with its agent, under `rank`. In each generation, an agent admits one writer per rank.
 
     Args:
         digest: Of the optimizers' tensors right after the update, or "" if it is not known.
+
+    Raises:
+        MirrorError: If the agent rejects them, or the script keeps writing to them.
     """
-    assert session.rank is not None
     for _ in range(_ATTEMPTS):
         with tensors.offering() as offering:
             if offering is None:
-                return "it has not made an update yet"
+                raise MirrorError("it has not made an update yet")
             size_bytes = sum(data.numel() for data in offering.pieces.values())
-            writer = session.mirrors.writer(
-                session.identity.node, session.rank, session.generation_number, size_bytes
-            )
+            writer = session.mirrors.writer(session.identity.node, rank, generation, size_bytes)
             with contextlib.closing(writer):
-                stored = _write(writer, offering, session.machine.lineage, digest, timeout_s(session, "copy"))
-                if stored or writer.failure:
-                    return "" if stored else writer.reason
-    return "the script keeps writing to them"
+                if _write(writer, offering, session.machine.lineage, digest, timeout_s(session, "copy")):
+                    return
+                if writer.failure:
+                    raise MirrorError(writer.reason)
+    raise MirrorError("the script keeps writing to them")
 
 
 def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, digest: str, limit_s: float) -> bool:
@@ -69,19 +75,24 @@ def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, digest: s
     return writer.wait(writer.put(_INDEX, [contents], step=lineage.step, meta=position), limit_s)
 
 
-def parked_lineage(reader: MirrorReader) -> Lineage | None:
-    """Return the lineage of the state that is parked in a mirror, if any."""
+def stashed_lineage(reader: MirrorReader) -> Lineage | None:
+    """Return the lineage of the state that is stashed in a mirror, if any."""
     entry = reader.entries.get(_INDEX)
     return None if entry is None else Lineage(*serialization.from_bytes(entry.meta))
 
 
-class Parked:
-    """Parked state as a `PieceSource`. Its methods raise MirrorError."""
+class Stash:
+    """Stashed state as a `PieceSource`. Its methods raise MirrorError."""
 
     def __init__(self, reader: MirrorReader) -> None:
         self._reader = reader
         self._digest = ""
         self.read_bytes = 0
+
+    @property
+    def has_checksum(self) -> bool:
+        """Whether `verify` can see writes that samples miss. Only a mirrored rank checksums each update."""
+        return bool(self._digest)
 
     def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
         names, values, self._digest = serialization.from_bytes(bytes(self._reader.read(_INDEX)))
@@ -105,12 +116,10 @@ class Parked:
         return self.read_bytes
 
     def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
-        """Return why the restored tensors may differ from those right after the update, or ""."""
-        if not self._digest:
-            return "its parked tensors have no checksum"
-        if digest_of(Shard(optimizers).contents(), CODEC) != self._digest:
-            return "the script wrote to its tensors, in a way that Keepstep missed, before they were parked"
+        """Return why the restored tensors differ from those right after the update, or ""."""
+        if self._digest and digest_of(Shard(optimizers).contents(), CODEC) != self._digest:
+            return "the script wrote to its tensors, in a way that Keepstep missed, before they were stashed"
         return ""
 
     def notify(self, key: str, number: int) -> None:
-        """The worker that parked the state has exited, so there is nobody to tell."""
+        """The worker that stashed the state has exited, so there is nobody to tell."""

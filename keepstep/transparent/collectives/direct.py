@@ -1,0 +1,152 @@
+"""Direct collectives: NCCL runs them on the script's own tensors, and waiting for one only orders streams.
+
+They cost no memory and never block the host, but cannot be replayed. After a failure, a rank that has launched one
+in the current segment restarts from its snapshot. It never aborts its communicators, so its kernels stay blocked, and
+the script never sees the garbage that an abort leaves behind.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from keepstep.trainer.cuda.nccl import POLL_S
+from keepstep.trainer.cuda.work import DeviceWork
+from keepstep.trainer.distributed.work import completed_future
+from keepstep.transparent.collectives.link import Link
+
+
+class DirectWork(dist.Work):
+    """The script's handle of a direct collective, or of a batch of them.
+
+    Args:
+        observers: Called once, on the first stream that waits for the result.
+        on_failure: Gets a known failure of the generation. It only returns by raising.
+    """
+
+    def __init__(
+        self,
+        work: DeviceWork,
+        outputs: list[Tensor],
+        observers: Sequence[Callable[[], object]],
+        on_failure: Callable[[RuntimeError], None],
+    ) -> None:
+        super().__init__()
+        self._work, self._outputs, self._observers, self._on_failure = work, outputs, observers, on_failure
+
+    def wait(self, timeout: timedelta | None = None) -> bool:
+        try:
+            self._work.block_stream()
+        except RuntimeError as error:
+            self._on_failure(error)
+        self._observe()
+        if timeout:  # as in PyTorch, this blocks the host
+            deadline_s = time.monotonic() + timeout.total_seconds()
+            while not self.is_completed():
+                if time.monotonic() > deadline_s:
+                    raise RuntimeError(f"Operation timed out after {timeout.total_seconds():g} s")
+                time.sleep(POLL_S)
+        return True
+
+    def is_completed(self) -> bool:
+        """Whether the result is valid. A failure counts as complete too, but `wait` then holds the script."""
+        return self._work.is_completed() and self.wait()
+
+    def is_success(self) -> bool:
+        return True
+
+    def result(self) -> list[Tensor]:
+        return self._outputs
+
+    def get_future(self) -> torch.futures.Future[Any]:
+        if (native := self._work.native) is not None:
+            with contextlib.suppress(RuntimeError):  # a batch may have none
+                future: torch.futures.Future[Any] = native.get_future()
+                return future.then(self._observed) if self._observers else future
+        self.wait()
+        return completed_future(self._outputs)
+
+    def _observed(self, future: torch.futures.Future[Any]) -> Any:
+        """Run the observers on a callback's stream, so that the script's own does not wait yet."""
+        self._observe()
+        return future.value()
+
+    def _observe(self) -> None:
+        observers, self._observers = self._observers, ()
+        for observer in observers:
+            observer()
+
+    def synchronize(self) -> None:
+        self.wait()
+
+    def block_current_stream(self) -> None:
+        self.wait()
+
+
+class Running(NamedTuple):
+    """A launch that has not been seen complete. `positions` are those of its calls in the flight recorder."""
+
+    work: DeviceWork
+    group: str
+    name: str
+    number: int
+    positions: Sequence[int]
+
+
+class DirectOperations:
+    """The direct collectives that may still be running, by channel. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._running: defaultdict[str, deque[Running]] = defaultdict(deque)
+        self._count = 0
+
+    @property
+    def any_running(self) -> bool:
+        """Whether some had not been seen complete at the last `poll`."""
+        return bool(self._running)
+
+    def add(self, channel: str, work: DeviceWork, group: str, name: str, positions: Sequence[int]) -> None:
+        """Track a launch."""
+        with self._lock:
+            self._count += 1
+            self._running[channel].append(Running(work, group, name, self._count, positions))
+
+    def block_stream(self, channel: str) -> None:
+        """Make the current stream wait for a channel's launches. A failure is left to the next wait of the script."""
+        with self._lock:
+            latest = self._running[channel][-1] if channel in self._running else None
+        if latest is not None:
+            with contextlib.suppress(RuntimeError):
+                latest.work.block_stream()
+
+    def poll(self, link: Link | None, channel: str | None = None) -> list[Running]:
+        """Drop the launches that have succeeded, and return the oldest other one of a channel, or of each.
+
+        Nothing succeeds once the link is broken or gone.
+        """
+        with self._lock:
+            names = [name for name in self._running if channel in (None, name)]
+            if link is not None:
+                for name in names:
+                    self._drop_completed(link, name)
+            return [self._running[name][0] for name in names if name in self._running]
+
+    def _drop_completed(self, link: Link, channel: str) -> None:
+        queue = self._running[channel]
+        while queue and not link.is_broken and queue[0].work.confirm():
+            running = queue.popleft()
+            if (recorder := link.recorders.get(running.group)) is not None:
+                for position in running.positions:
+                    recorder.ended(position)
+        if not queue:
+            del self._running[channel]

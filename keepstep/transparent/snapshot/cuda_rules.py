@@ -1,0 +1,88 @@
+"""Rules for CUDA's events, streams and graphs. At a commit point, the device has finished all their work."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import traceback
+from typing import Any
+
+from keepstep.transparent.snapshot.rules import KeepOwn, Rule, register_rule
+
+
+class GraphCapture:
+    """Stands for one capture of a CUDA graph. No restore can build one, so a warm-up runs the step that made it."""
+
+
+_captures: list[GraphCapture] = []
+
+
+def graph_captures() -> tuple[GraphCapture, ...]:
+    """Return this process's captures, apart from those of `torch.compile`, which a replacement repeats by itself."""
+    return tuple(_captures)
+
+
+def count_graph_captures() -> None:
+    """Patch `torch.cuda.CUDAGraph`. Call once, before the script can capture."""
+    graph_class = sys.modules["torch"].cuda.CUDAGraph
+    original = graph_class.capture_begin
+
+    @functools.wraps(original)
+    def capture_begin(*args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        frames = traceback.walk_stack(sys._getframe())
+        if not any(frame.f_globals.get("__name__", "").startswith("torch._inductor") for frame, _ in frames):
+            _captures.append(GraphCapture())
+
+    graph_class.capture_begin = capture_begin
+
+
+class _Graphs(KeepOwn):
+    needs_existing = constant = True
+
+    def capture(self, obj: Any) -> object:
+        return None
+
+
+class _Events(Rule):
+    """An event that has passed. The times between restored events are meaningless."""
+
+    constant = True
+
+    def applies(self, obj: Any) -> bool:
+        cuda = sys.modules["torch"].cuda
+        return isinstance(obj, cuda.Event) or obj.device.type == "cuda"
+
+    def capture(self, obj: Any) -> object:
+        return None
+
+    def create(self, cls: Any, state: Any, existing: Any) -> object:
+        torch = sys.modules["torch"]
+        base = torch.cuda.Event if issubclass(cls, torch.cuda.Event) else torch.Event
+        event = base.__new__(cls, enable_timing=True) if existing is None else existing
+        event.record()  # `elapsed_time` rejects an event that never was
+        return event
+
+
+class _Streams(Rule):
+    """An idle stream. Its state is its priority, or None for the default stream."""
+
+    constant = True
+
+    def applies(self, obj: Any) -> bool:
+        return type(obj) is sys.modules["torch"].cuda.Stream
+
+    def capture(self, obj: Any) -> object:
+        return obj.priority if obj.cuda_stream else None
+
+    def create(self, cls: Any, state: Any, existing: Any) -> object:
+        if existing is not None and self.capture(existing) == state:
+            return existing
+        return sys.modules["torch"].cuda.default_stream() if state is None else cls(priority=state)
+
+
+def register() -> None:
+    """Register the rules by name, so that nothing is imported."""
+    register_rule("torch.Event", _Events())
+    register_rule("torch.cuda.streams.Stream", _Streams())
+    register_rule("torch.cuda.graphs.CUDAGraph", _Graphs())
