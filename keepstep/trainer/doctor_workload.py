@@ -1,12 +1,14 @@
 """The training script of `keepstep doctor --gpu`: an MLP with dropout under DDP.
 
 Without --steps it trains slowly until it is stopped, and a file `kill-RANK` or `hang-RANK` in the run directory
-triggers that fault. With --steps it runs that many of the same steps, then writes the time of a bare step to `step-time`.
+triggers that fault. With --steps it runs that many of the same steps, then writes the cost of a bare step to `result.json`.
+With --transparent it only runs the bare steps, and without Keepstep's API.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import math
 import os
 import signal
@@ -54,44 +56,91 @@ def inject_requested_fault(run_dir: Path, rank: int) -> None:
             os.kill(os.getpid(), number)
 
 
-def train(run_dir: Path, state_mb: int, steps: int | None) -> None:
+class Training:
+    """The model and one step of it, in either mode."""
+
+    def __init__(self, state_mb: int) -> None:
+        width = self._width = math.isqrt(state_mb * 1_000_000 // (LAYERS * BYTES_PER_PARAMETER)) // 8 * 8
+        torch.manual_seed(0)
+        blocks = (nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1)) for _ in range(LAYERS))
+        self.model = nn.parallel.DistributedDataParallel(nn.Sequential(*blocks).cuda())
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=1e-4, fused=True)
+        torch.manual_seed(1 + dist.get_rank())
+        self._started_s = math.nan
+
+    def loss(self) -> torch.Tensor:
+        samples = torch.randn(min(self._width, MAX_BATCH), self._width, device="cuda")
+        return nn.functional.mse_loss(self.model(samples), samples.abs())
+
+    def update(self) -> None:
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+
+    def probes(self) -> list[torch.Tensor]:
+        """Return tensors of several sizes, by which NCCL chooses its algorithm and protocol."""
+        return [torch.randn(factor * self._width, device="cuda") for factor in (1, 64, self._width)]
+
+    def start_measuring(self) -> None:
+        torch.cuda.synchronize()
+        torch.cuda.reset_peak_memory_stats()
+        self._started_s = time.perf_counter()
+
+    def finish(self, run_dir: Path) -> None:
+        """Write the cost of a step, and a checksum of the weights."""
+        torch.cuda.synchronize()
+        step_s, peak_bytes = (
+            (time.perf_counter() - self._started_s) / TIMED_STEPS,
+            torch.cuda.max_memory_allocated(),
+        )
+        if dist.get_rank() == 0:
+            result = {
+                "step_s": step_s,
+                "peak_bytes": peak_bytes,
+                "weights": checksum(self.model.parameters()),
+            }
+            run_dir.mkdir(exist_ok=True)  # torchrun does not create it
+            (run_dir / "result.json").write_text(json.dumps(result))
+        dist.destroy_process_group()
+
+
+def train_model_aware(run_dir: Path, state_mb: int, steps: int | None) -> None:
     run = keepstep.init(backend="auto")
     if run.device.type != "cuda":
         raise RuntimeError(
             f"PyTorch {torch.__version__} cannot use the GPUs: install a CUDA build that fits the driver"
         )
-    width = math.isqrt(state_mb * 1_000_000 // (LAYERS * BYTES_PER_PARAMETER)) // 8 * 8
-    torch.manual_seed(0)
-    blocks = (nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Dropout(0.1)) for _ in range(LAYERS))
-    model = nn.parallel.DistributedDataParallel(nn.Sequential(*blocks).to(run.device))
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
-    torch.manual_seed(1 + run.rank)
-    # NCCL chooses its algorithm and protocol by message size.
-    probes = [torch.randn(length, device=run.device) for length in (width, 64 * width, width * width)]
-    run.protect(model=model, optimizer=optimizer)
-
-    started_s = math.nan
+    training = Training(state_mb)
+    probes = training.probes()
+    run.protect(model=training.model, optimizer=training.optimizer)
     for step in run.steps(until=MAX_STEPS if steps is None else steps + WARM_UP_STEPS + TIMED_STEPS):
         if steps is not None and step.number == steps + WARM_UP_STEPS:
-            torch.cuda.synchronize()
-            started_s = time.perf_counter()
+            training.start_measuring()
         with step:
-            samples = torch.randn(min(width, MAX_BATCH), width, device=run.device)
-            loss = nn.functional.mse_loss(model(samples), samples.abs())
+            loss = training.loss()
             if steps is None and run.live:
                 time.sleep(PAUSE_S)
                 inject_requested_fault(run_dir, run.rank)
             loss.backward()
             if steps is None or step.number < steps:
                 probe = checksum(map(all_reduced, probes))
-                run.report(loss=loss.item(), weights=checksum(model.parameters()), probe=probe)
-            optimizer.step()
-            optimizer.zero_grad()
-    torch.cuda.synchronize()
-    if run.rank == 0:
-        run_dir.mkdir(exist_ok=True)  # torchrun does not create it
-        (run_dir / "step-time").write_text(str((time.perf_counter() - started_s) / TIMED_STEPS))
-    dist.destroy_process_group()
+                run.report(loss=loss.item(), weights=checksum(training.model.parameters()), probe=probe)
+            training.update()
+    training.finish(run_dir)
+
+
+def train_unmodified(run_dir: Path, state_mb: int) -> None:
+    """Run the steps that model-aware mode does with `--steps 0`."""
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    training = Training(state_mb)
+    probes = training.probes()  # the other runs hold them too
+    for step in range(WARM_UP_STEPS + TIMED_STEPS):
+        if step == WARM_UP_STEPS:
+            training.start_measuring()
+        training.loss().backward()
+        training.update()
+    training.finish(run_dir)
+    del probes
 
 
 if __name__ == "__main__":
@@ -99,4 +148,9 @@ if __name__ == "__main__":
     parser.add_argument("run_dir", type=Path)
     parser.add_argument("--state-mb", type=int, required=True)
     parser.add_argument("--steps", type=int)
-    train(**vars(parser.parse_args()))
+    parser.add_argument("--transparent", action="store_true")
+    options = parser.parse_args()
+    if options.transparent:
+        train_unmodified(options.run_dir, options.state_mb)
+    else:
+        train_model_aware(options.run_dir, options.state_mb, options.steps)

@@ -34,7 +34,7 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
     outcomes = {check["name"]: check["outcome"] for check in report["checks"]}
-    del outcomes["step overhead"]  # depends on speed
+    del outcomes["step overhead"], outcomes["transparent step overhead"]  # depend on speed
     names = (
         "gpus",
         "kill",
@@ -44,9 +44,15 @@ def test_all_checks(lane: Lane, tmp_path: Path, gpus: int, untested: tuple[str, 
         "summation order",
         "state transfer",
         "bit-exact",
+        "extra memory",
+        "transparent extra memory",
+        "transparent kill",
     )
     assert outcomes == {name: "warning" if name in untested else "ok" for name in names}, done.stdout
-    assert all(report["figures"][key] > 0 for key in ("transfer_bytes_per_s", "step_s", "unprotected_step_s"))
+    assert all(
+        report["figures"][key] > 0
+        for key in ("transfer_bytes_per_s", "step_s", "unprotected_step_s", "transparent_step_s")
+    )
     assert "hang: rank 0" in done.stderr
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +29,15 @@ class Trial:
     replaced: frozenset[int]
     incidents: Sequence[Mapping[str, Any]]
     steps: range
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunResult:
+    """The time and peak GPU memory of a bare step on rank 0, and a checksum of the final weights."""
+
+    step_s: float
+    peak_bytes: int
+    weights: float
 
 
 def recovery(trial: Trial) -> Check:
@@ -105,13 +114,47 @@ def transfer_rate(trials: Sequence[Trial], *, fell_back: bool) -> Check:
     )
 
 
-def overhead(protected_s: float, plain_s: float) -> Check:
-    """Compare the step times with and without protection."""
+def overhead(protected_s: float, plain_s: float, prefix: str = "") -> Check:
+    """Compare the step times with and without protection. `prefix` starts the names of the check and its figures."""
     share = protected_s / plain_s - 1
     return Check(
-        "step overhead",
+        f"{prefix}step overhead".replace("_", " "),
         "warning" if share > HIGH_OVERHEAD else "ok",
         f"{share:+.1%} ({1000 * protected_s:.1f} ms per step, {1000 * plain_s:.1f} ms unprotected)",
         "short steps overstate it: raise --state-mb. With NVSwitch, compare with NCCL_NVLS_ENABLE=1",
-        figures={"step_s": protected_s, "unprotected_step_s": plain_s, "step_overhead": share},
+        figures={
+            f"{prefix}step_s": protected_s,
+            "unprotected_step_s": plain_s,
+            f"{prefix}step_overhead": share,
+        },
     )
+
+
+def costs(protected: RunResult, plain: RunResult, *, transparent: bool) -> Iterator[Check]:
+    """Report one mode's time and GPU memory per step."""
+    prefix, extra_bytes = "transparent_" * transparent, max(0, protected.peak_bytes - plain.peak_bytes)
+    yield overhead(protected.step_s, plain.step_s, prefix)
+    yield Check(
+        f"{prefix}extra memory".replace("_", " "),
+        "ok",
+        f"{size(extra_bytes)} per GPU at the peak, on top of {size(plain.peak_bytes)}",
+        figures={f"{prefix}extra_device_bytes": extra_bytes},
+    )
+
+
+def transparent_recovery(
+    incidents: Sequence[Mapping[str, Any]], healthy: RunResult, killed: RunResult
+) -> Check:
+    """Check that a kill cost no step, and that the final weights are those of the run without it."""
+    name, outcomes = "transparent kill", [(one["resolution"], one["steps_lost"]) for one in incidents]
+    if outcomes != [("rebuilt", 0)]:
+        found = "; ".join(one["reason"] for one in incidents) or "no incident was recorded"
+        return Check(
+            name, "failed", found, "run `keepstep incidents` on the `transparent-kill` run directory"
+        )
+    if killed.weights != healthy.weights:
+        found = "the final weights differ from those of the run without a kill"
+        return Check(name, "failed", found, "unless the summation order changed, report this as a bug")
+    seconds = incidents[0]["total_s"]
+    found = f"rank 1 was replaced in {seconds:.1f} s, and the final weights are identical"
+    return Check(name, "ok", found, figures={"transparent_kill_s": seconds})

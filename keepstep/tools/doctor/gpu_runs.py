@@ -1,7 +1,8 @@
-"""Run the GPU test's three jobs: unprotected, with faults, and a protected baseline."""
+"""Run the GPU test's jobs: one unprotected, and in each mode one with faults and one without."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import tempfile
@@ -20,7 +21,7 @@ WORKLOAD = "keepstep.trainer.doctor_workload"
 MIN_RANKS = 2
 TIMEOUT_S = 300.0  # for each wait; longer than the workers' own abort and communicator timeouts
 POLL_S = 0.2
-STEPS_BETWEEN = 3
+STEPS_BETWEEN, TRANSPARENT_KILL_STEP = 3, 6
 INHERITED_SETTINGS = ("KEEPSTEP_PRELOAD", "KEEPSTEP_STATE_TRANSPORT", "KEEPSTEP_TIMEOUTS")
 
 
@@ -77,7 +78,7 @@ class GpuTest:
     def _checks(self) -> Iterator[Check]:
         self._begin("unprotected run", "timing plain PyTorch")
         with self._launch("unprotected", "--steps", "0", KEEPSTEP_DISABLE="1") as plain:
-            plain_s = _step_time_s(plain)
+            unprotected = _result(plain)
 
         self._begin("protected run", "starting the job")
         trials = []
@@ -97,11 +98,23 @@ class GpuTest:
         steps = trials[-1].steps.stop
         self._begin("baseline run", f"repeating {steps} steps without faults")
         with self._launch("baseline", "--steps", str(steps)) as baseline:
-            protected_s = _step_time_s(baseline)
+            protected = _result(baseline)
         if incidents := baseline.incidents():
             raise JobFailed(f"an incident occurred without a fault: {incidents[0]['reason']}")
         yield gpu_results.exactness(baseline.reader.reports, job.reader.reports, steps)
-        yield gpu_results.overhead(protected_s, plain_s)
+        yield from gpu_results.costs(protected, unprotected, transparent=False)
+
+        self._begin("transparent run", "timing the script without Keepstep's API")
+        with self._launch("transparent", "--transparent") as healthy:
+            protected = _result(healthy)
+        yield from gpu_results.costs(protected, unprotected, transparent=True)
+        self._begin("transparent kill", "rank 1")
+        faults = json.dumps([f"rank=1,step={TRANSPARENT_KILL_STEP},at=between"])
+        with self._launch(
+            "transparent-kill", "--transparent", spares=self._spares, KEEPSTEP_FAULTS=faults
+        ) as killed:
+            recovered = _result(killed)
+        yield gpu_results.transparent_recovery(killed.incidents(), protected, recovered)
 
     def _begin(self, stage: str, activity: str) -> None:
         self._stage = stage
@@ -162,7 +175,7 @@ def _wait_for_steps(job: LaunchedJob) -> None:
     _wait(job, lambda: _committed(job) >= target, f"step {target}")
 
 
-def _step_time_s(job: LaunchedJob) -> float:
+def _result(job: LaunchedJob) -> gpu_results.RunResult:
     while job.exit_code is None:
         job.wait_until(
             lambda: bool(job.reader.poll()) or job.exit_code is not None,
@@ -175,4 +188,4 @@ def _step_time_s(job: LaunchedJob) -> float:
     if job.exit_code:
         errors = re.findall(r"\w+Error: .+", job.console_path.read_text(errors="replace"))
         raise JobFailed(f"exit code {job.exit_code}: {errors[0] if errors else job.last_output()}")
-    return float((job.run_dir / "step-time").read_text())
+    return gpu_results.RunResult(**json.loads((job.run_dir / "result.json").read_text()))
