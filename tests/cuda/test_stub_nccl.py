@@ -55,6 +55,9 @@ def reductions() -> None:
     assert tensor.item() == [1, 3][rank]
     dist.reduce_scatter_single(tensor, cuda(1 + rank, 10 + rank))
     assert tensor.item() == [3, 21][rank]
+    for factor in (2.0 + rank, cuda(2 + rank)):
+        dist.all_reduce(tensor := cuda(10), dist._make_nccl_premul_sum(factor))
+        assert tensor.item() == 50
     dist.destroy_process_group()
 
 
@@ -109,11 +112,24 @@ def only_host_waits_are_counted() -> None:
 def abort_ends_the_wait_for_a_dead_peer() -> None:
     if connect() == 1:
         os._exit(0)
-    work = dist.all_gather_single(output := cuda(-1, -1), cuda(5), async_op=True)
+    work = dist.all_reduce(output := cuda(5, dtype=torch.uint8), async_op=True)
     assert stays_blocked(work)
     dist.group.WORLD.abort()
-    work.wait()  # PyTorch reports no error, although the output is incomplete
-    assert output[1].item() == -1
+    work.wait()  # PyTorch reports no error, although the output is invalid
+    assert output.item() == control.GARBAGE
+
+
+def abort_passes_garbage_to_a_peer() -> None:
+    rank, store = connect(), dist.FileStore(os.environ["TEST_STORE"] + "-order")
+    if rank == 1:
+        store.wait(["aborted"])
+    dist.all_gather_single(output := cuda(0, 0, dtype=torch.uint8), cuda(5, dtype=torch.uint8))
+    if rank == 0:
+        dist.group.WORLD.abort()
+        torch.cuda.synchronize()
+        store.set("aborted", "1")
+    assert output[0].item() == control.GARBAGE
+    os._exit(0)
 
 
 def abort_can_block_behind_another_communicator() -> None:
@@ -182,6 +198,9 @@ def nonblocking_setup_waits_for_all_ranks() -> None:
     assert nccl.ncclSend(None, ctypes.c_size_t(0), 0, 1, first, None) == INVALID_ARGUMENT
     join(1)
     assert any(state(first) == SUCCESS for _ in range(100))
+    for _ in range(2):
+        assert nccl.ncclSend(None, ctypes.c_size_t(0), 0, 1, first, None) == IN_PROGRESS
+        assert any(state(first) == SUCCESS for _ in range(100))
     nccl.ncclGetUniqueId(ctypes.byref(unique))
     assert nccl.ncclCommAbort(join(0)) == SUCCESS
 
@@ -197,6 +216,7 @@ def test_collective_semantics(lane: Lane, case: Callable[[], None]) -> None:
         an_ungrouped_exchange_deadlocks,
         only_host_waits_are_counted,
         abort_ends_the_wait_for_a_dead_peer,
+        abort_passes_garbage_to_a_peer,
         abort_can_block_behind_another_communicator,
         an_asynchronous_error_needs_an_abort,
         a_cuda_error_surfaces_in_a_running_collective,

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
+import os
 from pathlib import Path
 
 import pytest
+import torch
+import torch.distributed as dist
 
-from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
+from tests.cuda.lane import Lane
+from tests.cuda.stub import control
 from tests.transparent.harness import Job, Kill, assert_continues, check, run_baseline, run_protected
+from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
 
-UNMODIFIED = Path(__file__).parent / "scripts" / "unmodified.py"
+SCRIPTS = Path(__file__).parent / "scripts"
+UNMODIFIED = SCRIPTS / "unmodified.py"
 
 
 def test_ddp_and_other_collectives(tmp_path: Path) -> None:
@@ -20,12 +27,52 @@ def test_ddp_and_other_collectives(tmp_path: Path) -> None:
     check(tmp_path, Job(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120), kills)
 
 
-def test_hsdp_with_a_trimmed_log(tmp_path: Path) -> None:
-    job = Job(
-        "sharded.py", ["hsdp", "6", "cuda"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "0"}, timeout_s=120
-    )
+def test_every_collective_is_replayed_or_restarts_its_rank(tmp_path: Path) -> None:
+    kills = [Kill(4, at="only small collectives"), Kill(9, at="all collectives")]
+    outcome = check(tmp_path, Job(SCRIPTS / "every_collective.py", ["transparent"]), kills)
+    assert outcome.incidents[-1]["restarted_in_place"] == [0]
+
+
+def test_every_collective_in_model_aware_mode(lane: Lane) -> None:
+    lane.assert_recovers([str(SCRIPTS / "every_collective.py"), "model-aware"], "rank=1,step=4,at=forward")
+
+
+def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, tmp_path: Path) -> None:
+    job = Job(SCRIPTS / "cuda_objects.py", options=DRILLS)
+    [incident] = check(tmp_path, job, [Drills(step=12), Kill(60, at="prefetching")]).incidents
+    assert incident["bit_exact"] and "restarted_in_place" not in incident
+
+
+def fail_communicator_while_a_peer_is_busy() -> None:
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).cuda())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    woken = Path(os.environ["KEEPSTEP_RUN_DIR"], "woken")
+    for step in range(8):
+        if step == 5 and dist.get_rank() == 1:
+            ctypes.PyDLL(None).sleep(2)  # holds the GIL, so that this rank cannot freeze its log
+            woken.touch()
+        work = dist.all_reduce(value := torch.ones(1, device="cuda"), async_op=True)
+        if step == 5 and dist.get_rank() == 0:
+            control.inject_nccl_error()
+            torch._C._cuda_synchronize()
+            assert woken.exists(), "the communicator was aborted too early"
+        work.wait()
+        assert value.item() == 2
+        model(value.expand(4)).sum().backward()
+        optimizer.step()
+
+
+def test_nccl_error_aborts_nothing_before_all_logs_are_frozen(stub: Lane) -> None:
+    job = stub.run(fail_communicator_while_a_peer_is_busy)
+    assert job.status == 0 and [one["steps_lost"] for one in job.ledger("incident_closed")] == [0], job.output
+
+
+def test_hsdp_restarts_the_ranks_that_have_communicated(tmp_path: Path) -> None:
+    job = Job("sharded.py", ["hsdp", "6", "cuda"], ranks=4, timeout_s=200)
     outcome = check(tmp_path, job, [Kill(2, ranks=(1,), at="reduced")])
-    assert [incident.get("restarted_in_place", []) for incident in outcome.incidents] == [[0]]
+    assert 0 in outcome.incidents[0]["restarted_in_place"]
 
 
 def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
@@ -33,7 +80,6 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
         "unreplicated.py",
         ["fsdp", "6", "cuda"],
         options=("--redundancy", "mirror"),
-        environment={SHARD_LIMIT_VARIABLE: "0"},
         baseline="keepstep",
         timeout_s=120,
     )

@@ -38,7 +38,7 @@ def rebuild_from_mirrors() -> None:
         stop_ranks()
     with mirrored_job(scripts.KeepsAverage, WIDTH, "cuda") as job:
         job.train(4)
-        successor, inexact = job.replace_from_parked()
+        successor, inexact = job.replace_from_stash()
         assert inexact == ""
         job.assert_continues(successor)
 

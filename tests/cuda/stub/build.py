@@ -14,6 +14,7 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[2]
 LIBRARY = "libcuda.so.1"
+DEVICES = 8  # as in devices.cpp
 CALLERS = ("libc10_cuda.so", "libtorch_cuda.so", "libtorch_python.so")
 # NVIDIA's own implementations of these work without a GPU.
 NOT_REPLACED = {"cudaGetErrorName", "cudaGetErrorString", "ncclGetErrorString", "ncclGetVersion"}
@@ -21,8 +22,14 @@ FLAGS = ("-std=c++20", "-O1", "-Wall", "-fwrapv", "-fPIC", "-shared", "-pthread"
 
 
 def environment(messages: Path) -> dict[str, str]:
-    """Variables that run a process and its children on the stub. Ranks exchange data in `messages`."""
+    """Variables that run a process and its children on the stub. Ranks exchange data in `messages`.
+
+    Its folder `dev` stands for /dev. CUDA_STUB_MEMORY_BYTES sets the size of each GPU, by default 80 GiB.
+    """
     library = build()
+    (messages / "dev").mkdir(exist_ok=True)
+    for name in ("ctl", *range(int(os.environ.get("CUDA_STUB_DEVICES", DEVICES)))):
+        (messages / f"dev/nvidia{name}").touch()
     return {
         "CUDA_STUB_DIR": str(messages),
         "LD_PRELOAD": prepend("LD_PRELOAD", library),

@@ -2,6 +2,9 @@
 #include <c10/util/BFloat16.h>
 #include <c10/util/Half.h>
 
+#include <cstring>
+#include <mutex>
+
 #include "communicator.h"
 
 using namespace stub;
@@ -9,6 +12,16 @@ using namespace stub;
 namespace {
 
 constexpr int kAllRanks = -1;
+constexpr char kGarbage = 0x5a;  // control.py has the same value
+
+// The factors of PREMUL_SUM, by operation. One on the device is read when the collective runs.
+struct Factor {
+  std::string value;
+  const char* on_device = nullptr;
+};
+auto& mutex = immortal<std::mutex>();
+auto& factors = immortal<std::map<int, Factor>>();
+int last_operation = ncclNumOps;
 
 // Folds the values of `rank` into `output`.
 template <class T>
@@ -25,13 +38,19 @@ void accumulate(char* output, const char* input, size_t count, ncclRedOp_t op, i
   }
 }
 
+template <class T>
+void multiply(char* values, size_t count, const char* factor) {
+  for (T* value = reinterpret_cast<T*>(values); count--; value++) *value = *value * *reinterpret_cast<const T*>(factor);
+}
+
 struct DataType {
   size_t bytes;
   decltype(&accumulate<float>) reduce;
+  decltype(&multiply<float>) scale;
 };
 
 template <class T>
-constexpr DataType kType{sizeof(T), accumulate<T>};
+constexpr DataType kType{sizeof(T), accumulate<T>, multiply<T>};
 
 DataType describe(ncclDataType_t type) {
   switch (type) {
@@ -45,7 +64,7 @@ DataType describe(ncclDataType_t type) {
     case ncclBfloat16: return kType<c10::BFloat16>;
     case ncclFloat32: return kType<float>;
     case ncclFloat64: return kType<double>;
-    default: return {1, nullptr};  // fp8 can be moved but not reduced
+    default: return {1, nullptr, nullptr};  // fp8 can be moved but not reduced
   }
 }
 
@@ -62,6 +81,11 @@ struct Pattern {
 
 bool includes(int ranks, int rank) { return ranks == kAllRanks || ranks == rank; }
 
+Factor factor_of(ncclRedOp_t op) {
+  std::lock_guard lock(mutex);
+  return op < ncclNumOps ? Factor{} : factors.at(op);
+}
+
 ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t count, ncclDataType_t type,
                         ncclComm_t comm, cudaStream_t stream) {
   DataType element = describe(type);
@@ -69,10 +93,28 @@ ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t
   std::string tag = pattern.name + std::to_string(comm->collectives++);
   size_t bytes = count * element.bytes;
   char *source = stub_host_address(input), *target = stub_host_address(output);
-  return launch(comm, stream, [=] {
-    auto sends = [&](int from, int to) { return includes(pattern.sender, from) && includes(pattern.receiver, to); };
-    for (int peer = 0; peer < comm->size; peer++)
-      if (sends(comm->rank, peer)) comm->post(tag, peer, source + (pattern.scatter ? peer * bytes : 0), bytes);
+  Factor factor = factor_of(pattern.op);
+  auto sends = [=](int from, int to) { return includes(pattern.sender, from) && includes(pattern.receiver, to); };
+  // An aborted kernel skips its copies, but still lets its peers advance, as if all senders had delivered.
+  auto spoil = [=] {
+    std::string garbage(bytes, kGarbage);
+    if (includes(pattern.receiver, comm->rank) && pattern.sender != comm->rank)
+      memset(target, kGarbage, bytes * (pattern.gather ? comm->size : 1));
+    for (int from = 0; from < comm->size; from++)
+      for (int to = 0; to < comm->size; to++)
+        if (sends(from, to) && to != comm->rank && to != from) comm->post_as(from, tag, to, garbage.data(), bytes);
+  };
+  auto body = [=] {
+    for (int peer = 0; peer < comm->size; peer++) {
+      if (!sends(comm->rank, peer)) continue;
+      const char* block = source + (pattern.scatter ? peer * bytes : 0);
+      std::string scaled;
+      if (pattern.op >= ncclNumOps) {
+        block = scaled.assign(block, bytes).data();
+        element.scale(scaled.data(), count, factor.on_device ? factor.on_device : factor.value.data());
+      }
+      comm->post(tag, peer, block, bytes);
+    }
     for (int peer = 0; peer < comm->size; peer++) {
       if (!sends(peer, comm->rank)) continue;
       auto fold = [&](const char* block) { element.reduce(target, block, count, pattern.op, peer, comm->size); };
@@ -81,12 +123,27 @@ ncclResult_t collective(Pattern pattern, const void* input, void* output, size_t
     }
     for (int peer = 0; peer < comm->size; peer++)
       if (!sends(peer, comm->rank)) comm->await_delivery(tag, peer);
-  });
+  };
+  return launch(comm, stream, body, spoil);
 }
 
 }  // namespace
 
 extern "C" {
+
+ncclResult_t ncclRedOpCreatePreMulSum(ncclRedOp_t* op, void* scalar, ncclDataType_t type,
+                                      ncclScalarResidence_t residence, ncclComm_t) {
+  std::lock_guard lock(mutex);
+  Factor& factor = factors[*op = ncclRedOp_t(++last_operation)];
+  if (residence == ncclScalarDevice) factor.on_device = stub_host_address(scalar);
+  else factor.value.assign(static_cast<char*>(scalar), describe(type).bytes);
+  return ncclSuccess;
+}
+
+ncclResult_t ncclRedOpDestroy(ncclRedOp_t op, ncclComm_t) {
+  std::lock_guard lock(mutex);
+  return factors.erase(op) ? ncclSuccess : ncclInvalidArgument;
+}
 
 ncclResult_t ncclAllReduce(const void* input, void* output, size_t count, ncclDataType_t type, ncclRedOp_t op,
                            ncclComm_t comm, cudaStream_t stream) {
@@ -135,10 +192,12 @@ ncclResult_t ncclSend(const void* input, size_t count, ncclDataType_t type, int 
                       cudaStream_t stream) {
   if (!comm) return ncclInvalidArgument;
   std::string tag = "send" + std::to_string(comm->sends[peer]++);
-  return launch(comm, stream, [=] {
-    comm->post(tag, peer, stub_host_address(input), count * describe(type).bytes);
+  size_t bytes = count * describe(type).bytes;
+  auto body = [=] {
+    comm->post(tag, peer, stub_host_address(input), bytes);
     comm->await_delivery(tag, peer);
-  });
+  };
+  return launch(comm, stream, body, [=] { comm->post(tag, peer, std::string(bytes, kGarbage).data(), bytes); });
 }
 
 ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer, ncclComm_t comm,
@@ -146,7 +205,9 @@ ncclResult_t ncclRecv(void* output, size_t count, ncclDataType_t type, int peer,
   if (!comm) return ncclInvalidArgument;
   std::string tag = "send" + std::to_string(comm->receives[peer]++);
   size_t bytes = count * describe(type).bytes;
-  return launch(comm, stream, [=] { comm->receive_into(tag, peer, stub_host_address(output), bytes); });
+  char* target = stub_host_address(output);
+  return launch(
+      comm, stream, [=] { comm->receive_into(tag, peer, target, bytes); }, [=] { memset(target, kGarbage, bytes); });
 }
 
 }  // extern "C"

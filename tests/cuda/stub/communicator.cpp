@@ -13,19 +13,19 @@
 #include <thread>
 #include <utility>
 
-Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations;
+Variable stub_collective_ms, stub_collective_cuda_error, stub_abort_waits, stub_nccl_operations, stub_kernels;
 
 using namespace stub;
 namespace fs = std::filesystem;
 
 namespace {
 
-struct Aborted {};  // unwinds an operation and leaves its output incomplete
+struct Aborted {};  // unwinds an operation
 
 struct Operation {
   ncclComm_t comm;
   cudaStream_t stream;
-  std::function<void()> body;
+  std::function<void()> body, spoil;
 };
 
 auto& mutex = immortal<std::mutex>();  // guards the list, and each communicator's tasks
@@ -50,6 +50,7 @@ void execute(const Operation& operation, int64_t latency_ms) try {
   if (stub_collective_cuda_error) stub_cuda_error = stub_collective_cuda_error.load();
   else operation.body();
 } catch (Aborted) {
+  if (!stub_cuda_error) operation.spoil();
 }
 
 // The operations of a group progress concurrently, after earlier work on any of their streams or communicators.
@@ -68,12 +69,12 @@ void enqueue(const std::vector<Operation>& group) {
   }
 }
 
-// A nonblocking call may return ncclInProgress before its kernels are in their streams. The first one does so here.
+// NCCL hands each launch of a nonblocking communicator to a new thread, and returns ncclInProgress.
 ncclResult_t launch_group() {
   auto operations = std::exchange(group, {});
   std::set<ncclComm_t> deferring;
   for (auto& operation : operations)
-    if (std::exchange(operation.comm->defers_launch, false)) deferring.insert(operation.comm);
+    if (operation.comm->nonblocking) deferring.insert(operation.comm);
   if (deferring.empty()) {
     enqueue(operations);
     return ncclSuccess;
@@ -87,7 +88,7 @@ ncclResult_t launch_group() {
   change_state(ncclSuccess, ncclInProgress);
   std::thread([=, device = current_device()] {
     cudaSetDevice(device);
-    std::this_thread::sleep_for(std::chrono::milliseconds(5));
+    std::this_thread::sleep_for(std::chrono::microseconds(200));
     enqueue(operations);
     change_state(ncclInProgress, ncclSuccess);
   }).detach();
@@ -117,7 +118,11 @@ void ncclComm::await(std::function<bool()> condition) {
 }
 
 void ncclComm::post(const std::string& tag, int peer, const char* data, size_t bytes) {
-  std::string name = path(tag, rank, peer), partial = name + ".partial";
+  post_as(rank, tag, peer, data, bytes);
+}
+
+void ncclComm::post_as(int sender, const std::string& tag, int peer, const char* data, size_t bytes) {
+  std::string name = path(tag, sender, peer), partial = name + ".partial" + std::to_string(rank);
   std::ofstream file(partial, std::ios::binary);
   file.write(data, bytes);
   file.close();
@@ -147,12 +152,13 @@ void ncclComm::receive_into(const std::string& tag, int peer, char* target, size
   receive(tag, peer, bytes, [&](const char* data) { memcpy(target, data, bytes); });
 }
 
-ncclResult_t stub::launch(ncclComm_t comm, cudaStream_t stream, std::function<void()> body) {
+ncclResult_t stub::launch(ncclComm_t comm, cudaStream_t stream, std::function<void()> body,
+                          std::function<void()> spoil) {
   if (stub_cuda_error) return ncclUnhandledCudaError;
   if (comm->aborted || comm->state == ncclInProgress) return ncclInvalidArgument;
   TRY(comm->state.load());
   stub_nccl_operations++;
-  group.push_back({comm, stream, body});
+  group.push_back({comm, stream, body, spoil});
   return group_depth ? ncclSuccess : launch_group();
 }
 
@@ -184,7 +190,7 @@ ncclResult_t ncclCommInitRankConfig(ncclComm_t* handle, int size, ncclUniqueId i
   comm->prefix = fs::path(directory) / id.internal;
   comm->size = size;
   comm->rank = rank;
-  comm->defers_launch = config && config->blocking == 0;
+  comm->nonblocking = config && config->blocking == 0;
   {
     std::lock_guard lock(mutex);
     communicators.push_back(comm);
@@ -205,7 +211,7 @@ ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
   return ncclSuccess;
 }
 
-// Ends setup and all unfinished operations on this rank. Peers are not notified.
+// Ends setup and all unfinished operations on this rank. Peers are not notified, but may get garbage.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;  // PyTorch passes null when it aborts a communicator twice
   comm->aborted = true;

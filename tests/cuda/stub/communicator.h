@@ -12,7 +12,7 @@ struct ncclComm {
   std::string prefix;  // of all its files
   int size = 0;
   int rank = 0;
-  bool defers_launch = false;  // true for a nonblocking communicator until its first operation
+  bool nonblocking = false;
   std::atomic<ncclResult_t> state{ncclInProgress};
   std::atomic<bool> aborted{false};
   stub::Tasks tasks;
@@ -23,6 +23,7 @@ struct ncclComm {
 
   // These run on an operation's thread. Waiting for a missing peer ends only with an abort.
   void post(const std::string& tag, int peer, const char* data, size_t bytes);
+  void post_as(int sender, const std::string& tag, int peer, const char* data, size_t bytes);
   void await_delivery(const std::string& tag, int peer);
   void receive(const std::string& tag, int peer, size_t bytes, std::function<void(const char*)> consume);
   void receive_into(const std::string& tag, int peer, char* target, size_t bytes);
@@ -33,7 +34,8 @@ struct ncclComm {
 
 namespace stub {
 
-// Queues an operation on the stream, or holds it until the enclosing group ends.
-ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, std::function<void()> body);
+// Queues an operation on the stream, or holds it until the enclosing group ends. An abort runs `spoil` instead of
+// the rest of `body`.
+ncclResult_t launch(ncclComm_t comm, cudaStream_t stream, std::function<void()> body, std::function<void()> spoil);
 
 }  // namespace stub

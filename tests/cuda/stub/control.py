@@ -12,6 +12,8 @@ import torch
 ECC_ERROR, ILLEGAL_ADDRESS, DEVICE_ASSERT = 214, 700, 710  # cudaError_t
 NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6  # ncclResult_t
 
+GARBAGE = 0x5A  # each byte that an aborted operation leaves behind, or passes to its peers
+
 library = ctypes.CDLL(None)
 
 
@@ -74,6 +76,7 @@ class Counters:
         synchronizations: Stream, event and device synchronizations, whether or not they had to wait.
         host_copies: Device-to-host copies, including `.item()`.
         host_copy_bytes: Their total size.
+        kernels: Operators and copies within a device, on any thread.
         nccl_operations: Collectives, sends and receives.
         device_bytes: Net growth of device memory.
         pinned_bytes: Net growth of pinned host memory.
@@ -83,6 +86,7 @@ class Counters:
     synchronizations: int = 0
     host_copies: int = 0
     host_copy_bytes: int = 0
+    kernels: int = 0
     nccl_operations: int = 0
     device_bytes: int = 0
     pinned_bytes: int = 0

@@ -1,9 +1,11 @@
 // Device enumeration, contexts and error state, in the runtime API, the driver API and NVML.
 #include <cuda.h>
 #include <dlfcn.h>
+#include <fcntl.h>
 
 #include <cstdio>
 #include <cstring>
+#include <mutex>
 #include <sstream>
 #include <string>
 #include <utility>
@@ -15,7 +17,6 @@ Variable stub_cuda_error, stub_contexts;
 namespace stub {
 namespace {
 
-constexpr size_t kMemoryBytes = 80ul << 30;
 std::atomic<bool> initialized;
 thread_local int device = 0;
 thread_local cudaError_t last_error = cudaSuccess;
@@ -23,6 +24,12 @@ thread_local cudaError_t last_error = cudaSuccess;
 int installed_devices() {
   const char* value = getenv("CUDA_STUB_DEVICES");
   return value ? atoi(value) : 8;
+}
+
+// Like the driver and NVML, keeps the file open until the process exits. build.py creates it.
+void open_control_device() {
+  if (const char* directory = getenv("CUDA_STUB_DIR"))
+    open((std::string(directory) + "/dev/nvidiactl").c_str(), O_RDONLY | O_CLOEXEC);
 }
 
 std::string uuid(int index) {
@@ -46,6 +53,7 @@ struct Driver {
 
   Driver() {
     initialized = true;
+    open_control_device();
     if (const char* list = getenv("CUDA_VISIBLE_DEVICES")) {
       std::istringstream names(list);
       for (std::string name; getline(names, name, ',') && find_device(name) >= 0;)
@@ -73,6 +81,12 @@ CUresult unsupported_driver_call() { return CUDA_ERROR_NOT_SUPPORTED; }
 }  // namespace
 
 cudaError_t fail(cudaError_t error) { return last_error = error; }
+
+int64_t memory_bytes() {
+  const char* value = getenv("CUDA_STUB_MEMORY_BYTES");
+  return value ? atoll(value) : int64_t{80} << 30;
+}
+
 int current_device() { return device; }
 int physical_device() { return driver().visible[device]; }
 
@@ -125,7 +139,7 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
   strcpy(properties->name, "Stub GPU");
   properties->uuid.bytes[0] = properties->pciBusID = driver().visible[index];
   properties->major = 9;
-  properties->totalGlobalMem = kMemoryBytes;
+  properties->totalGlobalMem = memory_bytes();
   properties->warpSize = 32;
   properties->multiProcessorCount = 132;
   properties->maxThreadsPerBlock = 1024;
@@ -134,8 +148,8 @@ cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int index) {
 }
 
 cudaError_t cudaMemGetInfo(size_t* free_bytes, size_t* total_bytes) {
-  *free_bytes = kMemoryBytes - stub_device_bytes;
-  *total_bytes = kMemoryBytes;
+  *free_bytes = memory_bytes() - stub_device_bytes;
+  *total_bytes = memory_bytes();
   return use_context();
 }
 
@@ -182,7 +196,11 @@ CUresult cuCtxGetCurrent(CUcontext* context) {
 
 // The part of NVML with which PyTorch counts GPUs without initializing CUDA.
 
-int nvmlInit() { return 0; }
+int nvmlInit() {
+  static std::once_flag once;
+  std::call_once(once, open_control_device);
+  return 0;
+}
 
 int nvmlDeviceGetCount_v2(unsigned* count) {
   *count = installed_devices();
@@ -198,5 +216,15 @@ int nvmlDeviceGetUUID(intptr_t handle, char* text, unsigned length) {
   snprintf(text, length, "%s", uuid(handle - 1).c_str());
   return 0;
 }
+
+// The allocator looks these up for the text of an OutOfMemoryError, which can do without their answers.
+
+constexpr int kNvmlNotSupported = 3;
+int nvmlInit_v2() { return nvmlInit(); }
+int nvmlDeviceGetHandleByPciBusId_v2(const char*, intptr_t* handle) { return nvmlDeviceGetHandleByIndex_v2(0, handle); }
+int nvmlDeviceGetComputeRunningProcesses(intptr_t, unsigned* count) { return *count = 0; }
+int nvmlDeviceGetNvLinkRemoteDeviceType() { return kNvmlNotSupported; }
+int nvmlDeviceGetNvLinkRemotePciInfo_v2() { return kNvmlNotSupported; }
+int nvmlSystemGetCudaDriverVersion_v2(int* version) { return cudaRuntimeGetVersion(version); }
 
 }  // extern "C"

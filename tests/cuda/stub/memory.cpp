@@ -89,6 +89,7 @@ char* stub_host_address(const void* pointer) {
 
 cudaError_t cudaMalloc(void** pointer, size_t bytes) {
   TRY(use_context());
+  if (stub_device_bytes + int64_t(bytes) > memory_bytes()) return fail(cudaErrorMemoryAllocation);
   *pointer = map(bytes, PROT_NONE, MAP_PRIVATE);
   return track(cudaMemoryTypeDevice, *pointer, map(bytes, PROT_READ | PROT_WRITE, MAP_SHARED), bytes);
 }

@@ -145,6 +145,7 @@ extern "C" {
 // operators.py computes on the calling thread, so it must first wait for the stream. A GPU would not block the
 // host here, and the wait is not counted. Nothing can read a result behind a stuck kernel, so the host runs ahead.
 cudaError_t stub_begin_kernel(cudaStream_t stream) {
+  stub_kernels++;
   failed_queries.clear();
   Tasks tasks = pending(stream);
   return any_stuck(tasks) ? use_context() : wait_for(tasks);

@@ -16,7 +16,7 @@ extern "C" {
 extern Variable stub_collective_ms, stub_copy_ms, stub_spin, stub_abort_waits;
 extern Variable stub_cuda_error, stub_collective_cuda_error;
 extern Variable stub_host_waits, stub_synchronizations, stub_host_copies, stub_host_copy_bytes;
-extern Variable stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
+extern Variable stub_kernels, stub_nccl_operations, stub_device_bytes, stub_pinned_bytes, stub_contexts;
 
 // The address at which the stub can access device memory. Host pointers are returned unchanged.
 char* stub_host_address(const void* pointer);
@@ -46,6 +46,7 @@ void poll_until(Condition condition) {
 cudaError_t fail(cudaError_t error);  // records the error for cudaGetLastError
 cudaError_t use_context();            // creates the current device's context and reports persistent errors
 cudaError_t persistent_error();
+int64_t memory_bytes();  // of each GPU
 int current_device();
 int physical_device();  // of the current device, before CUDA_VISIBLE_DEVICES is applied
 

@@ -1,4 +1,4 @@
-"""Install the stub's operators as soon as torch is imported, so that scripts run unmodified."""
+"""Install the stub's operators as soon as torch is imported, and show Keepstep the stub's device files."""
 
 import importlib.machinery
 import os
@@ -6,22 +6,26 @@ import runpy
 import sys
 
 
-class TorchLoader(importlib.machinery.SourceFileLoader):
+class Loader(importlib.machinery.SourceFileLoader):
     def exec_module(self, module):
         super().exec_module(module)
-        importlib.import_module("tests.cuda.stub.operators").install()
+        if self.name == "torch":
+            importlib.import_module("tests.cuda.stub.operators").install()
+        else:
+            module.DEV = module.Path(os.environ["CUDA_STUB_DIR"], "dev")
 
 
-class TorchFinder:
+class Finder:
     @staticmethod
     def find_spec(name, path=None, target=None):
-        spec = importlib.machinery.PathFinder.find_spec(name) if name == "torch" else None
+        is_patched = name in ("torch", "keepstep.trainer.runtime.local_rank")
+        spec = importlib.machinery.PathFinder.find_spec(name, path) if is_patched else None
         if spec is not None:
-            spec.loader = TorchLoader(name, spec.origin)
+            spec.loader = Loader(name, spec.origin)
         return spec
 
 
-sys.meta_path.insert(0, TorchFinder)
+sys.meta_path.insert(0, Finder)
 
 # Python loads only the first sitecustomize on its path; run the one that this file shadows.
 others = [entry for entry in sys.path if entry != os.path.dirname(__file__)]
