@@ -1,4 +1,4 @@
-"""Host waits, device-to-host copies and transfer memory of the CUDA path, counted on the CUDA stub.
+"""What a healthy step costs on GPUs in both modes, and the memory of a transfer, counted on the CUDA stub.
 
 The stub says nothing about speed, so no time is reported. This runs in the CUDA lane's environment (CUDA_VENV,
 default build/venv-cuda) and builds it first if necessary, which downloads several gigabytes.
@@ -6,12 +6,14 @@ default build/venv-cuda) and builds it first if necessary, which downloads sever
 
 from __future__ import annotations
 
+import json
 import os
 import statistics
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
@@ -24,6 +26,9 @@ JOB = Path(__file__).resolve().parent / "workloads" / "cuda_path_job.py"
 MODELS = (("DDP, 4 BatchNorm layers", "ddp", 2), ("HSDP 2x2, 4 sharded layers", "hsdp", 4))
 COUNTERS = ("host_waits", "host_copies", "synchronizations", "nccl_operations")
 STATE_MIB = 2048
+UNMODIFIED = JOB.with_name("transparent_step_counts.py")
+LAYOUTS = (("DDP", "ddp", 2), ("FSDP2 with mirrors", "fsdp", 2), ("HSDP 2x2", "hsdp", 4))
+TIMEOUT_S = 900
 
 
 def restart_on_stub(_: Options) -> None:
@@ -57,10 +62,63 @@ def count(layout: str, ranks: int, steps: int) -> dict[str, list[float]]:
     return {name: [max(line.values[name] for line in step) for step in by_step] for name in COUNTERS}
 
 
+def count_unmodified(layout: str, ranks: int, layers: int) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return rank 0's counts under torchrun and in transparent mode."""
+    with tempfile.TemporaryDirectory() as folder:
+        plain, protected = Path(folder, "plain.json"), Path(folder, "protected.json")
+        torchrun = (
+            f"-m torch.distributed.run --nproc-per-node {ranks} --local-addr 127.0.0.1 --rdzv-backend c10d"
+        )
+        command: list[Any] = [
+            *torchrun.split(),
+            "--rdzv-endpoint",
+            "127.0.0.1:0",
+            UNMODIFIED,
+            layout,
+            str(layers),
+            plain,
+        ]
+        subprocess.run([sys.executable, *command], check=True, timeout=TIMEOUT_S)
+        with LaunchedJob(
+            UNMODIFIED,
+            [layout, str(layers), str(protected)],
+            ranks=ranks,
+            spares=0,
+            run_dir=Path(folder, "run"),
+            environment={"KEEPSTEP_REDUNDANCY": "mirror" if layout == "fsdp" else "off"},
+        ) as job:
+            failed = job.wait_for_exit(timeout_s=TIMEOUT_S, each_poll=job.reader.poll) or job.incidents()
+            if failed or any("protection off" in line for line in job.console_lines()):
+                sys.exit(f"the {layout} job failed or was unprotected:\n{job.last_output()}")
+        return json.loads(plain.read_text()), json.loads(protected.read_text())
+
+
+def transparent_figures(layers: int) -> dict[str, float]:
+    """Compare transparent mode with torchrun."""
+    figures: dict[str, float] = {}
+    for title, layout, ranks in LAYOUTS:
+        print(f"counting steps of {title} under torchrun and in transparent mode", flush=True)
+        plain, protected = count_unmodified(layout, ranks, layers)
+        own = {
+            "gradient_bytes": plain["gradient_bytes"],
+            "extra_device_bytes": protected["peak_bytes"] - plain["peak_bytes"],
+            "leaked_bytes_per_step": protected["growth_bytes"] - plain["growth_bytes"],
+            "blocking_collectives": protected["blocking"] - plain["blocking"],
+            "kernel_ratio": round(protected["kernels"] / plain["kernels"], 3),
+            "extra_calls": protected["calls"] - plain["calls"],
+            "pinned_bytes": protected["pinned_bytes"],
+        }
+        print(table(("per step", title), list(own.items())))
+        figures |= {f"{layout}_{name}": value for name, value in own.items()}
+    for name in ("leaked_bytes_per_step", "blocking_collectives"):
+        figures[name] = max(figures[f"{layout}_{name}"] for _, layout, _ in LAYOUTS)
+    return figures | {"kernel_ratio": figures["fsdp_kernel_ratio"]}
+
+
 def main(options: Options) -> None:
     steps = 5 if options.quick else 100  # a full run spans one replica comparison period
     rows = []
-    figures: dict[str, float] = {}
+    figures = transparent_figures(layers=4 if options.quick else 32)
     for title, layout, ranks in MODELS:
         print(f"counting {steps} steps of {title}", flush=True)
         counts = count(layout, ranks, steps)

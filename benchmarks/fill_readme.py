@@ -155,6 +155,20 @@ TABLES = {
     },
     "cuda_path": {
         **{
+            f"Transparent mode: {counted}": ", ".join(
+                f"{{{layout}_{name}}}" for layout in ("ddp", "fsdp", "hsdp")
+            )
+            for name, counted in (
+                ("gradient_bytes:,.0f", "bytes of gradients per rank"),
+                ("extra_device_bytes:,.0f", "extra bytes on the GPU at the peak"),
+                ("pinned_bytes:,.0f", "pinned bytes"),
+                ("leaked_bytes_per_step:,.0f", "growth per step in bytes, with `gc.disable()`"),
+                ("blocking_collectives:.0f", "collectives that block the host"),
+                ("kernel_ratio:.2f", "kernels relative to torchrun"),
+                ("extra_calls:,.0f", "calls of Python and C functions added to `optimizer.step()`"),
+            )
+        },
+        **{
             f"{counted} per step; {model}": f"{{{layout}_{name}_per_step:.0f}} ({{{layout}_{name}_max:.0f}})"
             for name, counted in (
                 ("host_waits", "Host waits before the commit barrier"),
