@@ -67,7 +67,7 @@ help:
 	@echo "make docs    update the generated reference and build the manual in build/site"
 	@echo "make soak    $(SOAK_KILLS) kills on one node, then $(SOAK_FAULTS) combined faults on several (root; SOAK_KILLS=n SOAK_FAULTS=n SEED=n)"
 	@echo "make fuzz    $(FUZZ_INPUTS) corrupt or random messages for the decoder (FUZZ_INPUTS=n)"
-	@echo "make bench   every benchmark; figures as JSON under build/"
+	@echo "make bench   every benchmark; fails on a regression; figures as JSON under build/"
 
 venv: $(STAMP)
 
@@ -199,7 +199,7 @@ bench: venv
 	@failed=; for name in $(BENCHMARKS); do \
 	  CUDA_VENV="$(CUDA_VENV)" $(RUN)/python benchmarks/$$name.py --json build/$$name.json || failed="$$failed $$name"; \
 	done; \
-	if [ -n "$$failed" ]; then echo "failed or over budget:$$failed" >&2; exit 1; fi
+	if [ -n "$$failed" ]; then echo "failed or regressed:$$failed" >&2; exit 1; fi
 
 clean:
 	rm -rf build .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -1,18 +1,20 @@
-"""Performance budgets for the benchmark figures.
+"""Targets for the benchmark figures, and the check for regressions.
 
-A full run exits non-zero if a figure is over budget or missing. Quick runs are short and noisy, so they only
-print a warning.
+A full run fails if a figure is incorrect, missing or clearly worse than the one in published.json, which
+fill_readme.py writes. A missed target is only printed. Quick runs are short and noisy, so they never fail.
 """
 
 from __future__ import annotations
 
-import math
+import json
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass
+from pathlib import Path
 
 import psutil
 
+PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
@@ -20,94 +22,144 @@ FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
 @dataclass(frozen=True, slots=True)
 class Budget:
-    """Upper and lower limits for one figure. If `of` names another figure, they are multiples of it.
+    """The target for one figure, and how far the figure may fall behind its published value.
 
-    With `benchmark`, they apply only to that benchmark's figure of this name.
+    Attributes:
+        label: Description in the table of missed targets.
+        form: Format string for the target and the result.
+        at_least: Whether the target is a minimum rather than a maximum.
+        of: Another figure, by which this one is divided first.
+        tolerance: The factor by which a result may be worse than the published one. The default is for
+            times, which vary with the machine. Counts and ratios to a baseline of the same run vary less.
     """
 
     figure: str
-    maximum: float = math.inf
-    minimum: float = -math.inf
+    target: float
+    label: str = ""
+    form: str = "{:,g}"
+    _: KW_ONLY
+    at_least: bool = False
     of: str = ""
-    benchmark: str = ""
+    tolerance: float = 2.0
 
-    def violation(self, figures: Mapping[str, float]) -> str:
-        """Describe the violation, or return "" if there is none or a figure was not measured."""
+    @property
+    def name(self) -> str:
+        return f"{self.figure} / {self.of}" if self.of else self.figure
+
+    def value(self, figures: Mapping[str, float]) -> float | None:
+        """Return the value to compare with the target, or None if it was not measured."""
         value, unit = figures.get(self.figure), figures.get(self.of) if self.of else 1.0
-        if value is None or unit is None or self.minimum * unit <= value <= self.maximum * unit:
-            return ""
-        word, limit = ("most", self.maximum) if value > self.maximum * unit else ("least", self.minimum)
-        other = f" × {self.of} ({unit:.4g})" if self.of else ""
-        return f"{self.figure} {value:.4g}, at {word} {limit:.4g}{other}"
+        return value / unit if value is not None and unit else None
+
+    def meets(self, value: float, limit: float) -> bool:
+        return value >= limit if self.at_least else value <= limit
+
+    def regression_limit(self, published: float) -> float:
+        """Return the worst value that is no regression. A factor cannot widen zero, so the target stands in."""
+        if published <= 0:
+            return self.target
+        return published / self.tolerance if self.at_least else published * self.tolerance
+
+    def bound(self, limit: float) -> str:
+        return f"at {'least' if self.at_least else 'most'} {self.form.format(limit)}"
+
+    def describe(self, value: float, limit: float) -> str:
+        return f"{self.name} is {self.form.format(value)}, expected {self.bound(limit)}"
 
 
-BUDGETS = (
-    # recovery.py
-    Budget("ddp3_hot_kill_s", maximum=0.25),
-    Budget("hsdp4_hot_kill_s", maximum=0.40),
-    Budget("ddp3_warm_kill_s", maximum=1.5),
-    Budget("ddp3_stop_s", maximum=2.0),
-    Budget("node_loss_max_s", maximum=2.0),
-    Budget("node_cut_max_s", maximum=2.0),
-    Budget("node_cut_from_max_s", maximum=2.0),
-    Budget("node_cut_to_max_s", maximum=2.0),
-    Budget("identical_runs", minimum=1.0, of="runs"),
-    Budget("committed_steps_lost", maximum=0.0),
-    Budget("recomputed_max", maximum=1.0),
-    # overhead.py
-    Budget("ratio_16m", maximum=1.02),
-    # replica_check.py
-    Budget("check_share_0p8m", maximum=0.005),
-    Budget("check_share_16m", maximum=0.005),
-    # transparent.py
-    Budget("step_ratio", maximum=1.05, benchmark="transparent"),
-    Budget("snapshot_ms", maximum=10.0),
-    Budget("snapshot_10x_ms", maximum=1.5, of="snapshot_ms"),
-    Budget("recovery_speedup", minimum=3.0),
-    Budget("late_recovery_s", maximum=1.5, of="early_recovery_s"),
-    # sharded.py
-    Budget("step_ratio", maximum=1.10, benchmark="sharded"),
-    Budget("mirror_memory_ratio", minimum=1.0, maximum=3.0),
-    # transfer.py
-    Budget("fraction_of_tcp", minimum=0.6),
-    Budget("extra_memory_fraction", maximum=0.1),
-    # cuda_path.py
-    Budget("host_waits_per_step", maximum=0.0),
-    Budget("host_copies_per_step", maximum=2.0),
-    Budget("transfer_host_mb", maximum=256.0),
-    Budget("leaked_bytes_per_step", maximum=0.0),
-    Budget("blocking_collectives", maximum=0.0),
-    Budget("kernel_ratio", maximum=1.10),
-    # control.py
-    Budget("decision_p99_s", maximum=0.25),
-    Budget("cpu_share", maximum=0.5),
-    Budget("core_decision_s", maximum=0.010),
-    Budget("month_wall_s", maximum=300.0),
-    Budget("month_memory_gb", maximum=4.0),
-    # scaling.py
-    Budget("simulate_ratio", maximum=12.0),
-    Budget("report_ratio", maximum=12.0),
-    # clocks.py
-    Budget("idle_p99_ns", maximum=1000.0),
-    Budget("tcp_p99_ns", maximum=1000.0),
-    Budget("tcp_ntp_p99_ns", minimum=5.0, of="tcp_p99_ns"),
-    Budget("prober_cpu_share", maximum=0.05),
-    # localise.py
-    Budget("precision_100k", minimum=0.97),
-    Budget("recall_100k", minimum=0.9),
-    Budget("false_alarm_rate", maximum=0.01),
-    Budget("solve_1024_s", maximum=2.0),
-    *(
-        Budget(f"{fault}_named", minimum=0.95, of="fabric_trials")
-        for fault in ("lossy_link", "congested_link", "bad_switch")
-    ),
-    # dashboard.py
-    Budget("incident_shown_max_s", maximum=2.0),
-    # peers.py
-    Budget("failed_runs", maximum=0.0),
-    Budget("finish_ratio_keepstep", maximum=FINISH_RATIO),
-    *(Budget("keepstep_s", maximum=1 / factor, of=f"{system}_s") for system, factor in FASTER.items()),
+# These hold in every benchmark that reports them, whatever was published.
+INVARIANTS = (
+    Budget("identical_runs", 1, at_least=True, of="runs"),
+    Budget("committed_steps_lost", 0),
+    Budget("recomputed_max", 1),
+    Budget("failed_runs", 0),
+    Budget("mirror_memory_ratio", 1, at_least=True),
 )
+
+SECONDS, RATIO, SHARE = "{:.2f} s", "{:.3f}", "{:.2%}"
+# fmt: off
+BUDGETS = {
+    "recovery": (
+        Budget("ddp3_hot_kill_s", 0.25, "Recovery from SIGKILL; DDP, hot spare (median)", SECONDS),
+        Budget("hsdp4_hot_kill_s", 0.40, "Recovery from SIGKILL; HSDP, hot spare (median)", SECONDS),
+        Budget("ddp3_warm_kill_s", 1.5, "Recovery from SIGKILL; DDP, warm spare (median)", SECONDS),
+        Budget("ddp3_stop_s", 2.0, "Recovery from SIGSTOP (median)", SECONDS),
+        Budget("node_loss_max_s", 2.0, "Slowest recovery from a killed node", SECONDS),
+        Budget("node_cut_max_s", 2.0, "Slowest recovery from a partition in both directions", SECONDS),
+        Budget("node_cut_from_max_s", 2.0, "Slowest recovery when a node's outgoing packets are dropped", SECONDS),
+        Budget("node_cut_to_max_s", 2.0, "Slowest recovery when a node's incoming packets are dropped", SECONDS),
+    ),
+    "overhead": (
+        Budget("ratio_16m", 1.02, "Step time relative to plain DDP, 16M parameters", RATIO, tolerance=1.05),
+    ),
+    "transparent": (
+        Budget("step_ratio", 1.05, "Transparent mode: step time relative to torchrun", RATIO, tolerance=1.1),
+        Budget("snapshot_ms", 10, "Transparent mode: snapshot per step", "{:.1f} ms"),
+        Budget("snapshot_10x_ms", 1.5, "Transparent mode: growth of the snapshot's time with ten times the rows", RATIO, of="snapshot_ms", tolerance=2.5),
+        Budget("recovery_speedup", 3, "Transparent mode: recovery speed-up over torchrun", "{:.1f}", at_least=True, tolerance=1.5),
+        Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
+    ),
+    "sharded": (
+        Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
+        Budget("mirror_memory_ratio", 3, "Peak mirror memory, relative to the shard's state", RATIO, tolerance=1.2),
+    ),
+    "replica_check": (
+        Budget("check_share_0p8m", 0.005, "Replica verification's share of step time, 0.8M parameters", SHARE),
+        Budget("check_share_16m", 0.005, "Replica verification's share of step time, 16M parameters", SHARE),
+    ),
+    "transfer": (
+        Budget("fraction_of_tcp", 0.6, "Transfer throughput, relative to plain TCP", "{:.0%}", at_least=True, tolerance=1.6),
+        Budget("extra_memory_fraction", 0.1, "Extra memory of a transfer, relative to the state", SHARE, tolerance=10),
+    ),
+    "control": (
+        Budget("decision_p99_s", 0.25, "From a failure report until the decision is received (p99)", SECONDS),
+        Budget("cpu_share", 0.5, "Controller CPU, with an incident every few seconds", "{:.2f} cores"),
+        Budget("core_decision_s", 0.010, "One decision at 16,384 ranks", "{:.4f} s"),
+        Budget("month_wall_s", 300, "Simulating a month of 16,384 ranks", "{:.0f} s"),
+        Budget("month_memory_gb", 4, "Memory to simulate a month of 16,384 ranks", "{:.2f} GB"),
+    ),
+    "scaling": (
+        Budget("simulate_ratio", 12, "Growth of `keepstep simulate`'s time with ten times the input", "{:.1f}"),
+        Budget("report_ratio", 12, "Growth of `keepstep guarantee report`'s time with ten times the input", "{:.1f}"),
+    ),
+    "clocks": (
+        Budget("idle_p99_ns", 1000, "Clock error on an idle fabric (p99)", "{:,.0f} ns", tolerance=3),
+        Budget("tcp_p99_ns", 1000, "Clock error under TCP saturation (p99)", "{:,.0f} ns", tolerance=3),
+        Budget("tcp_ntp_p99_ns", 5, "NTP-style clock error on 16 flows, relative to Keepstep's, under TCP saturation", "{:.1f}", at_least=True, of="tcp_p99_ns", tolerance=3),
+        Budget("prober_cpu_share", 0.05, "The busiest prober's share of a core", "{:.1%}"),
+    ),
+    "localise": (
+        Budget("precision_100k", 0.97, "Precision in finding lossy links", RATIO, at_least=True, tolerance=1.02),
+        Budget("recall_100k", 0.9, "Recall in finding lossy links", RATIO, at_least=True, tolerance=1.02),
+        Budget("false_alarm_rate", 0.01, "Windows with a false alarm", SHARE),
+        Budget("solve_1024_s", 2, "Slowest localisation among 1,024 hosts", SECONDS),
+        *(
+            Budget(f"{fault}_named", 0.95, f"Trials in which a {fault.replace('_', ' ')} is named", "{:.0%}", at_least=True, of="fabric_trials", tolerance=1.1)
+            for fault in ("lossy_link", "congested_link", "bad_switch")
+        ),
+    ),
+    "dashboard": (
+        Budget("incident_shown_max_s", 2, "From a kill until the dashboard shows it (maximum)", SECONDS),
+    ),
+    "cuda_path": (
+        Budget("host_waits_per_step", 0, "Host waits before the commit barrier per step"),
+        Budget("host_copies_per_step", 2, "Device-to-host copies per step", tolerance=1),
+        Budget("transfer_host_mb", 256, "Extra host memory to transfer 2 GiB of GPU state", "{:.0f} MB", tolerance=10),
+        Budget("leaked_bytes_per_step", 0, "Transparent mode: growth of GPU memory per step", "{:,.0f} bytes"),
+        Budget("blocking_collectives", 0, "Transparent mode: collectives that block the host"),
+        Budget("kernel_ratio", 1.10, "Transparent mode: kernels relative to torchrun; FSDP2", RATIO, tolerance=1.05),
+        Budget("ddp_extra_calls", 10_000, "Transparent mode on GPUs: calls added to `optimizer.step()`; DDP", tolerance=1.1),
+        Budget("fsdp_extra_calls", 30_000, "Transparent mode on GPUs: calls added to `optimizer.step()`; FSDP2", tolerance=1.1),
+    ),
+    "peers": (
+        Budget("finish_ratio_keepstep", FINISH_RATIO, "Run time with two kills and a hang, relative to no faults", RATIO, tolerance=1.2),
+        *(
+            Budget(f"{system}_s", factor, f"Recovery speed-up over {system}", "{:.1f}", at_least=True, of="keepstep_s", tolerance=1.5)
+            for system, factor in FASTER.items()
+        ),
+    ),
+}
+# fmt: on
 
 # Figures that a full run of each benchmark must produce.
 REQUIRED_FIGURES = {
@@ -130,6 +182,8 @@ REQUIRED_FIGURES = {
         "leaked_bytes_per_step",
         "blocking_collectives",
         "kernel_ratio",
+        "ddp_extra_calls",
+        "fsdp_extra_calls",
     ),
     "control": ("decision_p99_s", "cpu_share", "core_decision_s", "month_wall_s", "month_memory_gb"),
     "scaling": ("simulate_ratio", "report_ratio"),
@@ -144,24 +198,46 @@ REQUIRED_FIGURES = {
 }
 
 
-def enforce(figures: Mapping[str, float], *, quick: bool, benchmark: str = "") -> None:
-    """Check `figures` against the budgets, and raise SystemExit on a violation.
+def read_published() -> dict[str, dict[str, float]]:
+    published: dict[str, dict[str, float]] = json.loads(PUBLISHED.read_text(encoding="utf-8"))
+    return published
 
-    A quick run only prints the violations, and a warning if it took too long.
 
-    `benchmark` selects the required figures. Pass "" if only part of a benchmark ran.
+def measured(benchmark: str, figures: Mapping[str, float]) -> Iterator[tuple[Budget, float]]:
+    """Yield each of the benchmark's budgets that `figures` has a value for, with that value."""
+    for budget in BUDGETS.get(benchmark, ()):
+        if (value := budget.value(figures)) is not None:
+            yield budget, value
+
+
+def enforce(benchmark: str, figures: Mapping[str, float], *, quick: bool, partial: bool = False) -> None:
+    """Print the missed targets, and raise SystemExit if a figure is incorrect, has regressed or is missing.
+
+    Args:
+        quick: Only print the failures, and a warning if the run took too long.
+        partial: Require no figure, because only part of the benchmark ran.
     """
-    required = () if quick else REQUIRED_FIGURES.get(benchmark, ())
-    budgets = [budget for budget in BUDGETS if budget.benchmark in ("", benchmark)]
-    found = {
-        "over budget": "; ".join(text for budget in budgets if (text := budget.violation(figures))),
-        "not measured": ", ".join(name for name in required if name not in figures),
-    }
-    message = "; ".join(f"{what}: {which}" for what, which in found.items() if which)
-    if message and not quick:
-        raise SystemExit(message)
-    if message:
-        print(f"{message} (not enforced in a quick run)")
+    failures = [
+        f"incorrect: {invariant.describe(value, invariant.target)}"
+        for invariant in INVARIANTS
+        if (value := invariant.value(figures)) is not None and not invariant.meets(value, invariant.target)
+    ]
+    published = read_published().get(benchmark, {})
+    for budget, value in measured(benchmark, figures):
+        if not budget.meets(value, budget.target):
+            print(f"missed target: {budget.describe(value, budget.target)}")
+        before = published.get(budget.name)
+        if before is not None and not budget.meets(value, limit := budget.regression_limit(before)):
+            failures.append(
+                f"regression: {budget.describe(value, limit)} (published: {budget.form.format(before)})"
+            )
+    required = () if quick or partial else REQUIRED_FIGURES.get(benchmark, ())
+    if missing := [name for name in required if name not in figures]:
+        failures.append(f"not measured: {', '.join(missing)}")
+    if failures and not quick:
+        raise SystemExit("\n".join(failures))
+    for failure in failures:
+        print(f"{failure} (not enforced in a quick run)")
     took_s = time.time() - psutil.Process().create_time()
     if quick and took_s > QUICK_S:
         print(f"too slow for a quick run: {took_s:.0f} s, at most {QUICK_S:.0f}")

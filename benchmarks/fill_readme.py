@@ -2,7 +2,8 @@
 
 python benchmarks/fill_readme.py build        # reads build/recovery.json and so on
 
-The figures of a benchmark that has no file in the folder are left unchanged.
+It also writes published.json, against which later runs are checked for regressions. The figures of a benchmark
+that has no file in the folder are left unchanged.
 """
 
 from __future__ import annotations
@@ -13,6 +14,10 @@ import string
 import sys
 from pathlib import Path
 from typing import Any
+
+sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
+
+from benchmarks import budgets
 
 ROOT = Path(__file__).resolve().parent.parent
 README, RESULTS = ROOT / "README.md", ROOT / "docs" / "benchmarks" / "results.md"
@@ -291,6 +296,28 @@ def sources(text: str, results: dict[str, dict[str, Any]]) -> str:
     return "\n".join(f"- {source}: {', '.join(names)}." for source, names in scripts.items())
 
 
+def publish(results: dict[str, dict[str, Any]]) -> dict[str, dict[str, float]]:
+    """Return the published values of the figures that have a target, updated from `results`."""
+    return budgets.read_published() | {
+        benchmark: {budget.name: value for budget, value in budgets.measured(benchmark, result["figures"])}
+        for benchmark, result in results.items()
+        if benchmark in budgets.BUDGETS
+    }
+
+
+def missed_targets(published: dict[str, dict[str, float]]) -> str:
+    """Return the table of the published values that miss their targets."""
+    rows = [
+        f"| {budget.label} | {budget.bound(budget.target)} | {budget.form.format(value)} | `{benchmark}.py` |"
+        for benchmark, its_budgets in budgets.BUDGETS.items()
+        for budget in its_budgets
+        if (value := published.get(benchmark, {}).get(budget.name)) is not None
+        and not budget.meets(value, budget.target)
+    ]
+    header = ["| Measurement | Target | Result | Benchmark |", "|---|---|---|---|"]
+    return "\n".join([*header, *rows]) if rows else "None."
+
+
 def replace_block(text: str, name: str, content: str) -> str:
     """Replace the text between the markers `name`. Raises ValueError if they are missing."""
     begin, end = f"<!-- {name}:begin -->", f"<!-- {name}:end -->"
@@ -300,6 +327,7 @@ def replace_block(text: str, name: str, content: str) -> str:
 def update_results(text: str, results: dict[str, dict[str, Any]]) -> str:
     for benchmark in results.keys() & TABLES.keys():
         text = replace_block(text, benchmark, table(benchmark, results[benchmark]))
+    text = replace_block(text, "missed", missed_targets(publish(results)))
     return replace_block(text, "sources", sources(text, results))
 
 
@@ -321,6 +349,7 @@ def main(folder: Path) -> None:
         raise SystemExit(f"{folder} has no JSON file for {', '.join(names)}: run make bench first")
     for page, update in ((RESULTS, update_results), (README, update_readme)):
         page.write_text(update(page.read_text(encoding="utf-8"), results), encoding="utf-8")
+    budgets.PUBLISHED.write_text(json.dumps(publish(results), indent=2) + "\n", encoding="utf-8")
 
 
 if __name__ == "__main__":

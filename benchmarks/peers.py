@@ -208,7 +208,7 @@ def main(args: argparse.Namespace) -> None:
         peers_page.write(results.runs, results.not_run, results.plan)
         print(f"\nwritten: {peers_page.PAGE} and {peers_page.CHART}")
     if not args.page:
-        budgets.enforce(figures(results.runs), quick=args.quick, benchmark="peers" if whole else "")
+        budgets.enforce("peers", figures(results.runs), quick=args.quick, partial=not whole)
 
 
 if __name__ == "__main__":

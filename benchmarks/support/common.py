@@ -113,12 +113,12 @@ def write_results(
 ) -> None:
     """Write the figures, seeds and versions to the --json file, if any, then check the budgets.
 
-    Raises SystemExit if a figure of a full run is over budget or missing.
+    Raises SystemExit if a figure of a full run is incorrect, has regressed or is missing.
     """
     if options.json is not None:
         body = {"figures": dict(figures), "seeds": dict(seeds or {}), "versions": versions(*packages)}
         options.json.write_text(json.dumps(body, indent=2, sort_keys=True) + "\n")
-    budgets.enforce(figures, quick=options.quick, benchmark=options.benchmark)
+    budgets.enforce(options.benchmark, figures, quick=options.quick)
 
 
 def _cell(value: Any) -> str:

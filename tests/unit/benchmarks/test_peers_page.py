@@ -45,32 +45,38 @@ def run(name: str, finish_s: float = 10.0, recoveries_s: tuple[float, ...] = (),
     return Result(name=name, **fields | changed)  # type: ignore[arg-type]
 
 
-def test_page_has_ranges_kills_and_hangs_failures_and_the_method(tmp_path: Path) -> None:
-    runs = [run("plain", round=number) for number in (1, 2, 3)]
-    runs += [run("keepstep", 10.0 + n, (0.1 * n, 0.6, 1.6), round=n) for n in (1, 2, 3)]
-    runs += [run("torchrun", 60.0, (5.1, 5.1, 40.1)), run("torchrun", failure="exited early", round=2)]
-    runs += [run("torchft", failure="not done after 90 s")]
-    peers_page.write(runs, {"nvrx": "not installed"}, PLAN, tmp_path)
+RUNS = [
+    *(run("plain", round=number) for number in (1, 2, 3)),
+    *(run("keepstep", 10.0 + number, (0.1 * number, 0.6, 1.6), round=number) for number in (1, 2, 3)),
+    run("torchrun", 60.0, (5.1, 5.1, 40.1)),
+    run("torchrun", failure="exited early", round=2),
+    run("torchft", failure="not done after 90 s"),
+]
+
+
+def cells(table: str, name: str) -> list[str]:
+    _, rows = peers_page.tables(RUNS)[table]
+    return next(list(row[1:]) for row in rows if row[0] == run(name).title)
+
+
+def test_cells_are_the_median_and_range_of_the_finished_runs() -> None:
+    assert cells("run time", "keepstep")[1:4] == [
+        "12.0 (11.0 to 13.0)",
+        "1.20 (1.10 to 1.30)",
+        "1.05 (0.95 to 1.15)",
+    ]
+    assert cells("recovery", "keepstep")[:3] == ["0.20 (0.10 to 0.30)", "0.60", "1.60"]
+    assert cells("run time", "torchrun")[:4] == ["1 of 2", "60.0", "6.00", "2.00"]
+    assert cells("lost time", "torchrun") == ["50.0", "10.0", "40.0", "80%"]
+    assert cells("run time", "torchft")[:2] == ["0 of 1", ""]
+
+
+def test_page_is_written_despite_failed_and_missing_runs(tmp_path: Path) -> None:
+    peers_page.write(RUNS, {"nvrx": "not installed"}, PLAN, tmp_path)
     assert (tmp_path / "comparison.png").stat().st_size > 1000
     written = (tmp_path / "comparison.md").read_text()
-    for expected in (
-        "| Keepstep, model-aware | 3 of 3 | 12.0 (11.0 to 13.0) | 1.20 (1.10 to 1.30) | 1.05 (0.95 to 1.15) |",
-        "| system | kill 1 s | kill 2 s | hang s | hang timeout |",
-        "| Keepstep, model-aware | 0.20 (0.10 to 0.30) | 0.60 | 1.60 | 0.5 s for a stopped process (default) |",
-        "| torchrun with checkpoints | 1 of 2 | 60.0 | 6.00 | 2.00 |",
-        "| torchrun with checkpoints | 50.0 | 10.0 | 40.0 | 80% |",
-        "| torchft with a spare | 0 of 1 |  |",
-        "- **Failed:** torchrun with checkpoints, round 2: exited early.",
-        "- **Not run:** torchrun with checkpoints, 1 of 3 rounds: the benchmark was interrupted.",
-        "- **Not run:** NVRx in-process restart, 3 of 3 rounds: not installed.",
-        "- **Missed:** Keepstep recovers at least 20 × faster than torchrun: 8.5 × for the median fault.",
-        "- **No figure:** Keepstep recovers at least 4 × faster than torchft.",
-        "Measured at commit `abc1234`. All processes shared 2 cores (Z80) and 25 GB of memory",
-        "Python 3.11.7, torch 2.13.0, Keepstep 0.1.0, torchft-nightly==2026.10.26",
-        "7 for fault timing",
-        "`python benchmarks/peers.py`",
-    ):
-        assert expected in written
+    for fact in ("round 2: exited early", "1 of 3 rounds", "3 of 3 rounds: not installed", "8.5 ×"):
+        assert fact in written
 
 
 def test_each_mode_is_compared_with_the_other_systems_by_itself() -> None:

@@ -53,7 +53,7 @@ def test_interrupted_benchmark_resumes_without_repeating_failed_runs(
         peers.main(peers.arguments(["--json", str(path)]))
     assert len(json.loads(path.read_text())["runs"]) == 9
     machine.limit = 100
-    with pytest.raises(SystemExit, match="over budget: failed_runs 21"):
+    with pytest.raises(SystemExit, match="incorrect: failed_runs is 21"):
         peers.main(peers.arguments(["--json", str(path), "--resume"]))
     assert machine.ran == [name for _, name in peers.FULL.order()]
 

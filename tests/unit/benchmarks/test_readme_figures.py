@@ -1,8 +1,13 @@
 """fill_readme.py updates the figures of the benchmarks that were run and keeps the others."""
 
+import json
+import shutil
 import string
+from pathlib import Path
 
-from benchmarks import fill_readme
+import pytest
+
+from benchmarks import budgets, fill_readme
 
 README = fill_readme.README.read_text(encoding="utf-8")
 RESULTS = fill_readme.RESULTS.read_text(encoding="utf-8")
@@ -32,7 +37,7 @@ def test_one_commit_and_machine_are_stated_once() -> None:
 def test_rerun_changes_only_its_own_rows_and_commit() -> None:
     before = fill_readme.update_results(RESULTS, ALL)
     results = {"ring": {"figures": {"call_us": 5.0}, "versions": VERSIONS | {"commit": "def5678"}}}
-    after = fill_readme.update_results(before, results)
+    after = fill_readme.update_results(before, ALL | results)
     others, *new = [line for line in after.splitlines() if line not in before.splitlines()]
     assert "abc1234" in others and "`recovery.py`" in others and "`ring.py`" not in others
     assert new == [
@@ -53,6 +58,25 @@ def test_every_row_is_on_its_page() -> None:
     labels = [label for rows in fill_readme.TABLES.values() for label in rows]
     assert [label for label in labels if f"| {label} |" not in RESULTS] == []
     assert "not measured" not in fill_readme.update_readme(README, ALL)
+
+
+def test_page_lists_the_published_misses() -> None:
+    assert fill_readme.update_results(RESULTS, {}) == RESULTS
+
+
+def test_rerun_replaces_its_published_values_and_misses(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = budgets.read_published()
+    for module, name in ((budgets, "PUBLISHED"), (fill_readme, "README"), (fill_readme, "RESULTS")):
+        monkeypatch.setattr(module, name, Path(shutil.copy(getattr(module, name), tmp_path)))
+    figures = {"check_share_0p8m": 0.005, "check_share_16m": 0.006}
+    (tmp_path / "replica_check.json").write_text(json.dumps({"figures": figures, "versions": VERSIONS}))
+    fill_readme.main(tmp_path)
+    assert budgets.read_published() == before | {"replica_check": figures}
+    page = fill_readme.RESULTS.read_text(encoding="utf-8")
+    [row] = [line for line in page.splitlines() if line.endswith("`replica_check.py` |")]
+    assert "16M parameters | at most 0.50% | 0.60% |" in row
 
 
 def test_system_without_a_result_does_not_hide_the_others() -> None:
