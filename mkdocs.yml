@@ -48,10 +48,7 @@ nav:
   - promises.md
   - operations.md
   - Guides:
-      - guides/training-script.md
-      - guides/state.md
       - guides/sharded-models.md
-      - guides/data-loading.md
       - guides/checkpoints.md
       - guides/trackers.md
       - guides/gpus.md
@@ -65,25 +62,27 @@ nav:
       - guides/network.md
       - guides/backfill.md
       - guides/cost-estimates.md
+  - Model-aware mode:
+      - guides/model-aware/training-script.md
+      - guides/model-aware/state.md
+      - guides/model-aware/data-loading.md
+      - guides/model-aware/unsupported.md
   - Deployment:
       - deployment/multi-node.md
       - deployment/slurm.md
       - deployment/kubernetes.md
-      - deployment/kubernetes-manifests.md
       - deployment/systemd.md
       - deployment/security.md
       - deployment/monitoring.md
       - deployment/upgrades.md
   - Reference:
       - reference/python-api.md
-      - reference/unsupported.md
       - reference/checkpoint-format.md
       - reference/cli.md
       - reference/settings.md
       - reference/input.md
       - reference/traces.md
       - reference/topology.md
-      - reference/output.md
       - reference/timeouts.md
       - reference/exit-codes.md
       - reference/metrics.md
@@ -101,30 +100,13 @@ nav:
       - design/controller-failover.md
       - design/per-rank-state.md
       - design/mirrored-shards.md
-      - design/mirror-store.md
       - design/checkpoints.md
       - design/state-transfer.md
       - design/replica-verification.md
-      - Transparent mode:
-          - design/transparent/overview.md
-          - design/transparent/launch.md
-          - design/transparent/protocol.md
-          - design/transparent/snapshots.md
-          - design/transparent/tensors.md
-          - design/transparent/mirrors.md
-          - design/transparent/collectives.md
-          - design/transparent/loaders.md
-          - design/transparent/sandbox.md
-          - design/transparent/files.md
-          - design/transparent/checkpoints.md
-          - design/transparent/verification.md
-      - Fleet monitor:
-          - design/network/probes.md
-          - design/network/collector.md
-          - design/network/clocks.md
-          - design/network/paths.md
-          - design/network/localisation.md
+      - design/transparent/protocol.md
+      - design/transparent/state-capture.md
+      - design/transparent/verification.md
+      - design/fleet-monitor.md
   - Benchmarks:
       - benchmarks/results.md
       - benchmarks/comparison.md
-      - benchmarks/cost-model.md

@@ -1,5 +1,5 @@
 # A Kubeflow Trainer v2 job on two nodes, with a third as a spare.
-# It needs the Secret keepstep-token: see docs/deployment/kubernetes-manifests.md.
+# It needs the Secret keepstep-token: see docs/deployment/kubernetes.md.
 apiVersion: trainer.kubeflow.org/v1alpha1
 kind: TrainingRuntime
 metadata:

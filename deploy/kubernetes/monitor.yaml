@@ -1,5 +1,5 @@
 # The fleet monitor on every node. The one node labelled keepstep/monitor=collector also collects the results.
-# It needs the Secret keepstep-monitor and a namespace that allows hostNetwork: see docs/deployment/kubernetes-manifests.md.
+# It needs the Secret keepstep-monitor and a namespace that allows hostNetwork: see docs/deployment/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,6 +1,6 @@
 """Validated inputs of the cost model. Times are in hours, and money is in the currency of the price.
 
-docs/benchmarks/cost-model.md gives the sources of measured and published defaults. The others are adjustable assumptions.
+docs/guides/cost-estimates.md gives the sources of measured and published defaults. The others are adjustable assumptions.
 """
 
 from __future__ import annotations

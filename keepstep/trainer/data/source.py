@@ -29,7 +29,7 @@ MAX_STATE_BYTES = 16 << 20  # saved states are part of each step's per-rank stat
 REPLAY_COST = (
     "The data position cannot be saved because {reason}. After a failure the job waits while the replacement "
     "reads the epoch again up to that position, which takes longer the further the epoch has progressed. "
-    "See docs/guides/data-loading.md for sources that resume directly."
+    "See docs/guides/model-aware/data-loading.md for sources that resume directly."
 )
 
 Attribute = tuple[int, str]  # index of the component, attribute name

@@ -93,14 +93,43 @@ def test_source_paths_exist(path: Path) -> None:
     assert not [name for name in named if not any((base / name).exists() for base in bases)]
 
 
-@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md"])
+def anchors(page: Path) -> set[str]:
+    return {slugify(heading, "-") for heading in re.findall(r"(?m)^#+ (.+)$", read(page))}
+
+
+def missing_pages(text: str) -> list[str]:
+    """Return the pages and sections that `text` names and the manual lacks.
+
+    A section follows its page as an anchor, or after a comma as a heading in quotes.
+    """
+    missing = []
+    for found in re.finditer(r'(docs/[\w/-]+\.md)(?:#([\w-]+)|, "([^"\n]+)")?', text):
+        page, section = ROOT / found[1], found[2] or found[3]
+        if not page.exists() or (section and slugify(section, "-") not in anchors(page)):
+            missing.append(found[0])
+    return missing
+
+
+def test_missing_page_or_section_is_found() -> None:
+    assert not missing_pages('docs/operations.md#alerts and docs/operations.md, "Alert: inexact"')
+    for name in ("docs/absent.md", "docs/operations.md#absent", 'docs/operations.md, "Absent"'):
+        assert missing_pages(f"see {name}.") == [name]
+
+
+@pytest.mark.parametrize("folder", ["keepstep", "deploy", "examples", "benchmarks"])
+def test_pages_named_in_source_exist(folder: str) -> None:
+    suffixes = {".py", ".js", ".html", ".json", ".yml", ".yaml", ".service", ""}
+    sources = [path for path in (ROOT / folder).rglob("*") if path.suffix in suffixes and path.is_file()]
+    assert sources
+    assert not {relative(path): missing for path in sources if (missing := missing_pages(read(path)))}
+
+
+@pytest.mark.parametrize("name", ["README.md", "CONTRIBUTING.md", "CHANGELOG.md"])
 def test_links_outside_the_site_resolve(name: str) -> None:
     """MkDocs checks the links in docs/."""
     for target, anchor in re.findall(r"\]\((?!https?:)([^)#]+)#?([^)]*)\)", read(ROOT / name)):
         assert (ROOT / target).exists(), target
-        if anchor:
-            headings = re.findall(r"(?m)^#+ (.+)$", read(ROOT / target))
-            assert anchor in {slugify(heading, "-") for heading in headings}, f"{target}#{anchor}"
+        assert not anchor or anchor in anchors(ROOT / target), f"{target}#{anchor}"
 
 
 def test_index_links_to_every_page() -> None:

@@ -71,7 +71,7 @@ def test_guarantee_rules_match_the_constants() -> None:
 
 
 def test_every_cost_formula_is_listed_with_its_source() -> None:
-    lines = (ROOT / "docs" / "benchmarks" / "cost-model.md").read_text(encoding="utf-8").splitlines()
+    lines = (ROOT / "docs" / "guides" / "cost-estimates.md").read_text(encoding="utf-8").splitlines()
     for _, formula, source in FORMULAS:
         assert any(f"| {formula} |" in line and source.split()[0].strip(",") in line for line in lines)
 
