@@ -438,7 +438,7 @@ class Controller:
 
     # ---- agents -----------------------------------------------------------------------------------
 
-    async def _on_agent_event(self, link: AgentLink, event: evt.Event | HealthSeen) -> None:
+    async def _on_agent_event(self, link: AgentLink, event: evt.Event) -> None:
         self._admission.check(link.node, event)
         events = self.health.on_report(link.node, event) if isinstance(event, HealthSeen) else [event]
         for item in events:

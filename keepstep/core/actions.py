@@ -7,15 +7,16 @@ it.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, Literal
 
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import KeepPerRank
+from keepstep.core.message import message
 from keepstep.core.types import Generation
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Persist")
 class Persist:
     """Append one entry to the ledger, durably, before the next action.
 
@@ -26,7 +27,7 @@ class Persist:
     body: Mapping[str, Any]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StartWorker")
 class StartWorker:
     """Start a worker process on a slot. `rank` is exported in its environment, and is None for a spare.
 
@@ -45,7 +46,7 @@ class StartWorker:
     bootstrap: Literal["", "rank", "restart", "spare"] = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StandBy")
 class StandBy:
     """Tell an idle worker that it is a spare. With init(symmetric=True) it warms up as `rehearse_rank`."""
 
@@ -53,14 +54,14 @@ class StandBy:
     rehearse_rank: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("CheckSpare")
 class CheckSpare:
     """Ask an idle worker to repeat its self-test. It replies with `SpareChecked` unless it is given a rank."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StartDrill")
 class StartDrill:
     """Tell an idle spare to repeat a step of `rank`, which serves it at `address`. It replies with `DrillFinished`."""
 
@@ -71,7 +72,7 @@ class StartDrill:
     timeout_s: float = 3600.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Lend")
 class ServeMigration:
     """Tell a rank's worker to serve its state to worker `target`. It replies with `MigrationSourceReady`."""
 
@@ -79,7 +80,7 @@ class ServeMigration:
     target: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Prepare")
 class Prepare:
     """Tell an idle worker to build the model as `rank`, in its sandbox, and copy the state of worker
     `source`.
@@ -93,7 +94,7 @@ class Prepare:
     address: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StartFill")
 class StartBackfill:
     """Start backfill job `fill` on a slot, at the lowest priority.
 
@@ -110,7 +111,7 @@ class StartBackfill:
     resume: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("EndFill")
 class StopBackfill:
     """Stop one run of a backfill job: SIGTERM, then SIGKILL to its process group after the grace period."""
 
@@ -119,14 +120,14 @@ class StopBackfill:
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("FindLender")
 class FindPreemptible:
     """Find a machine that is idle or runs a low-priority job; answered by `PreemptibleFound`."""
 
     number: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("TakeMachine")
 class PreemptMachine:
     """Requeue `lent_job` (empty if the machine is idle) and start an agent named `node` on the machine.
 
@@ -139,7 +140,7 @@ class PreemptMachine:
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("GiveBack")
 class ReturnMachine:
     """Stop the agent on a preempted machine and release `lent_job`; answered by `MachineReturned`."""
 
@@ -148,7 +149,7 @@ class ReturnMachine:
     agent_job: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MeasureLink")
 class MeasureLink:
     """Measure the bandwidth from `node` to `to`. Nothing blocks on the reply (`LinkMeasured`)."""
 
@@ -156,7 +157,7 @@ class MeasureLink:
     to: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Announce")
 class Announce:
     """Send a new generation to its members, which respond by voting, and to fenced workers.
 
@@ -187,7 +188,7 @@ class Announce:
         return {name: self.peers[name] for name in names if name != node and self.peers.get(name)}
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("AnnounceTo")
 class AnnounceTo:
     """Send the current announcement to one agent that has just joined."""
 
@@ -195,7 +196,7 @@ class AnnounceTo:
     announce: Announce
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Probe")
 class Probe:
     """Ask the agent of node `by` to connect to the agent of `node` at `peer`, within `timeout_s`."""
 
@@ -205,7 +206,7 @@ class Probe:
     timeout_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("DropAgent")
 class DropAgent:
     """Disconnect a node's agent, which forces it to rejoin and report its live workers."""
 
@@ -213,7 +214,7 @@ class DropAgent:
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Release")
 class Release:
     """Tell workers that training has ended, so they leave the loop without waiting for their peers.
 
@@ -225,7 +226,7 @@ class Release:
     abort: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("SetProtected")
 class SetProtected:
     """Tell the workers of `node` ("": of every node) whether a failure of any rank would be repaired."""
 
@@ -233,7 +234,7 @@ class SetProtected:
     node: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("KillWorker")
 class KillWorker:
     """Kill a worker's process group: send `signal`, then SIGKILL after `grace_s` seconds (0: immediately)."""
 
@@ -243,7 +244,7 @@ class KillWorker:
     signal: str = "SIGTERM"  # sent at the start of the grace period
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("SaveCheckpoint")
 class SaveCheckpoint:
     """Tell a rank to signal a save in the commit barrier. It replies with `CheckpointStarted`.
 
@@ -259,7 +260,7 @@ class SaveCheckpoint:
     stop: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("RescueCheckpoint")
 class RescueCheckpoint:
     """Tell a survivor to give up training, and to write the parts of `ranks` into checkpoint `name`.
 
@@ -271,7 +272,7 @@ class RescueCheckpoint:
     ranks: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("DeliverSignal")
 class DeliverSignal:
     """Tell a worker that no save is pending any more, so that a stop signal takes effect."""
 
@@ -279,7 +280,7 @@ class DeliverSignal:
     signal: str = "SIGTERM"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("FindCheckpoints")
 class FindCheckpoints:
     """Tell an agent to delete incomplete checkpoints and list the others. It replies with `CheckpointsFound`."""
 
@@ -287,7 +288,7 @@ class FindCheckpoints:
     serial: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("CommitCheckpoint")
 class CommitCheckpoint:
     """Tell an agent to write a checkpoint's manifest and delete old ones. It replies with `CheckpointCommitted`."""
 
@@ -298,7 +299,7 @@ class CommitCheckpoint:
     mode: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("DiscardCheckpoint")
 class DiscardCheckpoint:
     """Tell an agent to delete the files of a failed save, unless it was committed after all."""
 
@@ -306,7 +307,7 @@ class DiscardCheckpoint:
     name: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("RecordProgress")
 class RecordProgress:
     """Tell an agent to store the job's progress in the checkpoint directory."""
 
@@ -314,14 +315,14 @@ class RecordProgress:
     progress: TrainingProgress
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StayForCheckpoint")
 class StayForCheckpoint:
     """Tell an agent that the job is saving before it stops, so that it waits instead of leaving."""
 
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Say")
 class Log:
     """Write a line to the console and the log. `level` is "info", "warning" or "error"."""
 
@@ -329,7 +330,7 @@ class Log:
     level: str = "info"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("EndJob")
 class EndJob:
     """Stop all remaining processes and exit with `exit_code`."""
 

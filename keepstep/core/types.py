@@ -8,13 +8,15 @@ from __future__ import annotations
 import enum
 import hashlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
+
+from keepstep.core.message import message
 
 TAIL_LENGTH = 16
 _HASH_DIGITS = 24  # of a digest's 32 hex digits; the rest encode the step
 
 
-@dataclass(frozen=True, slots=True)
+@message("Attempt", kw_only=False)
 class Attempt:
     """The gradients of `step` (0-based index), completed under `generation`."""
 
@@ -22,7 +24,7 @@ class Attempt:
     step: int
 
 
-@dataclass(frozen=True, slots=True)
+@message("Lineage", kw_only=False)
 class Lineage:
     """The sequence of attempts applied to a state, as a digest plus the most recent generation numbers.
 
@@ -54,7 +56,7 @@ class Lineage:
         return tuple(reversed(self.tail))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Generation")
 class Generation:
     """A numbered assignment of ranks to workers.
 
@@ -88,7 +90,7 @@ class Generation:
         return self.donors.get(worker)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Checkpoint")
 class Checkpoint:
     """The newest complete checkpoint that a voter can see, with the lineage it was saved with."""
 
@@ -96,7 +98,7 @@ class Checkpoint:
     lineage: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Vote")
 class Vote:
     """The state that one member holds when it enters a generation.
 
@@ -131,7 +133,7 @@ class Course(enum.StrEnum):
     ROLLBACK = "rollback"  # no consistent live copy: load the named checkpoint
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Verdict")
 class RecoveryPlan:
     """The outcome of a vote, identical on every member: training resumes from `target` committed steps.
 
@@ -146,7 +148,7 @@ class RecoveryPlan:
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StatePart")
 class StatePart:
     """One part of a rank's state: "parameters", "optimizer state", "buffers", "values" or "per rank".
 

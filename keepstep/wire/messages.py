@@ -6,61 +6,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any, Literal
 
-from keepstep.core import events
 from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.message import message
 
 PROTOCOL_VERSION = 14
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
 NEWEST = "newest"  # requests a rank's newest state record, whatever its lineage; see Fetch
 
-# After a reconnect, the latest event of each of these types is resent, both from worker to agent and from
-# agent to controller. Receivers must tolerate duplicates.
-RESENT_EVENTS = (
-    events.CensusTaken,
-    events.CheckpointOffered,
-    events.CheckpointRejected,
-    events.CheckpointRestored,
-    events.CheckpointStarted,
-    events.CheckpointWritten,
-    events.DrillFinished,
-    events.FailureReported,
-    events.FingerprintTaken,
-    events.MigrationSourceReady,
-    events.MigrationSourceStopped,
-    events.MigrationTargetReady,
-    events.MirrorChanged,
-    events.ModeChosen,
-    events.RecoveryAssumed,
-    events.RecoveryInexact,
-    events.RestoreFailed,
-    events.Resumed,
-    events.ScriptEnded,
-    events.ScriptFailed,
-    events.SelfCheckFailed,
-    events.SelfCheckPassed,
-    events.SignalDeferred,
-    events.SpareChecked,
-    events.StateDescribed,
-    events.StateReceived,
-    events.UsageRejected,
-    events.RecoveryPlanned,
-    events.WorkerFinished,
-    events.WorkerIdle,
-)
-
-
-def resend_key(message: object) -> tuple[type, str]:
-    """Return what a resent message supersedes: the earlier one of its type that is about the same check."""
-    return type(message), getattr(message, "check", "")
-
 
 # ---- worker and agent ----
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Hello")
 class Hello:
     """A worker's first message on each connection.
 
@@ -75,7 +35,7 @@ class Hello:
     role: Literal["control", "store", "pulse"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Welcome")
 class Welcome:
     """The agent's reply to a control Hello.
 
@@ -103,24 +63,24 @@ class Welcome:
     checkpoints: CheckpointSpec | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Fenced")
 class Fenced:
     """Rejects a worker, which must exit and not reconnect under this ID."""
 
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("LastWordHeard")
 class ExitReasonReceived:
     """Agent to worker: the exit reason is queued for the controller and will arrive before the exit itself."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("DumpStacks")
 class DumpStacks:
     """Agent to worker: write the Python stacks of all threads to the file named by KEEPSTEP_STACKS."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("JournalKept")
 class ReplayLogStored:
     """A rank's replay log of setup collectives, for its replacement. If `whole`, it covers the first steps
     too.
@@ -132,7 +92,7 @@ class ReplayLogStored:
     whole: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Fetch")
 class Fetch:
     """A worker's request for a rank's state record with this `lineage`, or for its replay log ("journal").
 
@@ -147,7 +107,7 @@ class Fetch:
     lineage: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Fetched")
 class Fetched:
     """The reply to Fetch. If nothing was found, `data` is None and `detail` says why."""
 
@@ -160,7 +120,7 @@ class Fetched:
 # ---- store connections ----
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StoreRequest")
 class StoreRequest:
     """One store operation. `get`, `wait` and `gather` block until the keys exist or the timeout expires.
 
@@ -177,7 +137,7 @@ class StoreRequest:
     timeout_s: float = 30.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StoreReply")
 class StoreReply:
     """The reply to StoreRequest. If not `ok`, `detail` is "timeout" or describes the error.
 
@@ -194,7 +154,7 @@ class StoreReply:
 # ---- connections to another node's agent ----
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("PeerHello")
 class PeerHello:
     """The first message to another node's agent, wrapped in the handshake of `keepstep.wire.auth`.
 
@@ -212,14 +172,14 @@ class PeerHello:
     worker: int = -1
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("PeerWelcome")
 class PeerWelcome:
     """The reply to an accepted PeerHello. A rejected one gets `Fenced`."""
 
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("PeerFetch")
 class PeerFetch:
     """An agent's request for another node's best state record, or replay log ("journal"), of a rank.
 
@@ -232,7 +192,7 @@ class PeerFetch:
     fresh_since: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("PeerFetched")
 class PeerFetched:
     """The reply to PeerFetch. If nothing matches, `data` is None and `steps` lists the stored steps.
 
@@ -249,7 +209,7 @@ class PeerFetched:
     steps: tuple[int, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("PeerJournal")
 class PeerReplayLog:
     """A rank's replay log, sent by an agent to its backup node."""
 
@@ -262,7 +222,7 @@ class PeerReplayLog:
 # ---- agent and controller ----
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("AgentHello")
 class AgentHello:
     """An agent's first message to the controller.
 
@@ -295,7 +255,7 @@ class AgentHello:
     job: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("JobSpec")
 class JobSpec:
     """Everything that an agent needs to start the job's workers.
 
@@ -344,7 +304,7 @@ class JobSpec:
     checkpoints: CheckpointSpec | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("AgentWelcome")
 class AgentWelcome:
     """The controller's reply to AgentHello, sent again with longer intervals as the cluster grows.
 
@@ -358,7 +318,7 @@ class AgentWelcome:
     progress_s: float = 0.2
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("AnnounceChange")
 class AnnounceChange:
     """An Announce encoded as a delta against generation `base`.
 
@@ -385,7 +345,7 @@ class AnnounceChange:
     mirrors_pending: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Ask")
 class Ask:
     """An RPC from the controller to an agent.
 
@@ -398,7 +358,7 @@ class Ask:
     about: Mapping[str, Any] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Answer")
 class Answer:
     """The reply to Ask. If not `ok`, `detail` holds a one-line reason."""
 
@@ -408,7 +368,7 @@ class Answer:
     detail: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Stop")
 class Stop:
     """Tells an agent to stop its workers and exit. `hard` sends SIGKILL without a grace period.
 

@@ -9,22 +9,23 @@ verify checksums, so they cover both directions and the time in the agent's memo
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal
+
+from keepstep.core.message import message
 
 MAX_KEY_CHARS = 256
 MAX_META_BYTES = 1 << 20
 MAX_ENTRIES = 65_536  # per rank
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorListening")
 class MirrorListening:
     """The address of the agent's listener for mirror traffic."""
 
     address: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorEntry")
 class MirrorEntry:
     """The description of one value in a mirror. The agent interprets only `key`, `size_bytes` and `step`.
 
@@ -42,7 +43,7 @@ class MirrorEntry:
     serial: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorOpen")
 class MirrorOpen:
     """The first request. The reply is followed by one `MirrorEntry` per entry, oldest first.
 
@@ -57,7 +58,7 @@ class MirrorOpen:
     reserve_bytes: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorPut")
 class MirrorPut:
     """Store `entry`, whose body follows, and delete the keys in `drop`, in one atomic change."""
 
@@ -65,7 +66,7 @@ class MirrorPut:
     drop: tuple[str, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorGet")
 class MirrorGet:
     """Request the body of a listed entry. It follows the reply."""
 
@@ -73,7 +74,7 @@ class MirrorGet:
     serial: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("MirrorReply")
 class MirrorReply:
     """The result of a request.
 

@@ -20,7 +20,7 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidMessage
 
 from keepstep.agent.control.outbox import Outbox
-from keepstep.core.events import Event, HealthSeen, WorkerSuspected
+from keepstep.core.events import Event, WorkerSuspected
 from keepstep.errors import ProtectionError, WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES
@@ -93,7 +93,7 @@ class ControllerConnection:
         self._last_sent_s = 0.0  # time of the last send
         self._last_pong_s = 0.0  # time of the controller's last pong
 
-    def send(self, event: Event | Answer | HealthSeen) -> None:
+    def send(self, event: Event | Answer) -> None:
         """Queue an event or RPC reply. It is sent immediately if the controller is connected."""
         if isinstance(event, WorkerSuspected) and self.lost_since_s is not None:
             return  # it could be stale on arrival, and a lasting suspicion is reported again

@@ -17,28 +17,24 @@ from collections import OrderedDict
 from dataclasses import replace
 
 from keepstep.core.events import (
-    CheckpointRejected,
     Event,
-    FailureReported,
     FingerprintTaken,
     HealthSeen,
     NodeProgressed,
     ReachabilityChanged,
     RecoveryPlanned,
     ReplicaChecked,
-    RestoreFailed,
     Resumed,
-    ScriptEnded,
-    ScriptFailed,
     StateReceived,
-    UsageRejected,
     WorkerExited,
 )
 from keepstep.core.job.batching import batch_key, merge_events
-from keepstep.wire.messages import RESENT_EVENTS, Answer, resend_key
+from keepstep.core.message import ExitReason, GenerationEvent, ResentEvent, resend_key
+from keepstep.wire.messages import Answer
 
 LIMIT = 10_000
 BATCH_WINDOW_S = 0.005  # batching window: the ranks of a node recover from a failure together
+_MAX_EXIT_REASONS = 64  # kept for resending after their workers have exited
 _INFORMATIONAL = (
     HealthSeen,
     Answer,
@@ -57,7 +53,7 @@ class Outbox:
     def __init__(self, limit: int = LIMIT) -> None:
         self.dropped = 0
         self._limit = limit
-        self._events: OrderedDict[int, Event | Answer | HealthSeen] = OrderedDict()
+        self._events: OrderedDict[int, Event | Answer] = OrderedDict()
         self._progress: int | None = None  # ticket of the pending progress report
         self._next = 0
         self._filled = asyncio.Event()
@@ -65,7 +61,7 @@ class Outbox:
     def __len__(self) -> int:
         return len(self._events)
 
-    def put(self, event: Event | Answer | HealthSeen) -> None:
+    def put(self, event: Event | Answer) -> None:
         if isinstance(event, NodeProgressed):
             event = self._merge_progress(event)
             self._progress = self._next
@@ -79,16 +75,14 @@ class Outbox:
         """Return the workers whose exit is still queued."""
         return {event.worker for event in self._events.values() if isinstance(event, WorkerExited)}
 
-    async def first(self) -> tuple[int, Event | Answer | HealthSeen]:
+    async def first(self) -> tuple[int, Event | Answer]:
         """Wait for the oldest event and return it with its ticket. It stays queued until `done(ticket)`."""
         while not self._events:
             self._filled.clear()
             await self._filled.wait()
         return next(iter(self._events.items()))
 
-    async def next(
-        self, node: str, others_s: float = BATCH_WINDOW_S
-    ) -> tuple[list[int], Event | Answer | HealthSeen]:
+    async def next(self, node: str, others_s: float = BATCH_WINDOW_S) -> tuple[list[int], Event | Answer]:
         """Return the oldest event, batched with the matching events of other workers that follow it.
 
         Waits up to `others_s` seconds for more matching events, but not while a different event is queued.
@@ -105,7 +99,7 @@ class Outbox:
         tickets: list[int] = []
         events: list[Event] = []
         for ticket, event in self._events.items():
-            if isinstance(event, Answer | HealthSeen) or batch_key(event) != kind:
+            if isinstance(event, Answer) or batch_key(event) != kind:
                 break
             tickets.append(ticket)
             events.append(event)
@@ -143,14 +137,6 @@ class Outbox:
             self._progress = None
 
 
-_GENERATION_EVENTS = (FailureReported, Resumed, StateReceived, RecoveryPlanned)
-
-
-# Events that still matter after a worker has exited, and how many of them to keep.
-_EXIT_REASONS = (ScriptFailed, ScriptEnded, UsageRejected, RestoreFailed, CheckpointRejected)
-_MAX_EXIT_REASONS = 64
-
-
 class ResendBuffer:
     """Keeps the latest event of each type per worker, for resending after a reconnect."""
 
@@ -159,7 +145,7 @@ class ResendBuffer:
 
     def record(self, event: Event) -> None:
         """Keep a worker's event if it is of a type that must not be lost."""
-        if isinstance(event, RESENT_EVENTS):
+        if isinstance(event, ResentEvent):
             key = (event.worker, *resend_key(event))
             self._events[key] = event
             self._events.move_to_end(key)
@@ -169,13 +155,13 @@ class ResendBuffer:
         return [
             event
             for event in self._events.values()
-            if not isinstance(event, _GENERATION_EVENTS) or event.generation == generation
+            if not isinstance(event, GenerationEvent) or event.generation == generation
         ]
 
     def ended(self, worker: int) -> None:
         """Drop the events of an exited worker, except those that explain its exit."""
         for key in [key for key in self._events if key[0] == worker]:
-            if not issubclass(key[1], _EXIT_REASONS):
+            if not issubclass(key[1], ExitReason):
                 del self._events[key]
-        for key in [key for key in self._events if issubclass(key[1], _EXIT_REASONS)][:-_MAX_EXIT_REASONS]:
+        for key in [key for key in self._events if issubclass(key[1], ExitReason)][:-_MAX_EXIT_REASONS]:
             del self._events[key]

@@ -12,65 +12,18 @@ from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import WorkerPool
 from keepstep.agent.workers.server import Link
 from keepstep.core.events import (
-    CHECKPOINT_REPORTS,
-    REPLICA_EVENTS,
-    BackupMissed,
-    BackupRegained,
-    CensusTaken,
-    CheckpointRejected,
-    DrillFinished,
     Event,
     FailureReported,
     FingerprintTaken,
-    MigrationSourceReady,
-    MigrationSourceStopped,
-    MigrationTargetReady,
-    MirrorChanged,
-    ModeChosen,
-    RecoveryPlanned,
-    RestoreFailed,
-    Resumed,
-    ScriptEnded,
-    ScriptFailed,
-    SelfCheckFailed,
-    SelfCheckPassed,
-    SpareChecked,
     StateDescribed,
-    StateReceived,
-    UsageRejected,
-    WorkerFinished,
     WorkerIdle,
     WorkerSuspected,
 )
 from keepstep.core.job.validation import validate_report
+from keepstep.core.message import ExitReason, WorkerEvent
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
 from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, ReplayLogStored, Welcome
-
-_FORWARDED = (
-    ModeChosen,
-    CensusTaken,
-    DrillFinished,
-    WorkerIdle,
-    RecoveryPlanned,
-    StateReceived,
-    Resumed,
-    FingerprintTaken,
-    BackupMissed,
-    BackupRegained,
-    MirrorChanged,
-    MigrationSourceReady,
-    MigrationSourceStopped,
-    MigrationTargetReady,
-    StateDescribed,
-    SelfCheckFailed,
-    SelfCheckPassed,
-    SpareChecked,
-    WorkerFinished,
-    *REPLICA_EVENTS,
-    *CHECKPOINT_REPORTS,
-)
-
 
 # Messages about a rank's state, which only the rank's worker may send.
 _RANK_STATE_MESSAGES = (FingerprintTaken, ReplayLogStored, StateDescribed)
@@ -158,10 +111,10 @@ class WorkerService:
                     link.worker, message.rank
                 ):  # else it is a late message from a fenced worker
                     self._peers.replay_logs.keep(message.rank, message.data, whole=message.whole)
-            case ScriptFailed() | ScriptEnded() | UsageRejected() | RestoreFailed() | CheckpointRejected():
+            case ExitReason():
                 self._send(message)
                 link.send(ExitReasonReceived())  # otherwise the exit could be reported before its reason
-            case _ if isinstance(message, _FORWARDED):
+            case WorkerEvent():
                 self._send(message)
             case _:
                 raise WireError(f"{type(message).__name__} is not a valid message from a worker")

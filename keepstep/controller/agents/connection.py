@@ -15,18 +15,9 @@ from typing import Any
 
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from keepstep.core import events as evt
 from keepstep.core.actions import Announce
-from keepstep.core.events import (
-    REPLICA_EVENTS,
-    BackfillEnded,
-    HealthSeen,
-    LeaveAnnounced,
-    MigrationSourceReady,
-    MigrationSourceStopped,
-    MigrationTargetReady,
-    ScriptEnded,
-)
+from keepstep.core.events import AgentJoined, LeaveAnnounced
+from keepstep.core.message import AgentEvent
 from keepstep.errors import WireError
 from keepstep.wire.auth import read_token, same_token
 from keepstep.wire.codec import decode, encode
@@ -59,49 +50,6 @@ CLOSE_TRY_LATER = (1013, "this controller has failed: another controller will re
 # Starlette raises RuntimeError for a send after the close.
 _CONNECTION_ENDED = (WireError, WebSocketDisconnect, RuntimeError, OSError)
 
-# Events that an agent may send. All others originate in the controller.
-AGENT_EVENTS = (
-    evt.WorkerIdle,
-    evt.SpareChecked,
-    evt.WorkerExited,
-    evt.WorkerSuspected,
-    evt.FailureReported,
-    evt.NodeProgressed,
-    evt.BackupMissed,
-    evt.BackupRegained,
-    evt.MirrorChanged,
-    LeaveAnnounced,
-    MigrationSourceReady,
-    MigrationSourceStopped,
-    MigrationTargetReady,
-    HealthSeen,
-    BackfillEnded,
-    evt.RecoveryPlanned,
-    evt.NodeRecoveryPlanned,
-    evt.StateReceived,
-    evt.Resumed,
-    evt.NodeResumed,
-    evt.FingerprintTaken,
-    evt.StateDescribed,
-    *REPLICA_EVENTS,
-    evt.SelfCheckFailed,
-    evt.SelfCheckPassed,
-    evt.ModeChosen,
-    evt.CensusTaken,
-    evt.DrillFinished,
-    evt.RestoreFailed,
-    evt.ScriptFailed,
-    ScriptEnded,
-    evt.UsageRejected,
-    evt.WorkerFinished,
-    evt.ReachabilityChanged,
-    evt.ProbeAnswered,
-    *evt.CHECKPOINT_REPORTS,
-    evt.CheckpointCommitted,
-    evt.CheckpointsFound,
-    evt.NodeSignalled,
-)
-
 
 class AgentLink:
     """The send queue and liveness state of one node's agent. Only the latest connection is used."""
@@ -132,7 +80,7 @@ class AgentLink:
         """The monotonic time of the agent's last message, or now while the controller is not reading from it."""
         return time.monotonic() if self._delivering else self._last_seen_s
 
-    async def deliver(self, message: evt.Event | HealthSeen, deliver: Deliver) -> None:
+    async def deliver(self, message: AgentEvent, deliver: Deliver) -> None:
         """Deliver an event. This may block, and the agent's heartbeats are not read in the meantime."""
         self._delivering = True
         try:
@@ -261,9 +209,9 @@ async def authenticate(socket: WebSocket, token: str) -> AgentHello | None:
     return hello
 
 
-def joined_event(hello: AgentHello) -> evt.AgentJoined:
+def joined_event(hello: AgentHello) -> AgentJoined:
     """Build the state machine event for an admitted agent."""
-    return evt.AgentJoined(
+    return AgentJoined(
         node=hello.node,
         slots=hello.slots,
         workers=hello.workers,
@@ -318,7 +266,7 @@ async def _receive_loop(socket: WebSocket, link: AgentLink, deliver: Deliver) ->
         message = to_local_time(decode(data), time.monotonic())
         if link.on_message(message):
             continue
-        if not isinstance(message, AGENT_EVENTS):
+        if not isinstance(message, AgentEvent):
             raise WireError(f"an agent may not send {type(message).__name__}")
         if isinstance(message, LeaveAnnounced) and message.node != link.node:
             raise WireError(f"the agent of {link.node} reported on behalf of {message.node[:64]!r}")

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from keepstep.core.message import message
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("CheckpointSpec")
 class CheckpointSpec:
     """A job's checkpoint settings.
 
@@ -29,7 +29,7 @@ class CheckpointSpec:
         return f"step-{step:09d}-{self.run}-g{generation}{'r' if rescue else ''}"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("StoredCheckpoint")
 class StoredCheckpoint:
     """A committed checkpoint. `problem` says why its manifest cannot be used, and the numbers are then 0."""
 
@@ -40,7 +40,7 @@ class StoredCheckpoint:
     problem: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("TrainingProgress")
 class TrainingProgress:
     """How far the job has come. It is stored beside the checkpoints, because the next run may have no ledger.
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
+from keepstep.core.message import AgentEvent, ExitReason, ResentEvent, message
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointStarted:
+@message("CheckpointStarted")
+class CheckpointStarted(ResentEvent):
     """The ranks have begun to save `step`, as this worker was asked to arrange (reply to `SaveCheckpoint`)."""
 
     worker: int
@@ -17,8 +16,8 @@ class CheckpointStarted:
     stop: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointWritten:
+@message("CheckpointWritten")
+class CheckpointWritten(ResentEvent):
     """A worker has written the part of `rank`, or failed with `error`. `stall_s` is the training time lost."""
 
     worker: int
@@ -32,8 +31,8 @@ class CheckpointWritten:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointOffered:
+@message("CheckpointOffered")
+class CheckpointOffered(ResentEvent):
     """A survivor could save `step` (reply to `RescueCheckpoint`). None means that it has no usable state."""
 
     worker: int
@@ -41,16 +40,16 @@ class CheckpointOffered:
     lineage: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointRestored:
+@message("CheckpointRestored")
+class CheckpointRestored(ResentEvent):
     """A member of a fresh generation has verified and loaded its part of the checkpoint."""
 
     worker: int
     step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointRejected:
+@message("CheckpointRejected")
+class CheckpointRejected(ExitReason):
     """A member cannot load a checkpoint. Unless it is `damaged`, an older one would fail in the same way."""
 
     worker: int
@@ -59,8 +58,8 @@ class CheckpointRejected:
     damaged: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointCommitted:
+@message("CheckpointCommitted")
+class CheckpointCommitted(AgentEvent):
     """An agent has written a checkpoint's manifest, or failed with `error` (reply to `CommitCheckpoint`)."""
 
     node: str
@@ -68,8 +67,8 @@ class CheckpointCommitted:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointsFound:
+@message("CheckpointsFound")
+class CheckpointsFound(AgentEvent):
     """The contents of the checkpoint directory, newest first, or the `error` (reply to `FindCheckpoints`)."""
 
     node: str
@@ -79,15 +78,15 @@ class CheckpointsFound:
     error: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SignalDeferred:
+@message("SignalDeferred")
+class SignalDeferred(ResentEvent):
     """A worker has received SIGTERM, and keeps training until `DeliverSignal`."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeSignalled:
+@message("NodeSignalled")
+class NodeSignalled(AgentEvent):
     """A node's launcher has received a stop signal, and waits briefly in case the whole job is stopping."""
 
     node: str
@@ -95,15 +94,6 @@ class NodeSignalled:
     draining: bool = False
 
 
-# Sent by workers, and forwarded by their agents.
-CHECKPOINT_REPORTS = (
-    CheckpointStarted,
-    CheckpointWritten,
-    CheckpointOffered,
-    CheckpointRestored,
-    CheckpointRejected,
-    SignalDeferred,
-)
 CheckpointEvent = (
     CheckpointStarted
     | CheckpointWritten

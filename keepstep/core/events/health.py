@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from keepstep.core.message import AgentEvent, Event, message
+
 SEVERITIES = ("info", "warn", "critical")
 # The fields of `SignalSeen` by type, for parsing JSON.
 SIGNAL_TEXT_FIELDS = ("node", "source", "kind", "severity", "device", "detail", "whose")
@@ -16,8 +18,8 @@ OTHERS = "others"  # no slot uses it: the signal is displayed but not acted on
 UNKNOWN = "unknown"  # ownership is unknown: the policy alerts but leaves ranks alone
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SignalSeen:
+@message("SignalSeen")
+class SignalSeen(Event):
     """A health source on `node` reported a signal. The policy decides how to respond.
 
     Attributes:
@@ -48,13 +50,13 @@ class SignalSeen:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NetworkRated:
+class NetworkRated(Event):
     """The fleet monitor finished a window. `impaired` maps each node behind a bad link to the loss there."""
 
     impaired: Mapping[str, float]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("ComputeTimed")
 class ComputeTimed:
     """A rank's recent compute time per step, excluding time spent waiting for other ranks.
 
@@ -70,8 +72,8 @@ class ComputeTimed:
     scatter_s: float
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class HealthSeen:
+@message("HealthSeen")
+class HealthSeen(AgentEvent):
     """Recent readings of a node's health sources. Those of severity "info" are only displayed.
 
     The controller compares the compute times in `timed` with those of other nodes.

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from keepstep.core.message import Event, ExitReason, ResentEvent, message
 
 # ---- the end of a script --------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptFailed:
+@message("ScriptFailed")
+class ScriptFailed(ExitReason):
     """User code raised an exception in an otherwise healthy step.
 
     `hardware` is True if the exception is classified as a machine fault (CUDA, NCCL, I/O).
@@ -24,16 +24,16 @@ class ScriptFailed:
     exits: bool = True  # False if the controller has found the worker blocked for good
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UsageRejected:
+@message("UsageRefused")
+class UsageRejected(ExitReason):
     """The library rejected the script's use of it. `message` is the one-line usage error."""
 
     worker: int
     message: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ScriptEnded:
+@message("ScriptEnded")
+class ScriptEnded(ExitReason):
     """A member's script is exiting before the final commit barrier, through `sys.exit` or by reaching its
     end.
 
@@ -46,8 +46,8 @@ class ScriptEnded:
     published: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerFinished:
+@message("WorkerFinished")
+class WorkerFinished(ResentEvent):
     """A worker passed the final commit barrier and its script ended, so every rank has completed all steps.
 
     `generation` is the one in which it and all other members passed the barrier, or None if unknown.
@@ -61,8 +61,8 @@ class WorkerFinished:
 # ---- the controller -------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PersistFailed:
+@message("PersistFailed")
+class PersistFailed(Event):
     """The ledger could not be written, for example because the disk is full. Training continues."""
 
     reason: str
@@ -71,8 +71,8 @@ class PersistFailed:
 API_STOP = "API"  # `StopRequested.signal` of a planned stop, through the HTTP API
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StopRequested:
+@message("StopRequested")
+class StopRequested(Event):
     """The user or a scheduler asked the job to stop.
 
     `signal` is the signal's name, and `hard` skips the grace period. `refusal` is a usage error, set when the
@@ -84,6 +84,6 @@ class StopRequested:
     refusal: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Ticked:
+@message("Ticked")
+class Ticked(Event):
     """A timer fired, so deadlines should be checked."""

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from keepstep.core.message import AgentEvent, Event, ResentEvent, message
+
 # ---- agents and nodes -----------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentJoined:
+@message("AgentJoined")
+class AgentJoined(Event):
     """A node's agent connected or reconnected. It reports idle workers again with `WorkerIdle`.
 
     Attributes:
@@ -35,16 +37,16 @@ class AgentJoined:
     mirrors: tuple[int, ...] | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentDisconnected:
+@message("AgentDisconnected")
+class AgentDisconnected(Event):
     """An agent's connection closed. Its workers may still be running, and it may rejoin."""
 
     node: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class AgentLost:
+@message("AgentLost")
+class AgentLost(Event):
     """A node's agent is permanently gone, along with all of its workers."""
 
     node: str
@@ -53,14 +55,14 @@ class AgentLost:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatLate:
+class HeartbeatLate(Event):
     """A connected agent's heartbeat is about to time out, so other nodes should start probing it."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatMissed:
+class HeartbeatMissed(Event):
     """A connected agent has sent nothing for `silent_s` seconds, longer than its heartbeat timeout."""
 
     node: str
@@ -68,22 +70,22 @@ class HeartbeatMissed:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class HeartbeatResumed:
+class HeartbeatResumed(Event):
     """An agent that had missed its heartbeats sent a message on the same connection."""
 
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReachabilityChanged:
+@message("Knocked")
+class ReachabilityChanged(AgentEvent):
     """An agent's probes of another node stopped being answered, or are answered again."""
 
     node: str
     answered: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ProbeAnswered:
+@message("ProbeAnswered")
+class ProbeAnswered(AgentEvent):
     """The result of node `by` probing the agent of `node` (reply to `Probe`).
 
     `outcome` is "reached" (connection accepted), "refused" (no agent is listening) or "silent" (timed out).
@@ -97,8 +99,8 @@ class ProbeAnswered:
 # ---- spares ---------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerIdle:
+@message("WorkerParked")
+class WorkerIdle(ResentEvent):
     """A worker is waiting for a rank. `readiness` is "warm" (in init()) or "hot" (model built and warmed up).
 
     `held_bytes` is the device or host memory that a hot spare uses, or 0 if unknown. `pid` is for display.
@@ -110,8 +112,8 @@ class WorkerIdle:
     pid: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SpareChecked:
+@message("SpareChecked")
+class SpareChecked(ResentEvent):
     """The result of a spare's self-test, run before it becomes idle and on `CheckSpare`.
 
     `ok` is True if the device computed a known result correctly; otherwise `detail` says what failed.
@@ -125,8 +127,8 @@ class SpareChecked:
     seconds: float = 0.0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LinkMeasured:
+@message("LinkMeasured")
+class LinkMeasured(Event):
     """The bandwidth from `node` to `to` (reply to `MeasureLink`). On failure, `detail` says why."""
 
     node: str

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Literal
 
+from keepstep.core.message import AgentEvent, Event, ResentEvent, WorkerEvent, message
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Progressed:
+
+@message("Progressed")
+class Progressed(Event):
     """A worker's periodic progress report."""
 
     worker: int
@@ -17,8 +18,8 @@ class Progressed:
     published: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeProgressed:
+@message("NodeProgressed")
+class NodeProgressed(AgentEvent):
     """A node's periodic progress report.
 
     `steps` maps each worker that advanced to its committed steps. `published` is the highest value on the
@@ -31,23 +32,23 @@ class NodeProgressed:
     steps: Mapping[int, int]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupMissed:
+@message("KeeperMissed")
+class BackupMissed(WorkerEvent):
     """A worker committed a step whose state record no backup node acknowledged. Sent once per outage."""
 
     worker: int
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackupRegained:
+@message("KeeperRegained")
+class BackupRegained(WorkerEvent):
     """A backup node is acknowledging a worker's state records again."""
 
     worker: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MirrorChanged:
+@message("MirrorChanged")
+class MirrorChanged(ResentEvent):
     """The condition of a rank's mirror changed.
 
     Attributes:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Any
+
+from keepstep.core.message import AgentEvent, GenerationEvent, message
 
 # ---- worker failures ------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerExited:
+@message("WorkerExited")
+class WorkerExited(AgentEvent):
     """A worker's process exited.
 
     Attributes:
@@ -31,8 +33,8 @@ class WorkerExited:
     gone: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WorkerSuspected:
+@message("WorkerSuspected")
+class WorkerSuspected(AgentEvent):
     """A live worker is stopped, or is hung while other ranks wait for it. `evidence` holds diagnostics."""
 
     worker: int
@@ -42,8 +44,8 @@ class WorkerSuspected:
     first_evidence_s: float | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FailureReported:
+@message("Complained")
+class FailureReported(GenerationEvent):
     """A collective, connection or state transfer failed in `generation`. The agent sets `first_evidence_s`."""
 
     worker: int
@@ -57,8 +59,8 @@ class FailureReported:
 # ---- recovery -------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryPlanned:
+@message("VerdictReached")
+class RecoveryPlanned(GenerationEvent):
     """A member computed the recovery plan of `generation`.
 
     `course` is the member's own `Course`. `recomputed` is the number of steps that it will compute again;
@@ -76,8 +78,8 @@ class RecoveryPlanned:
     recomputed: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeRecoveryPlanned:
+@message("NodeVerdict")
+class NodeRecoveryPlanned(AgentEvent):
     """`RecoveryPlanned` events from one node that differ only in their timings (worker -> seconds)."""
 
     node: str
@@ -91,8 +93,8 @@ class NodeRecoveryPlanned:
     recomputed: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StateReceived:
+@message("StateReceived")
+class StateReceived(GenerationEvent):
     """A replacement received and verified its state from the workers in `sources`.
 
     `bit_exact` is False if no state record of the rank matched, so its RNG state and data position come from
@@ -110,8 +112,8 @@ class StateReceived:
     replayed: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Resumed:
+@message("Resumed")
+class Resumed(GenerationEvent):
     """A member committed its first new step in `generation`."""
 
     worker: int
@@ -119,8 +121,8 @@ class Resumed:
     step: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class NodeResumed:
+@message("NodeResumed")
+class NodeResumed(AgentEvent):
     """`Resumed` events from one node. `steps` maps each worker to its committed steps."""
 
     node: str

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from keepstep.core.message import AgentEvent, Event, ResentEvent, message
+
 # ---- migration ------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MigrationRequested:
+@message("MoveRequested")
+class MigrationRequested(Event):
     """A live migration of `rank` was requested, to node `to` or, if that is empty, to the best spare."""
 
     rank: int
@@ -17,8 +19,8 @@ class MigrationRequested:
     by: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrainRequested:
+@message("DrainRequested")
+class DrainRequested(Event):
     """A drain was requested: migrate all ranks off the node and start nothing new on it."""
 
     node: str
@@ -26,23 +28,23 @@ class DrainRequested:
     by: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UndrainRequested:
+@message("UndrainRequested")
+class UndrainRequested(Event):
     """A drained node may be used again."""
 
     node: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaveAnnounced:
+@message("LeaveAnnounced")
+class LeaveAnnounced(AgentEvent):
     """A node's agent was told to shut down and is waiting for its ranks to migrate."""
 
     node: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MigrationSourceReady:
+@message("LendReady")
+class MigrationSourceReady(ResentEvent):
     """A migration source is serving its state to worker `target` at `address` (reply to `ServeMigration`)."""
 
     worker: int
@@ -50,16 +52,16 @@ class MigrationSourceReady:
     address: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MigrationSourceStopped:
+@message("MigrationSourceStopped")
+class MigrationSourceStopped(ResentEvent):
     """In transparent mode, a migration source has entered the planned `generation`, and waits for its target."""
 
     worker: int
     generation: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MigrationTargetReady:
+@message("MoveReady")
+class MigrationTargetReady(ResentEvent):
     """A migration target has built its rank and copied the source's state once (reply to `Prepare`).
 
     `fits` is True if the copy finished within one step; otherwise the state is copied after the switch. The
@@ -73,21 +75,11 @@ class MigrationTargetReady:
     fits: bool = True
 
 
-MigrationEvent = (
-    MigrationRequested
-    | DrainRequested
-    | UndrainRequested
-    | LeaveAnnounced
-    | MigrationSourceReady
-    | MigrationSourceStopped
-    | MigrationTargetReady
-)
-
 # ---- backfill jobs --------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillAdded:
+@message("FillAdded")
+class BackfillAdded(Event):
     """A command was queued to run in `directory`. A higher `priority` starts first and is evicted last."""
 
     command: tuple[str, ...]
@@ -96,15 +88,15 @@ class BackfillAdded:
     by: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillRemoved:
+@message("FillRemoved")
+class BackfillRemoved(Event):
     """A user removed a queued or running backfill job."""
 
     fill: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BackfillEnded:
+@message("FillEnded")
+class BackfillEnded(AgentEvent):
     """All processes of one run of a backfill job have exited.
 
     Attributes:
@@ -120,13 +112,11 @@ class BackfillEnded:
     waited_s: float = 0.0
 
 
-BackfillEvent = BackfillAdded | BackfillRemoved | BackfillEnded
-
 # ---- preemption -----------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class PreemptibleFound:
+class PreemptibleFound(Event):
     """A `machine` can be preempted from `job` (empty if it is idle). If none was found, `detail` says why."""
 
     number: int
@@ -136,7 +126,7 @@ class PreemptibleFound:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MachinePreempted:
+class MachinePreempted(Event):
     """The machine's job was requeued and an agent was started as `agent_job`. On failure, `detail` says why."""
 
     number: int
@@ -146,7 +136,7 @@ class MachinePreempted:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MachineReturned:
+class MachineReturned(Event):
     """The preempted job was released. On failure, `detail` says why."""
 
     number: int

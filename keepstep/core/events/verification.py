@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import field
 from typing import Literal
 
+from keepstep.core.message import ExitReason, ResentEvent, WorkerEvent, message
 from keepstep.core.types import StatePart
 
 # ---- replicas and self-checks ---------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StateDescribed:
+@message("StateDescribed")
+class StateDescribed(ResentEvent):
     """The composition of a rank's state. Each worker sends it once, after two updates.
 
     Ranks with the same `shard` can restore each other. `place` describes the shard for display.
@@ -26,8 +27,8 @@ class StateDescribed:
     parts: tuple[StatePart, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class FingerprintTaken:
+@message("FingerprintTaken")
+class FingerprintTaken(ResentEvent):
     """A digest of a rank's replicated state after `step` commits, on which its replicas must agree.
 
     `parts` holds one digest per `StatePart`.
@@ -41,8 +42,8 @@ class FingerprintTaken:
     parts: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SelfCheckFailed:
+@message("SelfCheckFailed")
+class SelfCheckFailed(ResentEvent):
     """A worker found that its rank could not be recovered exactly. `check` names the check, such as "record"."""
 
     worker: int
@@ -51,16 +52,16 @@ class SelfCheckFailed:
     step: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SelfCheckPassed:
+@message("SelfCheckPassed")
+class SelfCheckPassed(ResentEvent):
     """A worker's previously failed check passes again."""
 
     worker: int
     check: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaChecked:
+@message("ReplicaChecked")
+class ReplicaChecked(WorkerEvent):
     """Checksums of part of a rank's state after `step` updates, encoded by `replicas.comparison.encode`."""
 
     worker: int
@@ -69,8 +70,8 @@ class ReplicaChecked:
     table: bytes
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SourcesDiverged:
+@message("SourcesDiverged")
+class SourcesDiverged(WorkerEvent):
     """A replacement found that its sources differ in `names`.
 
     `outvoted` lists the workers that differ from the majority. It is empty if there is no majority.
@@ -83,8 +84,8 @@ class SourcesDiverged:
     outvoted: tuple[int, ...]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryInexact:
+@message("RecoveryInexact")
+class RecoveryInexact(ResentEvent):
     """A worker cannot establish that the recovery into `generation` was bit-exact."""
 
     worker: int
@@ -92,8 +93,8 @@ class RecoveryInexact:
     reason: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RecoveryAssumed:
+@message("RecoveryAssumed")
+class RecoveryAssumed(ResentEvent):
     """A replacement has restored a snapshot that assumed the variables in `constant` to be unchanged.
 
     `unverified` says why the recovery is therefore not known to be exact, or is empty.
@@ -105,7 +106,7 @@ class RecoveryAssumed:
     unverified: str = ""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("KeepPerRank")
 class KeepPerRank:
     """Tell a worker that `names` differ between ranks by design and must be backed up per rank."""
 
@@ -114,21 +115,20 @@ class KeepPerRank:
 
 
 ReplicaEvent = ReplicaChecked | SourcesDiverged | RecoveryInexact | RecoveryAssumed
-REPLICA_EVENTS = (ReplicaChecked, SourcesDiverged, RecoveryInexact, RecoveryAssumed)
 
 # ---- modes ----------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ModeChosen:
+@message("ModeChosen")
+class ModeChosen(ResentEvent):
     """A worker's script called `keepstep.init()` or `init_process_group`. Sent before any other report."""
 
     worker: int
     mode: Literal["model-aware", "transparent"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CensusTaken:
+@message("CensusTaken")
+class CensusTaken(ResentEvent):
     """A census ended on a rank of a transparent job. If not `ok`, `detail` says what its snapshots miss.
 
     `drill_address` is where the rank serves drills, or empty if it does not. `traits` describe the rank's role, setup
@@ -153,8 +153,8 @@ class CensusTaken:
 DrillOutcome = Literal["passed", "unrepeatable", "failed", "unrestorable", "crashed", "skipped"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DrillFinished:
+@message("DrillFinished")
+class DrillFinished(ResentEvent):
     """A spare has repeated a step of `rank` (reply to `StartDrill`). Unless it passed, `detail` says why.
 
     `copied_bytes` is what the rank has copied for it, while it could not train.
@@ -169,8 +169,8 @@ class DrillFinished:
     copied_bytes: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RestoreFailed:
+@message("RestoreFailed")
+class RestoreFailed(ExitReason):
     """A replacement or a migration target in a transparent job cannot restore `rank`, and exits.
 
     `retry` is True if another worker might succeed, as after an exception during the warm-up.

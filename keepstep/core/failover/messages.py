@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from keepstep.core.message import message
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("KeepEntries")
 class AppendEntries:
     """A request from the controller of `term` to store entries.
 
@@ -26,7 +26,7 @@ class AppendEntries:
     whole: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("EntriesKept")
 class AppendEntriesReply:
     """A follower's reply. If `ok`, its first `length` entries match the controller's ledger.
 
@@ -41,7 +41,7 @@ class AppendEntriesReply:
     written: bool = True
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Ballot")
 class RequestVote:
     """A request by follower `seat` to become the controller of `term`. `trial` marks a non-binding pre-vote."""
 
@@ -53,21 +53,21 @@ class RequestVote:
     trial: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("Voted")
 class RequestVoteReply:
     """The reply to `RequestVote`."""
 
     given: bool
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("WhoLeads")
 class LeaderQuery:
     """A restarted controller's query to a follower about whether it has been replaced."""
 
     job: str
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@message("ControllerMoved")
 class ControllerMoved:
     """The address of the job's controller since `term`. An empty `url` means the original address."""
 

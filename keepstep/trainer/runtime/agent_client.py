@@ -17,12 +17,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.core.message import ResentEvent, resend_key
 from keepstep.errors import ProtectionError, WireError
 from keepstep.trainer.runtime.liveness import LivenessSockets
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
-    RESENT_EVENTS,
     ExitReasonReceived,
     Fenced,
     Fetch,
@@ -30,7 +30,6 @@ from keepstep.wire.messages import (
     Hello,
     ReplayLogStored,
     Welcome,
-    resend_key,
 )
 
 HANDSHAKE_TIMEOUT_S = 30.0
@@ -39,7 +38,7 @@ LAST_BACKOFF_S = 1.0
 EXIT_ACK_TIMEOUT_S = 10.0
 # The latest message of each of these types is resent after a reconnect, because the previous agent may not
 # have forwarded it. All are safe to receive twice. Nothing else is kept, so the buffer is bounded.
-_RESENT_MESSAGES = (ReplayLogStored, *RESENT_EVENTS)
+_RESENT_MESSAGES = (ReplayLogStored, ResentEvent)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
