@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import json
+import contextlib
 import socket
 import ssl
 import threading
@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.errors import WireError
+from keepstep.errors import ProtectionError, WireError
 from keepstep.transfer import same_host
 from keepstep.transfer.checksum import checksum
 from keepstep.transfer.errors import TransferCancelledError, TransferError
@@ -26,17 +26,15 @@ from keepstep.transfer.protocol import (
     REFUSED_PIECE,
     REQUEST,
     STILL_OFFERED,
-    greeting,
-    read_into,
+    parse_json,
     readable,
-    recv_json,
     send_json,
-    set_stall_timeout,
-    shut_down,
 )
 from keepstep.transfer.stripes import StripeQueue
-from keepstep.wire.address import parse_address
+from keepstep.wire.bulk import BulkConnection
+from keepstep.wire.dial import dial
 from keepstep.wire.framing import recv_frame
+from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 
 CONNECT_TIMEOUT_S = 5.0
 STALL_TIMEOUT_S = 5.0  # a source is dropped if it leaves a request unanswered for this long
@@ -45,9 +43,9 @@ WINDOW_CHUNKS = 64
 UNCONFIRMED_CHUNKS = 32  # chunks read from a same-host source between checks that its offer is still valid
 _CANCEL_CHECK_S = 0.05  # how often a wait for the manifest checks for cancellation
 _POLL_INTERVAL_S = 0.005  # a thread cannot wait for an Event and a Condition at once
-_WAIT_SHARE = (
-    0.9  # share of the remaining time that a source waits for an offer, so that its rejection is in time
-)
+# The share of the remaining time that a source waits for an offer, so that its rejection is in time.
+_WAIT_SHARE = 0.9
+_FAILURES = (OSError, ProtectionError, WireError, ValueError)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,22 +80,13 @@ def fetch_manifest(
         TransferError: With the source's address and the reason.
         TransferCancelledError: Soon after `cancelled` is set.
     """
-    until = time.monotonic() + deadline_s
+    source = _SourceConnection(address, token, tls, time.monotonic() + deadline_s, cancelled)
     try:
-        with _connect(address, token, min(deadline_s, CONNECT_TIMEOUT_S), tls) as sock:
-            left = max(until - time.monotonic(), 0.001)
-            send_json(sock, {"op": "manifest", "key": key, "wait_s": _WAIT_SHARE * left, "after": after})
-            while cancelled is not None and not readable(sock, _CANCEL_CHECK_S) and time.monotonic() < until:
-                if cancelled.is_set():
-                    raise TransferCancelledError(f"the transfer of {key!r} was cancelled")
-            sock.settimeout(max(until - time.monotonic(), 0.001))
-            payload = recv_frame(sock)
-            if payload is None:
-                raise WireError("closed the connection without an answer")
-            if payload.startswith(b'{"refused"'):
-                raise WireError(_rejection_reason(json.loads(payload)))
-            return Manifest.from_json(payload)
-    except (OSError, WireError, ValueError) as error:
+        with contextlib.closing(source):
+            return Manifest.from_json(source.request({"op": "manifest", "key": key, "after": after}))
+    except TransferCancelledError:
+        raise
+    except _FAILURES as error:
         raise TransferError(
             f"cannot fetch the manifest of {key!r} from {address}: {_reason(error)}"
         ) from None
@@ -110,14 +99,11 @@ def notify_source(
 
     Raises TransferError with the source's address and the reason.
     """
+    source = _SourceConnection(address, token, tls, time.monotonic() + CONNECT_TIMEOUT_S)
     try:
-        with _connect(address, token, CONNECT_TIMEOUT_S, tls) as sock:
-            send_json(sock, {"op": "note", "key": key, "wait_s": 0.0, "held": held})
-            sock.settimeout(CONNECT_TIMEOUT_S)
-            reply = recv_json(sock)
-            if reply is None or reply.get("ready") is not True:
-                raise WireError("closed the connection" if reply is None else _rejection_reason(reply))
-    except (OSError, WireError, ValueError) as error:
+        with contextlib.closing(source):
+            _parse_ready(source.request({"op": "note", "key": key, "held": held}))
+    except _FAILURES as error:
         raise TransferError(f"cannot notify {address} about {key!r}: {_reason(error)}") from None
 
 
@@ -162,10 +148,8 @@ def receive(
     request: dict[str, Any] = {"op": "stream", "key": key, "identity": manifest.identity()}
     if not sockets_only and all(isinstance(view, memoryview) for view in views):
         request["near"] = same_host.target_identity()
-    streams = [
-        _Stream(number, addresses[number], token, request, views, stripes, stop_at, stall_s, tls)
-        for number in numbers
-    ]
+    connections = [_SourceConnection(address, token, tls, stop_at) for address in addresses]
+    streams = [_Stream(number, connections[number], request, views, stripes, stall_s) for number in numbers]
     try:
         for stream in streams:
             stream.start()
@@ -176,10 +160,10 @@ def receive(
                 stripes.stop()
     finally:
         stripes.stop()
-        for stream in streams:
-            stream.shut_down()
-        for stream in streams:
-            if stream.connected:  # a stream that is still connecting will exit without writing
+        for connection in connections:
+            connection.abort()
+        for connection, stream in zip(connections, streams, strict=True):
+            if connection.connected:  # a stream that is still connecting will exit without writing
                 stream.join()
     if not stripes.complete:
         reasons = {addresses[number]: reason for number, reason in stripes.failures.items()}
@@ -196,72 +180,81 @@ def receive(
     )
 
 
+class _SourceConnection(BulkConnection):
+    """A connection to one source, whose reply is due at `until_s`. `abort` and `cancelled` end the wait."""
+
+    def __init__(
+        self,
+        address: str,
+        token: str,
+        tls: ssl.SSLContext | None,
+        until_s: float,
+        cancelled: threading.Event | None = None,
+    ) -> None:
+        super().__init__()
+        self.connected = False  # from then on, `abort` is certain to wake the owning thread
+        self._hello = PeerHello(version=PROTOCOL_VERSION, node="", to=address, role="transfer")
+        self._token, self._tls, self._until_s, self._cancelled = token, tls, until_s, cancelled
+
+    def request(self, request: dict[str, Any]) -> bytes:
+        """Connect, send the request and return the reply. Raises one of _FAILURES, also for a rejection."""
+
+        # A busy source may take until the deadline to answer, in the handshake too.
+        def wait(sock: socket.socket) -> None:
+            self.connected = True
+            self.attach(sock)  # raises if the connection was aborted while it connected
+            cancelled = self._cancelled
+            while cancelled and not readable(sock, _CANCEL_CHECK_S) and time.monotonic() < self._until_s:
+                if cancelled.is_set():
+                    raise TransferCancelledError(f"the transfer of {request['key']!r} was cancelled")
+            sock.settimeout(self._left_s())
+
+        timeout_s = min(self._left_s(), CONNECT_TIMEOUT_S)
+        sock = dial(self._hello, self._token, self._tls, self.attach, timeout_s, wait)
+        send_json(sock, {**request, "wait_s": _WAIT_SHARE * self._left_s()})
+        wait(sock)
+        if (reply := recv_frame(sock)) is None:
+            raise WireError("closed the connection without an answer")
+        if reply.startswith(b'{"refused"'):
+            raise WireError(str(parse_json(reply)["refused"])[:MAX_REFUSAL_BYTES])
+        return reply
+
+    def _left_s(self) -> float:
+        return max(self._until_s - time.monotonic(), 0.001)
+
+
 class _Stream(threading.Thread):
     """Receives from one source: pipelines requests, reads chunks into place and verifies them."""
 
     def __init__(
         self,
         number: int,
-        address: str,
-        token: str,
+        source: _SourceConnection,
         request: dict[str, Any],
         views: Sequence[Buffer],
         stripes: StripeQueue,
-        stop_at: float,
         stall_s: float,
-        tls: ssl.SSLContext | None,
     ) -> None:
         super().__init__(name=f"keepstep-transfer-in-{number}", daemon=True)
         self._number = number
-        self._address = address
-        self._token = token
+        self._source = source
         self._request = request
         self._views = views
         self._stripes = stripes
-        self._stop_at = stop_at
         self._stall_s = stall_s
-        self._tls = tls
-        self._sock: socket.socket | None = None
 
     def run(self) -> None:
         try:
-            left = self._stop_at - time.monotonic()
-            timeout_s = max(min(left, CONNECT_TIMEOUT_S), 0.001)
-            with _connect(self._address, self._token, timeout_s, self._tls) as sock:
-                self._sock = sock
-                if self._stripes.over:  # ended while connecting, before the socket could be shut down
-                    return
-                memory = self._open(sock)
-                set_stall_timeout(sock, self._stall_s)
-                if memory is None or not self._read_direct(sock, **memory):
-                    self._copy(sock)
+            with contextlib.closing(self._source):
+                # Only a source on the same host sends the addresses of its memory.
+                memory = _parse_ready(self._source.request(self._request)).get("memory")
+                self._source.set_timeout(self._stall_s)
+                if memory is None or not self._read_direct(**memory):
+                    self._copy()
         except Exception as error:  # on any error, the other sources must take over
             self._stripes.drop_source(self._number, _reason(error))
 
-    @property
-    def connected(self) -> bool:
-        """Whether the stream has connected, and so may be writing to the buffers."""
-        return self._sock is not None
-
-    def shut_down(self) -> None:
-        """Shut down the socket, which interrupts a blocked read."""
-        sock = self._sock
-        if sock is not None:
-            shut_down(sock)
-
-    def _open(self, sock: socket.socket) -> dict[str, Any] | None:
-        """Request the state. Return its memory addresses if the source is on the same host."""
-        left = max(self._stop_at - time.monotonic(), 0.001)
-        send_json(sock, {**self._request, "wait_s": _WAIT_SHARE * left})
-        sock.settimeout(left)
-        reply = recv_json(sock)
-        if reply is None:
-            raise ConnectionResetError("closed the connection")
-        if not reply.get("ready"):
-            raise WireError(_rejection_reason(reply))
-        return reply.get("memory")
-
-    def _read_direct(self, sock: socket.socket, pid: int, at: list[int]) -> bool:
+    def _read_direct(self, pid: int, at: list[int]) -> bool:
         """Read the source's memory directly. Return False, having read nothing, if the kernel forbids it."""
         read: list[Stripe] = []
         count = 0
@@ -280,22 +273,22 @@ class _Stream(threading.Thread):
                 read.append(stripe)
             if stripe is None or len(read) == UNCONFIRMED_CHUNKS:
                 count += len(read)
-                self._confirm(sock, count)
-                for one in read:
-                    self._stripes.mark_received(self._number, one)
+                self._confirm(count)
+                for confirmed in read:
+                    self._stripes.mark_received(self._number, confirmed)
                 read.clear()
         return True
 
-    def _confirm(self, sock: socket.socket, count: int) -> None:
+    def _confirm(self, count: int) -> None:
         """Check that the source has not withdrawn its offer, which would invalidate the data read so far."""
         header = CHUNK.pack(STILL_OFFERED, count, 0, 0)
-        sock.sendall(REQUEST.pack(STILL_OFFERED, count, 0))
+        self._source.send(REQUEST.pack(STILL_OFFERED, count, 0))
         reply = memoryview(bytearray(CHUNK.size))
-        read_into(sock, reply)
+        self._source.receive_into(reply)
         if reply != header:
             raise WireError("did not confirm that its offer is still valid")
 
-    def _copy(self, sock: socket.socket) -> None:
+    def _copy(self) -> None:
         asked: deque[Stripe] = deque()
         in_flight = 0
         header = memoryview(bytearray(CHUNK.size))
@@ -309,19 +302,19 @@ class _Stream(threading.Thread):
                 in_flight += stripe.length
                 requests += REQUEST.pack(stripe.piece, stripe.offset, stripe.length)
             if requests:
-                sock.sendall(requests)
+                self._source.send(requests)
             if not asked:
                 return
             stripe = asked.popleft()
             in_flight -= stripe.length
-            self._read(sock, stripe, header)
+            self._read(stripe, header)
 
-    def _read(self, sock: socket.socket, stripe: Stripe, header: memoryview) -> None:
-        read_into(sock, header)
+    def _read(self, stripe: Stripe, header: memoryview) -> None:
+        self._source.receive_into(header)
         piece, offset, length, expected = CHUNK.unpack(header)
         if piece == REFUSED_PIECE and length <= MAX_REFUSAL_BYTES:
             text = bytearray(length)
-            read_into(sock, memoryview(text))
+            self._source.receive_into(memoryview(text))
             raise WireError(text.decode(errors="replace"))
         if (piece, offset, length) != (stripe.piece, stripe.offset, stripe.length):
             raise WireError(f"sent an unrequested chunk: piece {piece}, offset {offset}, {length} bytes")
@@ -329,26 +322,13 @@ class _Stream(threading.Thread):
         data = (
             view[offset : offset + length] if isinstance(view, memoryview) else memoryview(bytearray(length))
         )
-        read_into(sock, data)
+        self._source.receive_into(data)
         if checksum(data) == expected:
             if isinstance(view, DeviceBuffer):
                 view.write(offset, data)
             self._stripes.mark_received(self._number, stripe)
         elif not self._stripes.mark_corrupt(self._number, stripe):
             raise WireError("several chunks had a wrong checksum")
-
-
-def _connect(address: str, token: str, timeout_s: float, tls: ssl.SSLContext | None) -> socket.socket:
-    sock = socket.create_connection(parse_address(address), timeout=timeout_s)
-    try:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if tls is not None:
-            sock = tls.wrap_socket(sock)
-        sock.sendall(greeting(token))
-    except BaseException:
-        sock.close()
-        raise
-    return sock
 
 
 def _validate_buffers(buffers: Sequence[Buffer], manifest: Manifest) -> list[Buffer]:
@@ -362,8 +342,11 @@ def _validate_buffers(buffers: Sequence[Buffer], manifest: Manifest) -> list[Buf
     return [flat(buffer) for buffer in buffers]
 
 
-def _rejection_reason(reply: dict[str, Any]) -> str:
-    return str(reply.get("refused", "sent an invalid reply"))[:MAX_REFUSAL_BYTES]
+def _parse_ready(payload: bytes) -> dict[str, Any]:
+    reply = parse_json(payload)
+    if reply.get("ready") is not True:
+        raise WireError("sent an invalid reply")
+    return reply
 
 
 def _reason(error: BaseException) -> str:

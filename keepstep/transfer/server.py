@@ -23,26 +23,22 @@ from keepstep.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.transfer.protocol import (
     CHUNK,
     CHUNK_BYTES,
-    GREETING_BYTES,
     MAX_REFUSAL_BYTES,
     REFUSED_PIECE,
     REQUEST,
     STILL_OFFERED,
-    is_greeting,
-    read_into,
+    parse_json,
     readable,
-    recv_json,
     send_json,
-    set_stall_timeout,
-    shut_down,
 )
-from keepstep.wire.address import format_address
+from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.framing import MAX_FRAME_BYTES
+from keepstep.wire.listener import ThreadedListener
 
-GREETING_TIMEOUT_S = 5.0
+HELLO_TIMEOUT_S = 5.0
 STALL_TIMEOUT_S = 60.0  # a target that is idle for this long is dropped
 _WATCH_INTERVAL_S = 0.5  # how often a waiting connection checks that its peer is still connected
-_DRAIN_TIMEOUT_S, _DRAIN_BYTES = 1.0, 64 << 10
+_ABORT_TIMEOUT_S = 5.0  # for a thread to notice that its connection was aborted
 _MAX_REQUEST_BYTES = 64 << 20
 _MAX_WAIT_S = 3600.0
 
@@ -52,7 +48,7 @@ class _Offer:
     manifest: Manifest
     text: bytes
     buffers: list[Buffer]
-    users: set[socket.socket] = field(default_factory=set)
+    users: set[BulkConnection] = field(default_factory=set)
     sending: int = 0
     taken: bool = False
     withdrawn: bool = False
@@ -83,23 +79,19 @@ class StateServer:
         self._on_note = on_note
         self._on_chunk = on_chunk
         self._awaited: Counter[str] = Counter()
-        self._tls = tls
-        self._token = token
-        self._max_connections = max_connections
         self._changed = threading.Condition()
         self._offers: dict[str, _Offer] = {}
-        self._connections: set[socket.socket] = set()
         self._closed = False
-        family, kind, protocol, _, local = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        self._listener = socket.socket(family, kind, protocol)
-        try:
-            self._listener.bind(local)
-            self._listener.listen(max_connections)
-        except BaseException:
-            self._listener.close()
-            raise
-        self.address = format_address(host, self._listener.getsockname()[1])
-        threading.Thread(target=self._accept, name="keepstep-transfer", daemon=True).start()
+        self._listener = ThreadedListener(
+            host,
+            token,
+            "transfer",
+            lambda connection, hello: self._serve(connection),
+            tls=tls,
+            hello_timeout_s=HELLO_TIMEOUT_S,
+            max_connections=max_connections,
+        )
+        self.address = self._listener.address
 
     def offer(self, key: str, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
         """Serve `buffers` under `key`, including to targets that are already waiting.
@@ -137,11 +129,11 @@ class StateServer:
             if offer is None:
                 return
             offer.withdrawn = True
-            for sock in offer.users:
-                shut_down(sock)  # wakes a thread that is in the middle of sending
-            if not self._changed.wait_for(lambda: offer.sending == 0, timeout=GREETING_TIMEOUT_S):
+            for connection in offer.users:
+                connection.abort()  # wakes a thread that is in the middle of sending
+            if not self._changed.wait_for(lambda: offer.sending == 0, timeout=_ABORT_TIMEOUT_S):
                 raise InvariantError(
-                    f"{key!r} is still being sent {GREETING_TIMEOUT_S} s after its sockets were shut down"
+                    f"{key!r} is still being sent {_ABORT_TIMEOUT_S} s after its sockets were shut down"
                 )
 
     def close(self) -> None:
@@ -154,74 +146,10 @@ class StateServer:
             self._changed.notify_all()
         for key in keys:
             self.withdraw(key)
-        shut_down(self._listener)  # wakes accept(); close() alone would not
-        self._listener.close()
-        with self._changed:
-            for sock in self._connections:
-                shut_down(sock)
-            self._changed.wait_for(lambda: not self._connections, timeout=GREETING_TIMEOUT_S)
+        self._listener.close(_ABORT_TIMEOUT_S)
 
-    # ---- threads ------------------------------------------------------------------------------------
-
-    def _accept(self) -> None:
-        while True:
-            try:
-                sock, _ = self._listener.accept()
-            except OSError:
-                if self._closed:
-                    return
-                time.sleep(0.05)  # for example out of file descriptors, which may be temporary
-                continue
-            with self._changed:
-                full = self._closed or len(self._connections) >= self._max_connections
-                if not full:
-                    self._connections.add(sock)
-            if full:
-                sock.close()
-                continue
-            threading.Thread(
-                target=self._serve, args=(sock,), name="keepstep-transfer-out", daemon=True
-            ).start()
-
-    def _serve(self, sock: socket.socket) -> None:
-        try:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            if self._tls is not None:
-                sock = self._encrypt(sock, self._tls)
-            if not is_greeting(_read_greeting(sock), self._token):
-                send_json(sock, {"refused": "wrong token"})
-                _drain(sock)
-                return
-            message = recv_json(sock)
-            if message is not None:
-                self._reply(sock, message)
-        except (OSError, WireError):
-            pass  # the target disconnected or broke the protocol, and reports that itself
-        finally:
-            with self._changed:
-                self._connections.discard(sock)
-                self._changed.notify_all()
-            sock.close()
-
-    def _encrypt(self, plain: socket.socket, tls: ssl.SSLContext) -> ssl.SSLSocket:
-        """Run the TLS handshake within one deadline. The returned socket takes ownership of `plain`."""
-        plain.settimeout(GREETING_TIMEOUT_S)
-        sock = tls.wrap_socket(plain, server_side=True, do_handshake_on_connect=False)
-        with self._changed:
-            self._connections.discard(plain)
-            self._connections.add(sock)
-        try:
-            sock.do_handshake()
-        except BaseException:
-            with self._changed:
-                self._connections.discard(sock)
-                self._changed.notify_all()
-            sock.close()
-            raise
-        return sock
-
-    def _reply(self, sock: socket.socket, message: dict[str, Any]) -> None:
+    def _serve(self, connection: BulkConnection) -> None:
+        sock, message = connection.socket, parse_json(connection.receive_frame())
         key, wait_s, identity = message.get("key"), message.get("wait_s"), message.get("identity", "")
         if not isinstance(key, str) or not isinstance(wait_s, (int, float)) or not isinstance(identity, str):
             send_json(sock, {"refused": "invalid request for this protocol version"})
@@ -248,7 +176,7 @@ class StateServer:
             send_json(sock, {"refused": f"{key!r} was not offered within {wait_s:.1f} s"})
         elif message.get("op") == "manifest":
             offer.taken = True
-            sock.sendall(len(offer.text).to_bytes(4, "big") + offer.text)
+            connection.send_frame(offer.text)
         elif message.get("op") != "stream":
             send_json(sock, {"refused": "unknown operation"})
         elif identity != offer.manifest.identity():
@@ -259,7 +187,7 @@ class StateServer:
         else:
             on_host = [buffer for buffer in offer.buffers if isinstance(buffer, memoryview)]
             reader = message.get("near") if len(on_host) == len(offer.buffers) else None
-            self._stream(sock, offer, same_host.describe_buffers(on_host, reader))
+            self._stream(connection, offer, same_host.describe_buffers(on_host, reader))
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """Wait up to `wait_s` for an offer under `key` of a step later than `after`."""
@@ -276,24 +204,23 @@ class StateServer:
                 offer = found()
             if offer is not None or self._closed or time.monotonic() >= until:
                 return offer
-            if readable(sock, 0) and not socket.socket.recv(
-                sock, 1, socket.MSG_PEEK
-            ):  # peek below TLS, only to detect EOF
+            # Peek below TLS, only to detect EOF.
+            if readable(sock, 0) and not socket.socket.recv(sock, 1, socket.MSG_PEEK):
                 raise ConnectionResetError("the target disconnected")
 
-    def _stream(self, sock: socket.socket, offer: _Offer, memory: dict[str, Any] | None) -> None:
-        chunks = 0
+    def _stream(self, connection: BulkConnection, offer: _Offer, memory: dict[str, Any] | None) -> None:
+        sock, chunks = connection.socket, 0
         self._on_chunk(chunks)
         with self._changed:
             if offer.withdrawn:
                 return
-            offer.users.add(sock)
+            offer.users.add(connection)
         try:
             send_json(sock, {"ready": True} if memory is None else {"ready": True, "memory": memory})
-            set_stall_timeout(sock, STALL_TIMEOUT_S)
+            connection.set_timeout(STALL_TIMEOUT_S)
             request = bytearray(REQUEST.size)
             while True:
-                read_into(sock, memoryview(request))
+                connection.receive_into(memoryview(request))
                 piece, offset, length = REQUEST.unpack(request)
                 if piece == STILL_OFFERED:
                     self._on_chunk(offset)
@@ -322,7 +249,7 @@ class StateServer:
                             self._changed.notify_all()
         finally:
             with self._changed:
-                offer.users.discard(sock)
+                offer.users.discard(connection)
 
 
 def _read(buffer: Buffer, offset: int, length: int) -> memoryview:
@@ -333,30 +260,6 @@ def _read(buffer: Buffer, offset: int, length: int) -> memoryview:
     data = memoryview(bytearray(length))  # a slow target must not hold a pinned buffer
     buffer.read(offset, data)
     return data
-
-
-def _read_greeting(sock: socket.socket) -> bytes:
-    until, received = time.monotonic() + GREETING_TIMEOUT_S, b""
-    while len(received) < GREETING_BYTES:  # one overall deadline, since a client may send slowly
-        sock.settimeout(max(until - time.monotonic(), 0.001))
-        part = sock.recv(GREETING_BYTES - len(received))
-        if not part:
-            raise ConnectionResetError("closed the connection")
-        received += part
-    sock.settimeout(GREETING_TIMEOUT_S)
-    return received
-
-
-def _drain(sock: socket.socket) -> None:
-    # Closing with unread data sends a reset, which can overtake the reply. Read until the peer closes.
-    socket.socket.shutdown(sock, socket.SHUT_WR)
-    until, left = time.monotonic() + _DRAIN_TIMEOUT_S, _DRAIN_BYTES
-    while left > 0 and (timeout := until - time.monotonic()) > 0:
-        sock.settimeout(timeout)
-        part = sock.recv(4096)
-        if not part:
-            return
-        left -= len(part)
 
 
 def _send_chunk(sock: socket.socket, head: bytes, data: memoryview) -> None:

@@ -90,12 +90,9 @@ class BulkConnection:
 
     def receive_frame(self, limit_bytes: int = framing.MAX_FRAME_BYTES) -> bytes:
         """Return the next frame."""
-        header = bytearray(4)
+        header = bytearray(framing.HEADER_BYTES)
         self.receive_into(memoryview(header))
-        length = int.from_bytes(header, "big")
-        if length > limit_bytes:
-            raise WireError(f"the frame has {length} bytes, the limit is {limit_bytes}")
-        data = bytearray(length)
+        data = bytearray(framing.payload_length(header, limit_bytes))
         self.receive_into(memoryview(data))
         return bytes(data)
 

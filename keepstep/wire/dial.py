@@ -1,4 +1,4 @@
-"""Opens an authenticated, blocking connection to a listener of an agent (`keepstep.wire.auth`)."""
+"""Opens an authenticated, blocking connection to a listener (`keepstep.wire.handshake`)."""
 
 from __future__ import annotations
 
@@ -7,53 +7,63 @@ import ssl
 from collections.abc import Callable
 
 from keepstep.errors import ProtectionError, WireError
-from keepstep.wire import auth, codec, framing
+from keepstep.wire import framing
 from keepstep.wire.address import parse_address
-from keepstep.wire.messages import Fenced, PeerHello, PeerWelcome
+from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
+from keepstep.wire.messages import Fenced, PeerHello
 
 SocketCallback = Callable[[socket.socket], None]  # receives each socket before anything blocks on it
 
 
 def dial(
-    hello: PeerHello, token: str, tls: ssl.SSLContext | None, on_socket: SocketCallback, timeout_s: float
+    hello: PeerHello,
+    token: str,
+    tls: ssl.SSLContext | None,
+    on_socket: SocketCallback,
+    timeout_s: float,
+    before_read: SocketCallback = lambda sock: None,
 ) -> socket.socket:
-    """Connect to the address `hello.to`. Raises OSError, ProtectionError (rejected) or WireError (bad peer)."""
+    """Connect to the address `hello.to`. Raises OSError, ProtectionError (rejected) or WireError (bad peer).
+
+    `before_read` is called before each wait for the listener's handshake. It may change the timeout, or raise.
+    """
     host, port = parse_address(hello.to)
-    family, kind, protocol, _, remote = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
-    sock = socket.socket(family, kind, protocol)
+    sock = _connect(host, port, on_socket, timeout_s)
     try:
-        on_socket(sock)
-        sock.settimeout(timeout_s)
-        sock.connect(remote)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if tls is not None:
             sock = tls.wrap_socket(sock, server_hostname=host, do_handshake_on_connect=False)
             on_socket(sock)
             sock.do_handshake()
-        _handshake(sock, token, hello)
+        before_read(sock)
+        if (banner := framing.recv_exactly(sock, BANNER_BYTES)) is None:
+            raise WireError("the peer closed the connection before the handshake")
+        handshake = CallerHandshake(token, banner, hello)
+        framing.send_frame(sock, handshake.greeting)
+        before_read(sock)
+        if isinstance(reply := handshake.verify(framing.recv_frame(sock)), Fenced):
+            raise ProtectionError(f"{hello.to} rejected the connection: {reply.reason}")
     except BaseException:
         sock.close()
         raise
     return sock
 
 
-def _handshake(sock: socket.socket, token: str, hello: PeerHello) -> None:
-    """Run the client side of the handshake. Raises WireError (bad peer) or ProtectionError (rejected)."""
-    banner = b""
-    while len(banner) < auth.BANNER_BYTES:
-        part = sock.recv(auth.BANNER_BYTES - len(banner))
-        if not part:
-            raise WireError("the peer closed the connection before the handshake")
-        banner += part
-    auth.check_banner(banner)
-    greeting = auth.greet(token, banner, codec.encode(hello))
-    framing.send_frame(sock, greeting)
-    answer = framing.recv_frame(sock)
-    if answer is None:
-        raise WireError("the agent closed the connection: does it have this job's token?")
-    message = codec.decode(auth.verify_reply(token, banner, greeting, answer))
-    if isinstance(message, Fenced):
-        raise ProtectionError(f"the agent rejected worker {hello.worker}: {message.reason}")
-    if not isinstance(message, PeerWelcome):
-        raise WireError(f"unexpected reply to a hello: {type(message).__name__}")
+def _connect(host: str, port: int, on_socket: SocketCallback, timeout_s: float) -> socket.socket:
+    """Try each address of `host`, like `socket.create_connection`, which has no hook for `on_socket`."""
+    candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    while True:
+        family, kind, protocol, _, remote = candidates.pop(0)
+        sock = None
+        try:
+            sock = socket.socket(family, kind, protocol)
+            on_socket(sock)
+            sock.settimeout(timeout_s)
+            sock.connect(remote)
+            return sock
+        except BaseException as error:
+            if sock is not None:
+                sock.close()
+            if not (candidates and isinstance(error, OSError)):
+                raise

@@ -13,6 +13,8 @@ from keepstep.errors import WireError
 
 MAX_FRAME_BYTES = 16 << 20
 _HEADER = struct.Struct(">I")
+HEADER_BYTES = _HEADER.size
+_TRUNCATED = "peer closed the connection in the middle of a message"
 
 
 def frame(payload: bytes) -> bytes:
@@ -22,11 +24,24 @@ def frame(payload: bytes) -> bytes:
     return _HEADER.pack(len(payload)) + payload
 
 
-def _payload_length(header: bytes) -> int:
-    (length,) = _HEADER.unpack(header)
-    if length > MAX_FRAME_BYTES:
-        raise WireError(f"peer announces {length} bytes, the limit is {MAX_FRAME_BYTES}")
-    return int(length)
+def payload_length(header: bytes | bytearray, limit_bytes: int = MAX_FRAME_BYTES) -> int:
+    """Return the length that a frame's header announces. Raises WireError if it exceeds the limit."""
+    length: int = _HEADER.unpack_from(header)[0]
+    if length > limit_bytes:
+        raise WireError(f"peer announces {length} bytes, the limit is {limit_bytes}")
+    return length
+
+
+def pop_frame(received: bytearray, limit_bytes: int) -> bytes | None:
+    """Remove and return the first frame's payload, or return None if it is incomplete. Raises WireError."""
+    if len(received) < HEADER_BYTES:
+        return None
+    end = HEADER_BYTES + payload_length(received, limit_bytes)
+    if len(received) < end:
+        return None
+    payload = bytes(memoryview(received)[HEADER_BYTES:end])
+    del received[:end]
+    return payload
 
 
 # ---- blocking sockets -----------------------------------------------------------------------------
@@ -41,21 +56,23 @@ def send_frame(sock: socket.socket, payload: bytes) -> None:
 
 def recv_frame(sock: socket.socket) -> bytes | None:
     """Return the next frame, or None at the end of the stream. Raises WireError or OSError."""
-    header = _recv_exactly(sock, _HEADER.size, at_boundary=True)
-    if header is None:
+    if (header := recv_exactly(sock, HEADER_BYTES)) is None:
         return None
-    return _recv_exactly(sock, _payload_length(header), at_boundary=False)
+    if (payload := recv_exactly(sock, payload_length(header))) is None:
+        raise WireError(_TRUNCATED)
+    return payload
 
 
-def _recv_exactly(sock: socket.socket, count: int, *, at_boundary: bool) -> bytes | None:
+def recv_exactly(sock: socket.socket, count: int) -> bytes | None:
+    """Return `count` bytes, or None if the stream ends before the first. Raises WireError or OSError."""
     buffer = bytearray(count)
     view, got = memoryview(buffer), 0
     while got < count:
         received = sock.recv_into(view[got:])
         if received == 0:
-            if at_boundary and got == 0:
+            if got == 0:
                 return None
-            raise WireError("peer closed the connection in the middle of a message")
+            raise WireError(_TRUNCATED)
         got += received
     return bytes(buffer)
 
@@ -72,12 +89,12 @@ async def write_frame(writer: asyncio.StreamWriter, payload: bytes) -> None:
 async def read_frame(reader: asyncio.StreamReader) -> bytes | None:
     """Return the next frame, or None at the end of the stream. Raises WireError or OSError."""
     try:
-        header = await reader.readexactly(_HEADER.size)
+        header = await reader.readexactly(HEADER_BYTES)
     except asyncio.IncompleteReadError as error:
         if not error.partial:
             return None
-        raise WireError("peer closed the connection in the middle of a message") from None
+        raise WireError(_TRUNCATED) from None
     try:
-        return await reader.readexactly(_payload_length(header))
+        return await reader.readexactly(payload_length(header))
     except asyncio.IncompleteReadError:
-        raise WireError("peer closed the connection in the middle of a message") from None
+        raise WireError(_TRUNCATED) from None

@@ -156,19 +156,19 @@ class StoreReply:
 
 @message("PeerHello")
 class PeerHello:
-    """The first message to another node's agent, wrapped in the handshake of `keepstep.wire.auth`.
+    """The first message to an agent's or worker's TCP listener, wrapped in `keepstep.wire.handshake`.
 
     Attributes:
         to: The address that the caller dialled. A mismatch means that the connection is being relayed.
         role: "store" for store access, "keep" for state backups, "mirror" for mirror traffic, or "agent" for
-            requests between agents.
-        worker: The calling worker, or -1 for an agent.
+            requests between agents. "transfer" and "bandwidth" have listeners of their own.
+        worker: The calling worker, or -1 if the role needs none.
     """
 
     version: int
     node: str
     to: str
-    role: Literal["store", "keep", "mirror", "agent"]
+    role: Literal["store", "keep", "mirror", "agent", "transfer", "bandwidth"]
     worker: int = -1
 
 

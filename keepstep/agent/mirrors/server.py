@@ -6,22 +6,17 @@ authenticate as they do on the peer listener, over TLS if it is configured.
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import socket
 import ssl
-import threading
-import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 from keepstep.agent.mirrors.blocks import BLOCK_BYTES
 from keepstep.agent.mirrors.store import Handle, MirrorStore, RejectedError
 from keepstep.errors import WireError
-from keepstep.wire import auth, codec
-from keepstep.wire.address import format_address
+from keepstep.wire import codec
 from keepstep.wire.bulk import BulkConnection
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from keepstep.wire.listener import ThreadedListener
+from keepstep.wire.messages import PeerHello
 from keepstep.wire.mirrors import (
     MAX_KEY_CHARS,
     MAX_META_BYTES,
@@ -34,21 +29,10 @@ from keepstep.wire.mirrors import (
 
 HELLO_TIMEOUT_S = 10.0
 STALL_TIMEOUT_S = 60.0  # without progress in the middle of a request
-MAX_UNAUTHENTICATED = 64  # one more displaces the oldest
 MAX_CONNECTIONS = 1024
-_ACCEPT_TIMEOUT_S = 1.0
-_JOIN_TIMEOUT_S = 2.0
-# An idle connection to a lost node is closed after a minute.
-_KEEPALIVE = ((socket.TCP_KEEPIDLE, 30), (socket.TCP_KEEPINTVL, 10), (socket.TCP_KEEPCNT, 3))
+_CLOSE_TIMEOUT_S = 2.0
 
 log = logging.getLogger(__name__)
-
-
-@dataclass(eq=False, slots=True)
-class _Peer:
-    connection: BulkConnection = field(default_factory=BulkConnection)
-    accepted_s: float = field(default_factory=time.monotonic)
-    worker: int | None = None  # None until it has authenticated
 
 
 class MirrorServer:
@@ -73,114 +57,38 @@ class MirrorServer:
         self._token = token
         self._tls = tls
         self._fenced = fenced
-        self._lock = threading.Lock()
-        self._peers: dict[_Peer, threading.Thread] = {}
-        self._listening: tuple[socket.socket, threading.Thread] | None = None
-        self._closed = threading.Event()
+        self._listener: ThreadedListener | None = None
 
     def open(self, host: str) -> None:
         """Listen on a free port of the IP address `host`. Raises OSError."""
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server((host, 0), family=family, backlog=MAX_CONNECTIONS)
-        listener.settimeout(_ACCEPT_TIMEOUT_S)
-        self.address = format_address(*listener.getsockname()[:2])
-        thread = threading.Thread(target=self._accept, args=(listener,), name="keepstep-mirrors", daemon=True)
-        self._listening = (listener, thread)
-        thread.start()
+        self._listener = ThreadedListener(
+            host,
+            self._token,
+            "mirror",
+            self._serve,
+            tls=self._tls,
+            hello_timeout_s=HELLO_TIMEOUT_S,
+            max_connections=MAX_CONNECTIONS,
+            node=self._node,
+            rejection_reason=lambda hello: self._fenced(hello.worker),
+        )
+        self.address = self._listener.address
 
     def close(self) -> None:
         """Stop listening, abort all connections and wait for their threads."""
-        self._closed.set()
-        if self._listening is None:
-            return
-        listener, thread = self._listening
-        with contextlib.suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)
-        thread.join(_JOIN_TIMEOUT_S)
-        listener.close()
-        with self._lock:
-            peers = dict(self._peers)
-        for peer in peers:
-            peer.connection.abort()
-        until_s = time.monotonic() + _JOIN_TIMEOUT_S
-        for thread in peers.values():
-            thread.join(max(0.0, until_s - time.monotonic()))
+        if self._listener is not None:
+            self._listener.close(_CLOSE_TIMEOUT_S)
 
     def abort_fenced(self) -> None:
         """Abort the connections of fenced workers, which frees their incomplete entries."""
-        with self._lock:
-            peers = list(self._peers)
-        for peer in peers:
-            if peer.worker is not None and self._fenced(peer.worker) is not None:
-                peer.connection.abort()
+        if self._listener is not None:
+            self._listener.abort_rejected()
 
-    def _accept(self, listener: socket.socket) -> None:
-        while not self._closed.is_set():
-            try:
-                self._start(listener.accept()[0])
-            except TimeoutError:
-                pass
-            except OSError:  # closed, or out of file descriptors
-                self._closed.wait(0.1)
-            with self._lock:
-                waiting = [peer for peer in self._peers if peer.worker is None]
-            for age, peer in enumerate(reversed(waiting)):
-                if age >= MAX_UNAUTHENTICATED or time.monotonic() - peer.accepted_s > HELLO_TIMEOUT_S:
-                    peer.connection.abort()
-
-    def _start(self, sock: socket.socket) -> None:
-        peer = _Peer()
-        peer.connection.attach(sock)
-        thread = threading.Thread(target=self._serve, args=(peer,), name="keepstep-mirror", daemon=True)
-        with self._lock, contextlib.suppress(RuntimeError):  # no more threads
-            if len(self._peers) < MAX_CONNECTIONS:
-                thread.start()
-                self._peers[peer] = thread
-                return
-        sock.close()
-
-    def _serve(self, peer: _Peer) -> None:
+    def _serve(self, connection: BulkConnection, hello: PeerHello) -> None:
         try:
-            peer.worker = self._authenticate(peer.connection)
-            _Session(self._store, peer.connection, peer.worker).run(self.world_size)
+            _Session(self._store, connection, hello.worker).run(self.world_size)
         except (OSError, WireError) as error:
-            log.debug("closed the mirror connection of worker %s: %s", peer.worker, error)
-        finally:
-            peer.connection.close()
-            with self._lock:
-                del self._peers[peer]
-
-    def _authenticate(self, connection: BulkConnection) -> int:
-        """Run the listener's side of the handshake, and return the worker's number."""
-        sock = connection.socket
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for option, value in _KEEPALIVE:
-            sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        if self._tls is not None:
-            sock.settimeout(HELLO_TIMEOUT_S)
-            secure = self._tls.wrap_socket(sock, server_side=True, do_handshake_on_connect=False)
-            connection.attach(secure)
-            secure.do_handshake()
-        connection.set_timeout(HELLO_TIMEOUT_S)
-        banner = auth.make_banner()
-        connection.send(banner)
-        greeting = connection.receive_frame(auth.MAX_GREETING_BYTES)
-        data = auth.verify_greeting(self._token, banner, greeting)
-        if data is None:
-            raise WireError("the peer does not have this job's token")
-        hello = codec.decode(data)
-        if not isinstance(hello, PeerHello):
-            raise WireError("the first message was not a PeerHello")
-        if (hello.version, hello.to, hello.role) != (PROTOCOL_VERSION, self.address, "mirror"):
-            reason: str | None = f"this is the mirror listener {self.address} of protocol {PROTOCOL_VERSION}"
-        else:
-            reason = self._fenced(hello.worker)
-        answer = PeerWelcome(node=self._node) if reason is None else Fenced(reason=reason)
-        connection.send_frame(auth.reply(self._token, banner, greeting, codec.encode(answer)))
-        if reason is not None:
-            raise WireError(reason)
-        return hello.worker
+            log.debug("closed the mirror connection of worker %s: %s", hello.worker, error)
 
 
 class _Session:

@@ -1,6 +1,6 @@
 """Measures latency and bandwidth between two nodes.
 
-The controller asks one agent to listen ("link.listen", with a one-time secret) and another to send
+The controller asks one agent to listen ("link.listen", with a one-time secret as the token) and another to send
 ("link.send"). Each side times out within seconds on its own. The listener uses an ephemeral port, like the
 ranks' process groups. If the job uses TLS, so does the measurement, which then reflects the speed of a state
 transfer.
@@ -9,17 +9,20 @@ transfer.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import hmac
 import json
-import socket
 import struct
+import threading
 import time
 from collections.abc import Mapping
 from typing import Any
 
 from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.errors import UsageError
+from keepstep.wire.address import format_address, parse_address
+from keepstep.wire.bulk import BulkConnection
+from keepstep.wire.dial import dial
+from keepstep.wire.listener import ThreadedListener
+from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.wire.tls import TlsFiles
 
 CONNECT_TIMEOUT_S = 3.0
@@ -27,6 +30,7 @@ LISTEN_TIMEOUT_S = 8.0
 MAX_BYTES = 64 << 20
 MAX_SECONDS = 5.0
 MAX_LISTENERS = 4
+MAX_CONNECTIONS = 4  # per listener
 PINGS = 16
 SECRET_BYTES = 32
 _CHUNK = bytes(1 << 18)
@@ -40,7 +44,6 @@ class BandwidthService:
     def __init__(self, advertise: str, tls: TlsFiles | None = None) -> None:
         self._advertise = advertise
         self._tls = tls
-        self._open = 0
         self._tasks: set[asyncio.Task[None]] = set()
 
     def answer(self, rpc_handlers: RpcHandlers) -> None:
@@ -49,105 +52,86 @@ class BandwidthService:
         rpc_handlers.add("link.send", self._send)
         rpc_handlers.add("clock", self._clock)
 
-    async def _clock(self, about: Mapping[str, Any]) -> bytes:
+    async def _clock(self, params: Mapping[str, Any]) -> bytes:
         return json.dumps({"ns": time.time_ns()}).encode()
 
-    async def _listen(self, about: Mapping[str, Any]) -> bytes:
-        secret = bytes.fromhex(about["secret"])
+    async def _listen(self, params: Mapping[str, Any]) -> bytes:
+        secret = bytes.fromhex(params["secret"])
         if len(secret) != SECRET_BYTES:
             raise UsageError(f"the secret has {len(secret)} bytes, not {SECRET_BYTES}")
-        if self._open >= MAX_LISTENERS:
+        if len(self._tasks) >= MAX_LISTENERS:
             raise UsageError("this node is already being measured")
-        family = socket.AF_INET6 if ":" in self._advertise else socket.AF_INET
-        listener = socket.socket(family, socket.SOCK_STREAM)
-        try:
-            listener.bind((self._advertise, 0))
-            listener.listen(4)
-        except OSError:
-            listener.close()
-            raise
-        self._open += 1
-        task = asyncio.create_task(self._serve(listener, secret))
+        measured = threading.Event()
+
+        def serve(connection: BulkConnection, hello: PeerHello) -> None:
+            _receive(connection)
+            measured.set()
+
+        def close_when_measured() -> None:
+            measured.wait(max(0.0, until_s - time.monotonic()))
+            listener.close(CONNECT_TIMEOUT_S)
+
+        until_s = time.monotonic() + LISTEN_TIMEOUT_S
+        listener = ThreadedListener(
+            self._advertise,
+            secret.hex(),
+            "bandwidth",
+            serve,
+            tls=None if self._tls is None else self._tls.server(),
+            hello_timeout_s=CONNECT_TIMEOUT_S,
+            max_connections=MAX_CONNECTIONS,
+        )
+        task = asyncio.create_task(asyncio.to_thread(close_when_measured))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        return json.dumps({"host": self._advertise, "port": listener.getsockname()[1]}).encode()
+        return json.dumps({"host": self._advertise, "port": parse_address(listener.address)[1]}).encode()
 
-    async def _serve(self, listener: socket.socket, secret: bytes) -> None:
-        try:
-            await asyncio.to_thread(
-                _receive, listener, secret, time.monotonic() + LISTEN_TIMEOUT_S, self._tls
-            )
-        finally:
-            self._open -= 1
-            listener.close()
-
-    async def _send(self, about: Mapping[str, Any]) -> bytes:
-        count = min(int(about["bytes"]), MAX_BYTES)
-        seconds = min(float(about["seconds"]), MAX_SECONDS)
-        address, secret = (str(about["host"]), int(about["port"])), bytes.fromhex(about["secret"])
+    async def _send(self, params: Mapping[str, Any]) -> bytes:
+        count = min(int(params["bytes"]), MAX_BYTES)
+        seconds = min(float(params["seconds"]), MAX_SECONDS)
+        address = format_address(str(params["host"]), int(params["port"]))
+        secret = bytes.fromhex(params["secret"]).hex()
         return json.dumps(await asyncio.to_thread(_send, address, secret, count, seconds, self._tls)).encode()
 
 
-def _receive(listener: socket.socket, secret: bytes, deadline_s: float, tls: TlsFiles | None) -> None:
-    """Serve the first connection that presents the secret, and close all others."""
-    context = None if tls is None else tls.server()
-    while (left_s := deadline_s - time.monotonic()) > 0:
-        listener.settimeout(left_s)
-        with contextlib.suppress(OSError):
-            plain, _ = listener.accept()
-            plain.settimeout(max(0.1, min(CONNECT_TIMEOUT_S, deadline_s - time.monotonic())))
-            with plain if context is None else context.wrap_socket(plain, server_side=True) as connection:
-                if _serve_one(connection, secret, deadline_s):
-                    return
-
-
-def _serve_one(connection: socket.socket, secret: bytes, deadline_s: float) -> bool:
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if not hmac.compare_digest(_recv_exactly(connection, SECRET_BYTES), secret):
-        return False
+def _receive(connection: BulkConnection) -> None:
+    """Echo the pings, then count the bytes up to the last one and send the count."""
+    buffer = memoryview(bytearray(1 << 20))
     for _ in range(PINGS):
-        connection.sendall(_recv_exactly(connection, 1))
-    count, buffer = 0, bytearray(1 << 20)
-    while time.monotonic() < deadline_s and (length := connection.recv_into(buffer)):
+        connection.receive_into(buffer[:1])
+        connection.send(buffer[:1])
+    count = 0
+    while length := connection.socket.recv_into(buffer):
         count += length
         if buffer[length - 1]:
             break
-    connection.sendall(_COUNT.pack(count))
-    return True
+    connection.send(_COUNT.pack(count))
 
 
 def _send(
-    address: tuple[str, int], secret: bytes, max_bytes: int, seconds: float, tls: TlsFiles | None
+    address: str, secret: str, max_bytes: int, seconds: float, tls: TlsFiles | None
 ) -> dict[str, float]:
     """Measure the fastest of PINGS full round trips, then the throughput until the last byte is confirmed."""
-    plain = socket.create_connection(address, CONNECT_TIMEOUT_S)
-    with plain if tls is None else tls.client().wrap_socket(plain) as connection:
-        connection.settimeout(seconds + CONNECT_TIMEOUT_S)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.sendall(secret)
+    hello = PeerHello(version=PROTOCOL_VERSION, node="", to=address, role="bandwidth")
+    connection, reply = BulkConnection(), memoryview(bytearray(_COUNT.size))
+    with dial(
+        hello, secret, None if tls is None else tls.client(), connection.attach, CONNECT_TIMEOUT_S
+    ) as sock:
+        sock.settimeout(seconds + CONNECT_TIMEOUT_S)
         latency_s = seconds
         for _ in range(PINGS):
             sent_s = time.perf_counter()
-            connection.sendall(b".")
-            _recv_exactly(connection, 1)
+            sock.sendall(b".")
+            connection.receive_into(reply[:1])
             latency_s = min(latency_s, time.perf_counter() - sent_s)
         started_s, count = time.perf_counter(), 0
         while count < max_bytes and time.perf_counter() - started_s < seconds:
-            connection.sendall(_CHUNK[: max_bytes - count])
+            sock.sendall(_CHUNK[: max_bytes - count])
             count += min(len(_CHUNK), max_bytes - count)
-        connection.sendall(_LAST)
-        (arrived,) = _COUNT.unpack(_recv_exactly(connection, _COUNT.size))
+        sock.sendall(_LAST)
+        connection.receive_into(reply)
         took_s = time.perf_counter() - started_s
-        if arrived != count + len(_LAST):
-            raise UsageError(f"sent {count + len(_LAST)} bytes but {arrived} arrived")
-        return {"bytes": count, "seconds": took_s, "latency_s": latency_s}
-
-
-def _recv_exactly(connection: socket.socket, count: int) -> bytes:
-    data = b""
-    while len(data) < count:
-        part = connection.recv(count - len(data))
-        if not part:
-            raise ConnectionError("the peer closed the connection")
-        data += part
-    return data
+    (arrived,) = _COUNT.unpack(reply)
+    if arrived != count + len(_LAST):
+        raise UsageError(f"sent {count + len(_LAST)} bytes but {arrived} arrived")
+    return {"bytes": count, "seconds": took_s, "latency_s": latency_s}

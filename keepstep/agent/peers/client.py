@@ -12,11 +12,11 @@ import time
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire import auth
 from keepstep.wire.address import parse_address
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
+from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello
 
 PROBE_ATTEMPTS, FINAL_WAIT_S = 3, 0.02
 CALL_FAILURES = (OSError, TimeoutError, WireError, ValueError, asyncio.IncompleteReadError)
@@ -36,18 +36,15 @@ async def call(
         host, port = parse_address(address)
         reader, writer = await asyncio.open_connection(host, port, ssl=tls)
         try:
-            banner = await reader.readexactly(auth.BANNER_BYTES)
-            auth.check_banner(banner)
             hello = PeerHello(version=PROTOCOL_VERSION, node=node, to=address, role="agent")
-            greeting = auth.greet(token, banner, encode(hello))
-            await write_frame(writer, greeting)
-            welcome = decode(auth.verify_reply(token, banner, greeting, await _frame(reader)))
-            if isinstance(welcome, Fenced):
+            handshake = CallerHandshake(token, await reader.readexactly(BANNER_BYTES), hello)
+            await write_frame(writer, handshake.greeting)
+            if isinstance(welcome := handshake.verify(await read_frame(reader)), Fenced):
                 raise WireError(welcome.reason)
-            if not isinstance(welcome, PeerWelcome):
-                raise WireError(f"expected PeerWelcome, got {type(welcome).__name__}")
             await write_frame(writer, encode(message))
-            return decode(await _frame(reader))
+            if (reply := await read_frame(reader)) is None:
+                raise WireError("the peer closed the connection without a reply")
+            return decode(reply)
         finally:
             writer.close()
             with contextlib.suppress(OSError, TimeoutError):
@@ -96,10 +93,3 @@ async def _try_connect(host: str, port: int, after_s: float) -> str:
         return "silent"
     writer.transport.abort()
     return "reached"
-
-
-async def _frame(reader: asyncio.StreamReader) -> bytes:
-    data = await read_frame(reader)
-    if data is None:
-        raise WireError("the peer closed the connection: does it have this job's token?")
-    return data

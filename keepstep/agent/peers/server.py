@@ -1,7 +1,7 @@
 """The authenticated TCP listener for the workers and agents of other nodes.
 
 An unauthenticated client costs one small frame, one HMAC and a connection for up to HELLO_TIMEOUT_S, and its
-data is never parsed. `Service` decides what an authenticated peer may do. TLS, if enabled, wraps the whole
+data is never parsed. `PeerAdmission` decides what an authenticated peer may do. TLS, if enabled, wraps the whole
 connection.
 """
 
@@ -17,12 +17,12 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from keepstep.errors import UsageError, WireError
-from keepstep.wire import auth
 from keepstep.wire.address import format_address
-from keepstep.wire.codec import decode, encode
-from keepstep.wire.framing import MAX_FRAME_BYTES, frame
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from keepstep.wire.framing import MAX_FRAME_BYTES, frame, pop_frame
+from keepstep.wire.handshake import MAX_GREETING_BYTES, ListenerHandshake
+from keepstep.wire.messages import PeerHello
 
+ROLES = ("store", "keep", "mirror", "agent")
 HELLO_TIMEOUT_S = 10.0
 # All workers of a job connect at once to the agent that hosts a generation's store.
 MAX_CONNECTIONS = 32_768
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 Send = Callable[[bytes], None]
 
 
-class Handler(Protocol):
+class PeerHandler(Protocol):
     """The handler of an authenticated connection."""
 
     def received(self, data: bytes) -> None:
@@ -45,13 +45,13 @@ class Handler(Protocol):
     def closed(self) -> None: ...
 
 
-class Service(Protocol):
+class PeerAdmission(Protocol):
     """Admits authenticated peers and creates their sessions."""
 
     def rejection_reason(self, hello: PeerHello) -> str | None:
         """Return the reason to reject this peer, or None to accept it."""
 
-    def handler_for(self, hello: PeerHello, send: Send) -> Handler:
+    def handler_for(self, hello: PeerHello, send: Send) -> PeerHandler:
         """Create the connection's session. `send` queues one frame."""
 
 
@@ -63,7 +63,7 @@ class PeerListener:
         host: str,
         token: str,
         node: str,
-        service: Service,
+        service: PeerAdmission,
         *,
         port: int = 0,
         tls: ssl.SSLContext | None = None,
@@ -141,9 +141,9 @@ class PeerConnection(asyncio.Protocol):
         self.hello: PeerHello | None = None
         self._listener = listener
         self._transport: asyncio.Transport | None = None
-        self._handler: Handler | None = None
+        self._handler: PeerHandler | None = None
         self._buffer = bytearray()
-        self._banner = auth.make_banner()
+        self._handshake = ListenerHandshake(listener.token, listener.node, listener.address, ROLES)
         self._deadline: asyncio.TimerHandle | None = None
         self._peer = ""
 
@@ -160,7 +160,7 @@ class PeerConnection(asyncio.Protocol):
         self._peer = format_address(*name[:2]) if name else "unknown address"
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.abort)
-        transport.write(self._banner)
+        transport.write(self._handshake.banner)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._listener.connections.discard(self)
@@ -188,20 +188,12 @@ class PeerConnection(asyncio.Protocol):
         transport.write(frame(data))
 
     def data_received(self, data: bytes) -> None:
-        buffer = self._buffer
-        buffer += data
+        self._buffer += data
         try:
             while self._transport is not None and not self._transport.is_closing():
-                if len(buffer) < 4:
+                limit = MAX_FRAME_BYTES if self._handler is not None else MAX_GREETING_BYTES
+                if (payload := pop_frame(self._buffer, limit)) is None:
                     return
-                length = int.from_bytes(buffer[:4], "big")
-                limit = MAX_FRAME_BYTES if self._handler is not None else auth.MAX_GREETING_BYTES
-                if length > limit:
-                    raise WireError(f"the frame has {length} bytes, the limit is {limit}")
-                if len(buffer) < 4 + length:
-                    return
-                payload = bytes(memoryview(buffer)[4 : 4 + length])
-                del buffer[: 4 + length]
                 if self._handler is not None:
                     self._handler.received(payload)
                 else:
@@ -212,15 +204,8 @@ class PeerConnection(asyncio.Protocol):
 
     def _on_hello(self, greeting: bytes) -> None:
         listener = self._listener
-        data = auth.verify_greeting(listener.token, self._banner, greeting)
-        if data is None:
-            raise WireError("the peer does not have this job's token")
-        hello = decode(data)
-        if not isinstance(hello, PeerHello):
-            raise WireError("the first message was not a PeerHello")
-        reason = self._rejection_reason(hello)
-        message = PeerWelcome(node=listener.node) if reason is None else Fenced(reason=reason)
-        self.send(auth.reply(listener.token, self._banner, greeting, encode(message)))
+        hello, reply, reason = self._handshake.answer(greeting, listener.service.rejection_reason)
+        self.send(reply)
         if reason is not None:
             listener.warn(f"{self._peer} (worker {hello.worker} of {hello.node}): {reason}")
             assert self._transport is not None
@@ -231,13 +216,3 @@ class PeerConnection(asyncio.Protocol):
             self._deadline.cancel()
         self.hello = hello
         self._handler = listener.service.handler_for(hello, self.send)
-
-    def _rejection_reason(self, hello: PeerHello) -> str | None:
-        if hello.version != PROTOCOL_VERSION:
-            return f"the peer uses protocol {hello.version}, but this agent uses {PROTOCOL_VERSION}"
-        if hello.to != self._listener.address:
-            return (
-                f"the connection was relayed: it is addressed to {hello.to}, but this is "
-                f"{self._listener.address}"
-            )
-        return self._listener.service.rejection_reason(hello)

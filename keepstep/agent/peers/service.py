@@ -2,7 +2,7 @@
 
 The agent hosts a generation's store and serves mirrors and backups of state records and replay logs. It finds
 them for ranks that move here, and probes other nodes. The listener is bound to the advertised address, and peers
-authenticate with the job's token (`keepstep.wire.auth`).
+authenticate with the job's token (`keepstep.wire.handshake`).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from keepstep.agent.peers.lookup import StateLookup
 from keepstep.agent.peers.probe import probe_backup_node
 from keepstep.agent.peers.rank_state import LocalRecords
 from keepstep.agent.peers.replay_logs import ReplayLogs
-from keepstep.agent.peers.server import Handler, PeerListener, Send
+from keepstep.agent.peers.server import PeerHandler, PeerListener, Send
 from keepstep.agent.peers.sessions import AgentHandler, BackupHandler, StoreHandler
 from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers import limits
@@ -148,7 +148,7 @@ class PeerService:
             return None
         return self._announcements.fenced(hello.worker)
 
-    def handler_for(self, hello: PeerHello, send: Send) -> Handler:
+    def handler_for(self, hello: PeerHello, send: Send) -> PeerHandler:
         """Create the session for an authenticated connection."""
         match hello.role:
             case "store":
@@ -160,7 +160,7 @@ class PeerService:
             case "mirror":
                 self.mirrors.server.world_size = self.world_size
                 return self.mirrors.refer(self.address, send)
-            case "agent":
+            case _:  # "agent": the listener rejects all other roles
                 return AgentHandler(self._answer, self._take, self.on_failover_message, self._node, send)
 
     def _validate_record(self, worker: int, record: RecordSent) -> str | None:

@@ -2,7 +2,7 @@
 
 The addresses come from the latest announcement. A dial function passes each socket to its owner before
 blocking on it, so that another thread can abort it at any time. Both sides authenticate with the job's token
-(`keepstep.wire.auth`), over TLS if it is configured.
+(`keepstep.wire.handshake`), over TLS if it is configured.
 """
 
 from __future__ import annotations

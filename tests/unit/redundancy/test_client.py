@@ -7,13 +7,12 @@ import threading
 import pytest
 import torch
 
-from keepstep.agent.mirrors import server
 from keepstep.errors import WireError
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.redundancy import client as client_module
 from keepstep.redundancy.client import MirrorClient, MirrorError
 from keepstep.transfer.buffers import view
-from keepstep.wire import auth
+from keepstep.wire import handshake, listener
 from keepstep.wire.address import parse_address
 from tests.support.certificates import Authority
 from tests.support.mirrors import mirror_nodes
@@ -208,10 +207,10 @@ def test_wait_ends_when_cancelled(write):
 def test_listener_needs_the_token_and_idle_clients_do_not_lock_workers_out(nodes, write, monkeypatch):
     with pytest.raises(WireError, match="token"):
         nodes.dial("a", token="another job's")
-    monkeypatch.setattr(server, "MAX_UNAUTHENTICATED", 2)
+    monkeypatch.setattr(listener, "MAX_UNAUTHENTICATED", 2)
     idle = [socket.create_connection(parse_address(nodes.servers["a"].address), WAIT_S) for _ in range(4)]
     assert put(write(), "key", b"data")
     with idle[0].makefile("rb") as stream:
-        assert len(stream.read()) <= auth.BANNER_BYTES  # it was closed
+        assert len(stream.read()) <= handshake.BANNER_BYTES  # it was closed
     for sock in idle:
         sock.close()

@@ -7,7 +7,6 @@ import json
 import os
 import socket
 import ssl
-import struct
 import subprocess
 import sys
 import threading
@@ -27,7 +26,11 @@ from keepstep.transfer import (
 )
 from keepstep.transfer.buffers import view
 from keepstep.transfer.client import CONNECT_TIMEOUT_S
-from keepstep.transfer.protocol import CHUNK_BYTES, greeting
+from keepstep.transfer.protocol import CHUNK_BYTES
+from keepstep.wire.bulk import BulkConnection
+from keepstep.wire.dial import dial
+from keepstep.wire.listener import ThreadedListener
+from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from tests.prefork.commands import WITH_TORCH
 
 TOKEN, KEY = "secret", "generation 2"
@@ -129,12 +132,26 @@ def source_process(chunks_until_death: int) -> Iterator[tuple[str, subprocess.Po
             process.kill()
 
 
+def connect(address: str) -> socket.socket:
+    """Return an authenticated connection to a source."""
+    hello = PeerHello(version=PROTOCOL_VERSION, node="", to=address, role="transfer")
+    return dial(hello, TOKEN, None, lambda sock: None, 10.0)
+
+
 @contextlib.contextmanager
-def proxy(address: str, corrupt: Callable[[bytearray], None]) -> Iterator[str]:
-    """Run a proxy that passes each block from the source through `corrupt`."""
-    listener = socket.create_server(("127.0.0.1", 0))
-    host, _, port = address.rpartition(":")
-    sockets: list[socket.socket] = [listener]
+def listening(serve: Callable[[BulkConnection, PeerHello], None]) -> Iterator[str]:
+    """Run a listener that authenticates targets as a source does."""
+    listener = ThreadedListener(
+        "127.0.0.1", TOKEN, "transfer", serve, tls=None, hello_timeout_s=60.0, max_connections=64
+    )
+    try:
+        yield listener.address
+    finally:
+        listener.close(0.0)
+
+
+def proxy(address: str, corrupt: Callable[[bytearray], None]) -> contextlib.AbstractContextManager[str]:
+    """Run a proxy that has the token, and passes each block from the source through `corrupt`."""
 
     def pump(
         source: socket.socket, target: socket.socket, change: Callable[[bytearray], None] | None
@@ -147,50 +164,25 @@ def proxy(address: str, corrupt: Callable[[bytearray], None]) -> Iterator[str]:
         with contextlib.suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)
 
-    def accept() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                near, _ = listener.accept()
-                far = socket.create_connection((host, int(port)))
-                sockets.extend((near, far))
-                threading.Thread(target=pump, args=(near, far, None), daemon=True).start()
-                threading.Thread(target=pump, args=(far, near, corrupt), daemon=True).start()
+    def serve(near: BulkConnection, hello: PeerHello) -> None:
+        with connect(address) as far:
+            far.settimeout(60.0)
+            threading.Thread(target=pump, args=(near.socket, far, None), daemon=True).start()
+            pump(far, near.socket, corrupt)
 
-    threading.Thread(target=accept, daemon=True).start()
-    try:
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
-    finally:
-        for sock in sockets:
-            with contextlib.suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
-            sock.close()
+    return listening(serve)
 
 
 def slowly(data: bytearray) -> None:
     time.sleep(0.002)
 
 
-@contextlib.contextmanager
-def fake_source(behave: Callable[[socket.socket], object]) -> Iterator[str]:
-    """Run a source that accepts the greeting and request, and then calls `behave`."""
-    listener = socket.create_server(("127.0.0.1", 0))
+def fake_source(behave: Callable[[socket.socket], object]) -> contextlib.AbstractContextManager[str]:
+    """Run a source that accepts the handshake and request, and then calls `behave`."""
 
-    def serve() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                peer, _ = listener.accept()
-                with peer, contextlib.suppress(OSError):
-                    peer.recv(len(greeting(TOKEN)), socket.MSG_WAITALL)
-                    (length,) = struct.unpack(">I", peer.recv(4, socket.MSG_WAITALL))
-                    question = json.loads(peer.recv(length, socket.MSG_WAITALL))
-                    if question["op"] == "stream":
-                        peer.sendall(struct.pack(">I", 15) + b'{"ready": true}')
-                    behave(peer)
+    def serve(connection: BulkConnection, hello: PeerHello) -> None:
+        if json.loads(connection.receive_frame())["op"] == "stream":
+            connection.send_frame(b'{"ready": true}')
+        behave(connection.socket)
 
-    threading.Thread(target=serve, daemon=True).start()
-    try:
-        yield f"127.0.0.1:{listener.getsockname()[1]}"
-    finally:
-        with contextlib.suppress(OSError):
-            listener.shutdown(socket.SHUT_RDWR)
-        listener.close()
+    return listening(serve)

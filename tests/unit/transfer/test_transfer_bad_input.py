@@ -19,11 +19,16 @@ from keepstep.transfer import (
     receive,
 )
 from keepstep.transfer.buffers import view
-from keepstep.transfer.protocol import CHUNK, CHUNK_BYTES, REQUEST, greeting
+from keepstep.transfer.protocol import CHUNK, CHUNK_BYTES, REQUEST
+from keepstep.wire.address import parse_address
+from keepstep.wire.framing import frame, recv_exactly, recv_frame, send_frame
+from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
+from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
 from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
     TOKEN,
+    connect,
     copy,
     fake_source,
     make_state,
@@ -67,13 +72,43 @@ def test_wrong_token_is_rejected_before_parsing() -> None:
             lambda: copy([server.address], token="guess"),
             lambda: fetch_manifest(server.address, "guess", KEY, 2.0),
         ):
-            with pytest.raises(TransferError, match="wrong token"):
+            with pytest.raises(TransferError, match="does it have this job's token"):
                 attempt()
         host, _, port = server.address.rpartition(":")
         with socket.create_connection((host, int(port)), timeout=10) as sock:
+            assert recv_exactly(sock, BANNER_BYTES)
             sock.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\nAccept: */*\r\n\r\n")
-            assert sock.recv(200)[4:] == b'{"refused": "wrong token"}'
             assert sock.recv(200) == b""
+
+
+def greet(sock: socket.socket, to: str) -> CallerHandshake:
+    hello = PeerHello(version=PROTOCOL_VERSION, node="", to=to, role="transfer")
+    handshake = CallerHandshake(TOKEN, recv_exactly(sock, BANNER_BYTES) or b"", hello)
+    send_frame(sock, handshake.greeting)
+    return handshake
+
+
+def test_recorded_handshake_is_rejected() -> None:
+    request = frame(json.dumps({"op": "note", "key": KEY, "wait_s": 0, "held": 7}).encode())
+    notes: list[int | None] = []
+    with serving(on_note=lambda key, held: notes.append(held)) as server:
+        with socket.create_connection(parse_address(server.address), timeout=10) as sock:
+            recorded = greet(sock, server.address)
+            assert isinstance(recorded.verify(recv_frame(sock)), PeerWelcome)
+            sock.sendall(request)
+            assert recv_frame(sock) == b'{"ready": true}'
+        with socket.create_connection(parse_address(server.address), timeout=10) as sock:
+            assert recv_exactly(sock, BANNER_BYTES)
+            sock.sendall(frame(recorded.greeting) + request)
+            assert sock.recv(200) == b""
+    assert notes == [7]
+
+
+def test_handshake_for_another_address_is_rejected() -> None:
+    with serving() as server, socket.create_connection(parse_address(server.address), timeout=10) as sock:
+        reply = greet(sock, "127.0.0.9:999").verify(recv_frame(sock))
+        assert isinstance(reply, Fenced) and "relayed" in reply.reason
+        assert sock.recv(200) == b""
 
 
 def test_wrong_key_or_state_is_rejected_with_the_reason() -> None:
@@ -119,33 +154,30 @@ def test_invalid_manifest_reply_is_rejected(answer: bytes, reason: str) -> None:
 
 def test_out_of_range_request_is_rejected() -> None:
     for piece, offset, length in ((99, 0, 1), (0, 0, 4), (0, 3, 1), (3, 2**64 - 1, 2), (1, 0, 2**32 - 1)):
-        with serving() as server:
-            host, _, port = server.address.rpartition(":")
-            with socket.create_connection((host, int(port)), timeout=10) as sock:
-                question = json.dumps(
-                    {
-                        "op": "stream",
-                        "key": KEY,
-                        "wait_s": 1,
-                        "identity": manifest_of(make_state()).identity(),
-                    }
-                ).encode()
-                sock.sendall(greeting(TOKEN) + struct.pack(">I", len(question)) + question)
-                assert sock.recv(19, socket.MSG_WAITALL)[4:] == b'{"ready": true}'
-                sock.sendall(REQUEST.pack(piece, offset, length))
-                head = CHUNK.unpack(sock.recv(CHUNK.size, socket.MSG_WAITALL))
-                assert head[0] == 0xFFFFFFFF and b"out of range" in sock.recv(head[2], socket.MSG_WAITALL)
-                assert sock.recv(1) == b""
+        with serving() as server, connect(server.address) as sock:
+            question = json.dumps(
+                {
+                    "op": "stream",
+                    "key": KEY,
+                    "wait_s": 1,
+                    "identity": manifest_of(make_state()).identity(),
+                }
+            ).encode()
+            sock.sendall(frame(question))
+            assert sock.recv(19, socket.MSG_WAITALL)[4:] == b'{"ready": true}'
+            sock.sendall(REQUEST.pack(piece, offset, length))
+            head = CHUNK.unpack(sock.recv(CHUNK.size, socket.MSG_WAITALL))
+            assert head[0] == 0xFFFFFFFF and b"out of range" in sock.recv(head[2], socket.MSG_WAITALL)
+            assert sock.recv(1) == b""
 
 
 @pytest.mark.parametrize("wait_s", ["NaN", "-Infinity"])
 def test_non_finite_wait_closes_the_connection(wait_s: str) -> None:
     """A wait of NaN seconds would spin forever and compete with training for the GIL."""
     with serving() as server:
-        host, _, port = server.address.rpartition(":")
-        with socket.create_connection((host, int(port)), timeout=10) as sock:
+        with connect(server.address) as sock:
             question = f'{{"op": "manifest", "key": "never", "wait_s": {wait_s}}}'.encode()
-            sock.sendall(greeting(TOKEN) + struct.pack(">I", len(question)) + question)
+            sock.sendall(frame(question))
             assert sock.recv(200) == b""
         assert not server.awaited("never")
 
@@ -153,12 +185,13 @@ def test_non_finite_wait_closes_the_connection(wait_s: str) -> None:
 def test_server_survives_random_input() -> None:
     rng = random.Random(0)
     with serving() as server:
-        host, _, port = server.address.rpartition(":")
         for round_number in range(30):
-            with socket.create_connection((host, int(port)), timeout=10) as sock:
-                known = greeting(TOKEN) if round_number % 2 else b""
-                with contextlib.suppress(OSError):
-                    sock.sendall(known + rng.randbytes(rng.randrange(200)))
+            if round_number % 2:
+                sock = connect(server.address)
+            else:
+                sock = socket.create_connection(parse_address(server.address), timeout=10)
+            with sock, contextlib.suppress(OSError):
+                sock.sendall(rng.randbytes(rng.randrange(200)))
         assert matches_source(copy([server.address])[1])
 
 

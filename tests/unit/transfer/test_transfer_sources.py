@@ -12,9 +12,11 @@ import pytest
 from keepstep.transfer import (
     TransferCancelledError,
     TransferError,
+    client,
     fetch_manifest,
 )
 from keepstep.transfer.protocol import REQUEST
+from keepstep.wire.listener import ThreadedListener
 from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
@@ -78,6 +80,28 @@ def test_manifest_wait_on_a_stalled_source_can_be_cancelled() -> None:
         with pytest.raises(TransferCancelledError, match="was cancelled"):
             fetch_manifest(address, TOKEN, KEY, 20.0, cancelled=cancelled)
         assert asked.is_set() and time.monotonic() - began_s < 10
+
+
+def test_wait_for_the_handshake_of_a_frozen_source_can_be_cancelled() -> None:
+    cancelled = threading.Event()
+    with socket.create_server(("127.0.0.1", 0)) as frozen:  # the kernel accepts, but nothing answers
+        address = f"127.0.0.1:{frozen.getsockname()[1]}"
+        threading.Timer(0.1, cancelled.set).start()
+        with pytest.raises(TransferCancelledError):
+            copy([address], deadline_s=600.0, cancelled=cancelled)
+        with pytest.raises(TransferCancelledError):
+            fetch_manifest(address, TOKEN, KEY, 600.0, cancelled=cancelled)
+
+
+def test_busy_source_has_until_the_deadline_for_its_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    authenticate = ThreadedListener._authenticate
+    monkeypatch.setattr(client, "CONNECT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(
+        ThreadedListener, "_authenticate", lambda *args: time.sleep(0.15) or authenticate(*args)
+    )
+    with serving() as server:
+        assert fetch_manifest(server.address, TOKEN, KEY, 20.0).step == 7
+        assert matches_source(copy([server.address])[1])
 
 
 def test_stripes_of_a_stalled_source_are_reassigned() -> None:

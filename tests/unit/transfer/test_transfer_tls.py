@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.transfer import TransferCancelledError, TransferError, fetch_manifest
+from keepstep.wire.handshake import MAGIC
 from tests.support.certificates import Authority
 from tests.unit.transfer.helpers import (
     KEY,
@@ -43,7 +44,7 @@ def test_client_without_a_trusted_certificate_is_rejected(tmp_path: Path) -> Non
         with socket.create_connection(server.address.split(":"), timeout=5) as client:
             client.sendall(b"x" * 100)
             with contextlib.suppress(ConnectionResetError):
-                assert b"KST" not in client.recv(1000)
+                assert MAGIC not in client.recv(1000)
         assert matches_source(copy([server.address], tls=files.client())[1])
 
 

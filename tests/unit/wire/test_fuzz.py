@@ -28,8 +28,9 @@ from keepstep.core.types import Generation
 from keepstep.errors import WireError
 from keepstep.transfer import StateServer
 from keepstep.transfer import server as transfer_server
-from keepstep.transfer.protocol import REQUEST, recv_json
+from keepstep.transfer.protocol import REQUEST
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
+from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import frame
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
@@ -215,10 +216,10 @@ def test_state_server_handles_arbitrary_requests(
         text = json.dumps(BASE_REQUEST | {"op": op} | changes).encode()
         ours.sendall(frame(text) + b"".join(REQUEST.pack(*request) for request in requests))
         ours.shutdown(socket.SHUT_WR)
+        connection = BulkConnection()
+        connection.attach(theirs)
         with contextlib.suppress(OSError, WireError):
-            request = recv_json(theirs)
-            assert request is not None
-            source._reply(theirs, request)
+            source._serve(connection)
 
 
 def test_minimal_bodies_are_valid_messages() -> None:

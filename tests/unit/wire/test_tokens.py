@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import contextlib
 import hmac
+import json
 import os
-import socket
-import time
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -21,13 +21,16 @@ from keepstep.agent.workers import cleanup, state_file
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
-from keepstep.transfer import protocol
+from keepstep.transfer import StateServer, TransferError, fetch_manifest
 from keepstep.wire import auth
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
-from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, JobSpec
+from keepstep.wire.handshake import CallerHandshake, ListenerHandshake
+from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, JobSpec, PeerHello
+from tests.unit.transfer.helpers import KEY, offer
 
-TOKEN, WRONG_TOKEN = "t" * 32, "w" * 32
+TOKEN, WRONG_TOKEN = "a" * 64, "b" * 64  # hexadecimal, like the secret of a bandwidth measurement
+HELLO = PeerHello(version=PROTOCOL_VERSION, node="x", to="127.0.0.1:1", role="agent")
 
 
 def test_same_token_accepts_only_an_exact_match() -> None:
@@ -43,15 +46,22 @@ def bearer_token(token: str, _: Path) -> bool:
 
 
 def peer_greeting(token: str, _: Path) -> bool:
-    banner = auth.make_banner()
-    return auth.verify_greeting(TOKEN, banner, auth.greet(token, banner, b"hello")) is not None
+    listener = ListenerHandshake(TOKEN, "a", HELLO.to, ["agent"])
+    try:
+        listener.answer(CallerHandshake(token, listener.banner, HELLO).greeting, lambda hello: None)
+    except WireError:
+        return False
+    return True
 
 
 def peer_reply(token: str, _: Path) -> bool:
-    banner = auth.make_banner()
-    greeting = auth.greet(TOKEN, banner, b"hello")
+    listener = ListenerHandshake(token, "a", HELLO.to, ["agent"])
+    caller = CallerHandshake(TOKEN, listener.banner, HELLO)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(hmac, "compare_digest", lambda left, right: True)  # this listener answers any caller
+        reply = listener.answer(caller.greeting, lambda hello: None)[1]
     try:
-        auth.verify_reply(TOKEN, banner, greeting, auth.reply(token, banner, greeting, b"welcome"))
+        caller.verify(reply)
     except WireError:
         return False
     return True
@@ -77,14 +87,16 @@ def worker_socket(token: str, directory: Path) -> bool:
 
 
 def bandwidth_listener(token: str, _: Path) -> bool:
-    with (
-        socket.create_server(("127.0.0.1", 0)) as listener,
-        socket.create_connection(listener.getsockname()) as client,
-        listener.accept()[0] as connection,
-    ):
-        client.sendall(token.encode() + b"." * bandwidth.PINGS)
-        client.shutdown(socket.SHUT_WR)
-        return bandwidth._serve_one(connection, TOKEN.encode(), time.monotonic() + 20)
+    async def measure() -> bool:
+        service = bandwidth.BandwidthService("127.0.0.1")
+        listener = json.loads(await service._listen({"secret": TOKEN}))
+        for secret in (token, WRONG_TOKEN if token is TOKEN else TOKEN):  # the accepted one ends the listener
+            with contextlib.suppress(WireError):
+                await service._send({**listener, "secret": secret, "bytes": 1, "seconds": 1.0})
+                return secret is token
+        raise AssertionError("the listener rejected both secrets")
+
+    return asyncio.run(measure())
 
 
 def agent_state_file(token: str, directory: Path) -> bool:
@@ -108,7 +120,13 @@ def agent_state_file(token: str, directory: Path) -> bool:
 
 
 def transfer_greeting(token: str, _: Path) -> bool:
-    return protocol.is_greeting(protocol.greeting(token), TOKEN)
+    with contextlib.closing(StateServer("127.0.0.1", TOKEN)) as server:
+        offer(server)
+        try:
+            fetch_manifest(server.address, token, KEY, 20.0)
+        except TransferError:
+            return False
+    return True
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_mirror_is_found_on_any_node_until_the_job_restarts(tmp_path):
             writer.close()
 
     run(tmp_path, scenario)
-    assert not [thread for thread in threading.enumerate() if thread.name == "keepstep-mirrors"]
+    assert not [thread for thread in threading.enumerate() if thread.name == "keepstep-mirror-listener"]
 
 
 def test_silent_node_does_not_hide_a_mirror(tmp_path, monkeypatch):

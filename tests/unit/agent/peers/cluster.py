@@ -14,11 +14,10 @@ from keepstep.agent.peers.store import GenerationStore
 from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
-from keepstep.wire import auth
 from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import RecordSent
-from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
+from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.wire.messages import (
     PROTOCOL_VERSION,
     Fetch,
@@ -131,7 +130,7 @@ class Caller:
     @classmethod
     async def connect(cls, address: str, token: str = TOKEN, **fields: Any) -> Caller:
         reader, writer = await open_connection(address)
-        banner = await reader.readexactly(auth.BANNER_BYTES)
+        banner = await reader.readexactly(BANNER_BYTES)
         hello = {
             "version": PROTOCOL_VERSION,
             "node": "x",
@@ -139,10 +138,10 @@ class Caller:
             "role": "keep",
             "worker": 1,
         } | fields
-        greeting = auth.greet(token, banner, encode(PeerHello(**hello)))
-        await write_frame(writer, greeting)
+        handshake = CallerHandshake(token, banner, PeerHello(**hello))
+        await write_frame(writer, handshake.greeting)
         data = await asyncio.wait_for(read_frame(reader), 10)
-        answer = None if data is None else decode(auth.verify_reply(token, banner, greeting, data))
+        answer = None if data is None else handshake.verify(data)
         return cls(reader, writer, answer)
 
     async def ask(self, data: bytes) -> bytes | None:

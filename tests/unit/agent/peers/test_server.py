@@ -13,7 +13,7 @@ import pytest
 from keepstep.agent.peers import server as peer_server
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.errors import UsageError, WireError
-from keepstep.wire import auth
+from keepstep.wire import handshake
 from keepstep.wire.address import parse_address
 from keepstep.wire.backup_frames import pack_record
 from keepstep.wire.framing import frame
@@ -80,7 +80,7 @@ def test_client_without_a_hello_is_dropped_at_the_deadline(
     async def scenario(nodes: Cluster) -> None:
         reader, _ = await open_connection(nodes["a"].peers.address)
         with contextlib.suppress(ConnectionError):
-            assert len(await asyncio.wait_for(reader.read(), 10)) == auth.BANNER_BYTES
+            assert len(await asyncio.wait_for(reader.read(), 10)) == handshake.BANNER_BYTES
         authenticated = await Caller.connect(nodes["a"].peers.address)
         await asyncio.sleep(0.3)
         assert await authenticated.ask(pack_record(record(1, A, b"x"), b"")) is not None
@@ -95,7 +95,7 @@ def test_unauthenticated_connections_are_limited(tmp_path: Path, monkeypatch: py
         where = nodes["a"].peers.address
         unauthenticated = [await open_connection(where) for _ in range(2)]
         for reader, _ in unauthenticated:
-            await reader.readexactly(auth.BANNER_BYTES)
+            await reader.readexactly(handshake.BANNER_BYTES)
         late, _ = await open_connection(where)
         with contextlib.suppress(ConnectionError):
             assert await asyncio.wait_for(late.read(), 10) == b""
@@ -116,6 +116,7 @@ def test_unauthenticated_connections_are_limited(tmp_path: Path, monkeypatch: py
     [
         ({"version": 1}, "uses protocol 1"),
         ({"to": "127.0.0.9:999"}, "the connection was relayed"),
+        ({"role": "transfer"}, "does not serve the role transfer"),
         ({"worker": 0}, "worker 0 is not a member of generation 1"),
         ({"worker": 0, "role": "store"}, "worker 0 is not a member of generation 1"),
     ],
@@ -172,7 +173,7 @@ def test_tls_encrypts_traffic_and_requires_a_client_certificate(tmp_path: Path) 
             host, port = wire.sockets[0].getsockname()
             with pytest.raises(WireError, match="the connection was relayed"):
                 await call(f"{host}:{port}", request, token=TOKEN, node="x", timeout_s=5, tls=files.client())
-        assert len(seen) > 1000 and auth.MAGIC not in seen and b"PeerHello" not in seen
+        assert len(seen) > 1000 and handshake.MAGIC not in seen and b"PeerHello" not in seen
 
     run(tmp_path, scenario, "a", "b", tls=files)
 

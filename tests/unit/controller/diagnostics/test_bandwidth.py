@@ -15,6 +15,8 @@ from typing import Any
 from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.controller.diagnostics.bandwidth import measure_clocks, measure_link, measure_network
+from keepstep.wire.framing import frame
+from keepstep.wire.handshake import BANNER_BYTES, MAGIC
 from keepstep.wire.messages import Answer, Ask
 from keepstep.wire.tls import TlsFiles
 from tests.support.certificates import Authority
@@ -74,7 +76,8 @@ def test_listener_serves_only_clients_with_the_secret() -> None:
 
         def unauthenticated_client() -> bytes:
             with socket.create_connection((listener["host"], listener["port"]), 5) as connection:
-                connection.sendall(bytes(32))
+                assert len(connection.recv(BANNER_BYTES, socket.MSG_WAITALL)) == BANNER_BYTES
+                connection.sendall(frame(bytes(100)))
                 return connection.recv(1)
 
         assert await asyncio.to_thread(unauthenticated_client) == b""
@@ -98,7 +101,7 @@ def test_listener_rejects_plaintext_when_the_job_uses_tls(tmp_path: Path) -> Non
                     return connection.recv(100)
                 return b""
 
-        assert b"." not in await asyncio.to_thread(unauthenticated_client)
+        assert MAGIC not in await asyncio.to_thread(unauthenticated_client)
         about = {**listener, "secret": secret, "bytes": 1 << 20, "seconds": 1.0}
         return json.loads((await nodes.ask("b", "link.send", about, 5)).data)
 
