@@ -40,21 +40,24 @@ plugins:
             show_source: false
 
 nav:
-  - index.md
-  - getting-started.md
-  - modes.md
-  - concepts.md
-  - limitations.md
-  - promises.md
-  - operations.md
-  - Guides:
+  - Start here:
+      - index.md
+      - getting-started.md
+      - concepts.md
+      - modes.md
+      - limitations.md
+      - promises.md
+  - Protect a script:
+      - guides/unmodified-scripts.md
+      - guides/torchrun.md
+      - guides/verification.md
+      - guides/spares.md
       - guides/sharded-models.md
       - guides/checkpoints.md
       - guides/trackers.md
       - guides/gpus.md
-      - guides/torchrun.md
-      - guides/verification.md
-      - guides/spares.md
+  - Operate a job:
+      - operations.md
       - guides/inspection.md
       - guides/dashboard.md
       - guides/migration.md
@@ -62,11 +65,6 @@ nav:
       - guides/network.md
       - guides/backfill.md
       - guides/cost-estimates.md
-  - Model-aware mode:
-      - guides/model-aware/training-script.md
-      - guides/model-aware/state.md
-      - guides/model-aware/data-loading.md
-      - guides/model-aware/unsupported.md
   - Deployment:
       - deployment/multi-node.md
       - deployment/slurm.md
@@ -75,22 +73,29 @@ nav:
       - deployment/security.md
       - deployment/monitoring.md
       - deployment/upgrades.md
-  - Reference:
+  - Model-aware mode:
+      - guides/model-aware/training-script.md
+      - guides/model-aware/state.md
+      - guides/model-aware/data-loading.md
+      - guides/model-aware/outputs.md
+      - guides/model-aware/gpus.md
+      - guides/model-aware/unsupported.md
       - reference/python-api.md
-      - reference/checkpoint-format.md
+  - Reference:
       - reference/cli.md
       - reference/settings.md
       - reference/input.md
-      - reference/traces.md
-      - reference/topology.md
       - reference/timeouts.md
       - reference/exit-codes.md
       - reference/metrics.md
       - reference/signals.md
       - reference/policy.md
+      - reference/traces.md
+      - reference/topology.md
       - reference/http-api.md
       - reference/json-output.md
       - reference/run-directory.md
+      - reference/checkpoint-format.md
       - reference/ledger.md
       - reference/guarantee.md
   - Design:
@@ -103,10 +108,11 @@ nav:
       - design/checkpoints.md
       - design/state-transfer.md
       - design/replica-verification.md
+      - design/fleet-monitor.md
+  - Design of transparent mode:
       - design/transparent/protocol.md
       - design/transparent/state-capture.md
       - design/transparent/verification.md
-      - design/fleet-monitor.md
   - Benchmarks:
       - benchmarks/results.md
       - benchmarks/comparison.md
