@@ -16,6 +16,8 @@ from typing import Any, Self
 
 from websockets.sync.client import connect
 
+from tests.support.waiting import wait_until
+
 START_TIMEOUT_S = 90.0
 ANSWER_TIMEOUT_S = 60.0
 
@@ -76,13 +78,16 @@ class Chromium:
 
     def _address(self) -> str:
         """Wait for the browser to listen, and return its DevTools URL."""
-        file, deadline_s = self._profile / "DevToolsActivePort", time.monotonic() + START_TIMEOUT_S
-        while time.monotonic() < deadline_s:
-            if file.exists() and len(lines := file.read_text().split()) == 2:
-                return f"ws://127.0.0.1:{lines[0]}{lines[1]}"
-            assert self._process.poll() is None, f"Chromium exited with code {self._process.returncode}"
-            time.sleep(0.02)
-        raise TimeoutError(f"Chromium did not listen within {START_TIMEOUT_S} s")
+        file = self._profile / "DevToolsActivePort"
+        wait_until(
+            lambda: file.exists() and len(file.read_text().split()) == 2,
+            START_TIMEOUT_S,
+            "Chromium to listen",
+            ended=lambda: self._process.poll() is not None,
+            details=lambda: f"exit code {self._process.returncode}",
+        )
+        port, path = file.read_text().split()
+        return f"ws://127.0.0.1:{port}{path}"
 
     def call(self, method: str, **values: Any) -> dict[str, Any]:
         """Send a command and return its result. Raises RuntimeError if the browser rejects it."""

@@ -14,6 +14,7 @@ from typing import Any
 from tests.browser.chromium import Chromium
 from tests.support.cluster import Process
 from tests.support.dashboard import Viewer
+from tests.support.waiting import wait_until
 
 WAIT_S = 90.0
 POLL_S = 0.05
@@ -48,13 +49,19 @@ class Dashboard:
 
     def wait(self, expression: str, then: Callable[[], object] = lambda: time.sleep(POLL_S)) -> Any:
         """Return the value of a JavaScript expression once it is truthy. `then` runs between attempts."""
-        deadline_s = time.monotonic() + WAIT_S
-        while not (value := self.chromium.evaluate(expression)):
-            assert time.monotonic() < deadline_s, (
-                f"timed out: {expression}\n{self.text('body')[:5000]}\n{self.exceptions()}"
-            )
-            then()
-        return value
+
+        def attempt() -> Any:
+            if not (value := self.chromium.evaluate(expression)):
+                then()
+            return value
+
+        return wait_until(
+            attempt,
+            WAIT_S,
+            expression,
+            poll_s=0,
+            details=lambda: f"{self.text('body')[:5000]}\n{self.exceptions()}",
+        )
 
     def wait_for(self, selector: str, text: str = "", **options: Any) -> None:
         """Wait for a visible element that contains `text`."""

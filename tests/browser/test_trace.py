@@ -9,7 +9,6 @@ import json
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ import pytest
 
 from keepstep.tools.report.incident_trace import trace
 from tests.browser.chromium import Chromium
+from tests.support.waiting import wait_until
 from tests.unit.tools.test_incident_trace import closed_incident, killed
 
 LOADED_WITHIN_S = 30.0
@@ -49,14 +49,13 @@ def perfetto(tmp_path: Path) -> Iterator[tuple[str, dict[str, Any]]]:
     command = [sys.executable, "-m", "viztracer.viewer", "--server_only", "--port", str(port)]
     viewer = subprocess.Popen([*command, str(tmp_path / "trace.json")], stdout=subprocess.DEVNULL)
     try:
-        deadline_s = time.monotonic() + LOADED_WITHIN_S
-        while True:
-            try:
-                socket.create_connection(("127.0.0.1", port), 1).close()
-                break
-            except ConnectionRefusedError:
-                assert viewer.poll() is None and time.monotonic() < deadline_s, "the viewer did not start"
-                time.sleep(0.05)
+        wait_until(
+            lambda: socket.create_connection(("127.0.0.1", port), 1),
+            LOADED_WITHIN_S,
+            "the viewer to start",
+            ended=lambda: viewer.poll() is not None,
+            ignoring=(ConnectionRefusedError,),
+        ).close()
         yield f"http://localhost:{port}/", file
     finally:
         viewer.kill()
@@ -69,10 +68,12 @@ def test_perfetto_shows_every_span_and_arrow(
     address, file = perfetto
     chromium.emulate(1400, 800, "light")
     chromium.open(address)
-    deadline_s = time.monotonic() + LOADED_WITHIN_S
-    while not chromium.evaluate("Boolean(window.app && app.trace)"):
-        assert time.monotonic() < deadline_s, "Perfetto has not loaded the trace"
-        time.sleep(0.1)
+    wait_until(
+        lambda: chromium.evaluate("Boolean(window.app && app.trace)"),
+        LOADED_WITHIN_S,
+        "Perfetto to load the trace",
+        poll_s=0.1,
+    )
     seen = chromium.evaluate(QUERY)
     names = {
         event["tid"]: event["args"]["name"] for event in file["traceEvents"] if event["name"] == "thread_name"

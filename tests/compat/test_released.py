@@ -7,7 +7,6 @@ import secrets
 import subprocess
 import sys
 import tarfile
-import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from keepstep.client.step_reports import read_reports
 from keepstep.controller import verify_ledger
 from tests.compat import interface
 from tests.compat.interface import cli
+from tests.support.waiting import wait_until
 
 RELEASES = ("v0_1_0", "v0_2_0")
 since_0_2_0 = pytest.mark.parametrize("_in_a_copy", RELEASES[1:], indirect=True)
@@ -92,10 +92,11 @@ def test_controller_resumes_a_released_run_directory() -> None:
     line = "-m keepstep controller --bind 127.0.0.1:0 --run interrupted --token-file token train.py"
     with subprocess.Popen([sys.executable, *line.split()]) as controller:
         try:
-            deadline_s = time.monotonic() + interface.TIMEOUT_S
-            while not Path("interrupted/controller.json").exists():
-                assert controller.poll() is None and time.monotonic() < deadline_s
-                time.sleep(0.05)
+            wait_until(
+                Path("interrupted/controller.json").exists,
+                interface.TIMEOUT_S,
+                ended=lambda: controller.poll() is not None,
+            )
             assert json.loads(cli("status interrupted --json"))["job"] == "example"
         finally:
             controller.kill()

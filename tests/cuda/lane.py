@@ -15,6 +15,7 @@ from tests.integration import jobs
 from tests.integration.jobs import Job
 from tests.integration.paused_job import HELD, PausedJob, paused_job
 from tests.prefork.commands import WITH_TORCH
+from tests.support.waiting import wait_until
 
 TRAIN = str(Path(__file__).parent / "scripts" / "train.py")
 CALL = str(Path(__file__).parent / "scripts" / "call.py")
@@ -77,7 +78,7 @@ class Lane:
 
     def spawn(self, program: Program, *, ranks: int = 1, **env: str) -> None:
         """Run without Keepstep's launcher, in one process per rank, and assert that all of them succeed."""
-        folder, deadline_s = self._new_folder(), time.monotonic() + TIMEOUT_S
+        folder = self._new_folder()
         env = jobs.environment(**WITH_TORCH, **env, WORLD_SIZE=str(ranks), TEST_STORE=str(folder / "store"))
         processes = []
         with contextlib.ExitStack() as stack:
@@ -91,11 +92,20 @@ class Lane:
                 )
                 processes.append(stack.enter_context(process))
                 stack.callback(process.kill)
-            while None in (codes := [process.poll() for process in processes]):
-                if any(codes) or time.monotonic() > deadline_s:
-                    break
-                time.sleep(0.02)
-        assert codes == [0] * ranks, f"exit codes {codes}\n{(folder / 'output').read_text()}"
+
+            def codes() -> list[int | None]:
+                return [process.poll() for process in processes]
+
+            def details() -> str:
+                return f"exit codes {codes()}\n{(folder / 'output').read_text()}"
+
+            wait_until(
+                lambda: codes() == [0] * ranks,
+                TIMEOUT_S,
+                "all ranks to succeed",
+                ended=lambda: any(codes()),
+                details=details,
+            )
 
 
 def _step_until_switching(job: PausedJob) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import time
 from pathlib import Path
 
 import psutil
 
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import LaunchedJob
+from tests.support.waiting import wait_until
 
 SHARED_MEMORY = Path("/dev/shm")
 MAPPED = re.compile(rf"{SHARED_MEMORY}/\S+")
@@ -39,10 +39,13 @@ class JobResources:
                 self.sessions[process.pid] = os.getsid(process.pid)
 
     def assert_gone(self) -> None:
-        deadline = time.monotonic() + GONE_S
-        while (alive := self._processes()) and time.monotonic() < deadline:
-            time.sleep(0.05)
-        assert not alive, alive
+        wait_until(
+            lambda: not self._processes(),
+            GONE_S,
+            "all processes to exit",
+            poll_s=0.05,
+            details=self._processes,
+        )
         shared = [
             file for file in SHARED_MEMORY.glob("torch_*") if int(file.name.split("_")[1]) in self.sessions
         ]

@@ -8,10 +8,11 @@ import shutil
 import signal
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
+
+from tests.support.waiting import wait_until
 
 NODES = 6
 GPUS = 2  # per node; Slurm allocates them, but they are only files
@@ -151,13 +152,17 @@ def slurm(folder: Path, extra: str = "", *, kill_wait_s: int = 2) -> Iterator[Sl
                     start_new_session=True,
                 )
                 if command[0] == "munged":
-                    _await(lambda: (folder / "munge.socket").exists(), "munged")
-        _await(lambda: _all_idle(cluster), "all nodes to be idle")
+                    wait_until(
+                        lambda: (folder / "munge.socket").exists(), START_LIMIT_S, "munged", poll_s=0.05
+                    )
+        wait_until(lambda: _all_idle(cluster), START_LIMIT_S, "all nodes to be idle", poll_s=0.05)
         yield cluster
     finally:
         with contextlib.suppress(AssertionError, subprocess.TimeoutExpired):
             cluster.run("scancel", "--full", "--user", "root")
-            _await(lambda: not cluster.run("squeue", "--noheader"), "all jobs to end")
+            wait_until(
+                lambda: not cluster.run("squeue", "--noheader"), START_LIMIT_S, "all jobs to end", poll_s=0.05
+            )
         running = list(cluster.daemons.values())
         for daemon in reversed(running):
             daemon.send_signal(signal.SIGTERM)
@@ -175,11 +180,3 @@ def _all_idle(cluster: Slurm) -> bool:
         env=cluster.environment, capture_output=True, text=True, timeout=20, check=False,
     )  # fmt: skip
     return done.stdout.split() == ["idle", str(NODES)]
-
-
-def _await(condition: object, what: str) -> None:
-    assert callable(condition)
-    until_s = time.monotonic() + START_LIMIT_S
-    while not condition():
-        assert time.monotonic() < until_s, f"waited {START_LIMIT_S:.0f} s for {what}"
-        time.sleep(0.05)

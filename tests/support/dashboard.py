@@ -6,10 +6,11 @@ import contextlib
 import http.client
 import json
 import re
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
+
+from tests.support.waiting import wait_until
 
 DEADLINE_S = 90.0
 _URL = re.compile(r"dashboard: http://(\S+)/#token=(\S+)\n")
@@ -25,10 +26,7 @@ class Viewer:
     @classmethod
     def of(cls, output: Callable[[], str]) -> Viewer:
         """Wait for a URL in a command's output, and use the last one."""
-        deadline_s = time.monotonic() + DEADLINE_S
-        while not (found := _URL.findall(output())):
-            assert time.monotonic() < deadline_s, f"no dashboard URL in:\n{output()}"
-            time.sleep(0.02)
+        found = wait_until(lambda: _URL.findall(output()), DEADLINE_S, "a dashboard URL", details=output)
         return cls(*found[-1])
 
     def send(
@@ -49,14 +47,16 @@ class Viewer:
 
     def until(self, name: str, condition: Callable[[Any], object] = bool) -> Any:
         """Poll a document until it is available and meets the condition, and return it."""
-        deadline_s = time.monotonic() + DEADLINE_S
-        while True:
+        data = b""
+
+        def is_met() -> object:
+            nonlocal data
             response, data = self.send(f"/api/{name}")
             assert response.status in (200, 503) and b"unexpected data" not in data, data
-            if response.status == 200 and condition(document := json.loads(data)):
-                return document
-            assert time.monotonic() < deadline_s, f"waited for {name}: {data[:4000]!r}"
-            time.sleep(0.1)
+            return response.status == 200 and condition(json.loads(data))
+
+        wait_until(is_met, DEADLINE_S, name, poll_s=0.1, details=lambda: data[:4000])
+        return json.loads(data)
 
     def is_listening(self) -> bool:
         try:

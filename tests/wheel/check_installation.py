@@ -16,7 +16,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -25,6 +24,8 @@ from typing import Any
 
 import psutil
 import pytest
+
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 PYTHON = os.environ.get("WHEEL_PYTHON", sys.executable)
@@ -71,10 +72,13 @@ class Installation:
         return {(rank, line["step"]): line["loss"] for rank, line in lines if "loss" in line}
 
     def wait_for_training(self, job: subprocess.Popen[str], run_dir: str) -> None:
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while ("rank-0", 8) not in self.losses(run_dir):
-            assert job.poll() is None and time.monotonic() < deadline_s
-            time.sleep(0.05)
+        wait_until(
+            lambda: ("rank-0", 8) in self.losses(run_dir),
+            TIMEOUT_S,
+            "step 8",
+            poll_s=0.05,
+            ended=lambda: job.poll() is not None,
+        )
 
     def assert_one_exact_recovery(self, run_dir: str) -> None:
         [incident] = json.loads(self.run(f"keepstep incidents --run {run_dir} --json"))

@@ -19,6 +19,7 @@ from typing import ClassVar
 from keepstep.ledger.incidents import read_incidents
 from tests.chaos.campaign.machines import SCRIPTS, SPARES, Site, site
 from tests.chaos.campaign.plan import JobPlan, Round
+from tests.support.waiting import wait_until
 
 LIMIT_S = 240.0  # a longer wait counts as a hang
 BASELINE_STEP_LIMIT_S = 5.0
@@ -89,15 +90,19 @@ class Campaign:
     # ---- waiting, while the job is paced ----
 
     def _until(self, reached, what: str, poll_s: float = POLL_S):
-        deadline_s = time.monotonic() + LIMIT_S
-        while not (found := reached()):
-            if time.monotonic() > deadline_s or not any(
-                node.agent.exit_code is None for node in self._site.live.values()
-            ):
-                raise AssertionError(f"gave up waiting for {what}: {self._status()}\n{self._output()}")
-            self._allow(STEPS_AHEAD)
-            time.sleep(poll_s)
-        return found
+        def attempt():
+            if not (found := reached()):
+                self._allow(STEPS_AHEAD)
+            return found
+
+        return wait_until(
+            attempt,
+            LIMIT_S,
+            what,
+            poll_s=poll_s,
+            ended=lambda: all(node.agent.exit_code is not None for node in self._site.live.values()),
+            details=lambda: f"{self._status()}\n{self._output()}",
+        )
 
     def _allow(self, steps: int) -> None:
         self._permitted = max(self._permitted, max(self._steps()) + steps)

@@ -23,6 +23,7 @@ from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec
 from keepstep.wire.times import to_local_time
+from tests.support.waiting import wait_until_async
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent.parent
@@ -154,11 +155,7 @@ class Node:
 
     async def until(self, condition: Callable[[], Any], what: str, timeout_s: float = WAIT_S) -> Any:
         """Poll a condition that no event reports."""
-        deadline = time.monotonic() + timeout_s
-        while not (value := condition()):
-            assert time.monotonic() < deadline, f"{what}: {self.logs()}"
-            await asyncio.sleep(0.01)
-        return value
+        return await wait_until_async(condition, timeout_s, what, details=self.logs)
 
 
 @pytest.fixture

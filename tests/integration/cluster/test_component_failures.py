@@ -20,6 +20,7 @@ from tests.integration.cluster.test_backfill import fill_command
 from tests.integration.jobs import DDP, HOT, reference
 from tests.integration.nodes import Cluster, assert_matches_baseline, cluster, permit
 from tests.support.cluster import Process
+from tests.support.waiting import wait_until
 
 ARGUMENTS = (*DDP, *HOT, "--step-s", "0.02")
 
@@ -233,7 +234,4 @@ def test_printed_restart_command_includes_settings_from_the_environment(
 
 
 def wait_for(condition: Callable[[], bool], process: Process) -> None:
-    until_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < until_s and process.exit_code is None, process.output
-        time.sleep(0.02)
+    wait_until(condition, 60, ended=lambda: process.exit_code is not None, details=lambda: process.output)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import re
 import signal
-import time
 from pathlib import Path
 
 import psutil
@@ -22,6 +21,7 @@ from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, keepstep, reference
 from tests.integration.launchers import Launchers
 from tests.integration.nodes import Cluster, cluster, permit
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -41,10 +41,7 @@ def console(run_dir: RunDirectory) -> str:
 
 def assert_nothing_lost(run_dir: RunDirectory, logs: str) -> None:
     """Assert that the controller exits with the job, and that its ledger is valid and shows no lost steps."""
-    deadline_s = time.monotonic() + 20
-    while run_dir.address() is not None:
-        assert time.monotonic() < deadline_s, logs
-        time.sleep(0.05)
+    wait_until(lambda: run_dir.address() is None, 20, "the controller to exit", details=lambda: logs)
     with LedgerReader(run_dir.ledger) as ledger:
         assert ledger.verify().flaw is None
         closed = [entry.value() for entry in ledger.entries() if entry.kind == "incident_closed"]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
@@ -14,6 +13,7 @@ from tests.integration.jobs import DDP, HOT, reference
 from tests.integration.nodes import assert_matches_baseline, cluster, permit
 from tests.integration.slurm import NODES, Slurm, missing, slurm
 from tests.support.needs import needs
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -35,10 +35,13 @@ def fill_cluster(lab: Slurm) -> tuple[list[str], str]:
     running = [lab.run(*SUBMIT, "--wrap", "sleep 300") for _ in range(NODES - 1)]
     running.append(lab.run(*SUBMIT, "--no-requeue", "--wrap", "sleep 300"))
     waiting = lab.run(*SUBMIT, "--wrap", "sleep 300")
-    deadline_s = time.monotonic() + 30
-    while not all(lab.state(job).startswith("RUNNING") for job in running):
-        assert time.monotonic() < deadline_s, [lab.state(job) for job in running]
-        time.sleep(0.05)
+    wait_until(
+        lambda: all(lab.state(job).startswith("RUNNING") for job in running),
+        30,
+        "the jobs to run",
+        poll_s=0.05,
+        details=lambda: [lab.state(job) for job in running],
+    )
     assert lab.state(waiting).startswith("PENDING")
     return running, waiting
 

@@ -15,7 +15,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -33,6 +32,7 @@ from tests.integration.launched import (
     FakeWorkerJob,
     assert_cleaned_up,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(180)]
 
@@ -215,13 +215,13 @@ def test_workers_exit_and_the_job_is_lost_when_the_launcher_is_killed(
     job.process.kill()
     job.process.wait(10)
     assert guarantee() == (1, 1, True)
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline and (
-        job.members() or any(job.job in name for name in os.listdir("/dev/shm"))
-    ):
-        time.sleep(0.1)
-    assert not job.members()
-    assert not [name for name in os.listdir("/dev/shm") if job.job in name]
+    wait_until(
+        lambda: not job.members() and not any(job.job in name for name in os.listdir("/dev/shm")),
+        30,
+        "the workers and their shared memory to go",
+        poll_s=0.1,
+        details=job.members,
+    )
     command = [sys.executable, "-m", "keepstep", "status", str(job.run_dir), "--json"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True)
     assert json.loads(done.stdout)["state"] == "lost"

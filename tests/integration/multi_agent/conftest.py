@@ -26,6 +26,7 @@ from keepstep.core.types import Generation
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.messages import AgentHello, AgentWelcome, JobSpec, Stop
 from keepstep.wire.shared_memory import WorkerSegment
+from tests.support.waiting import wait_until_async
 
 HERE = Path(__file__).parent
 ROOT = HERE.parent.parent.parent
@@ -141,11 +142,9 @@ class Nodes:
 
     async def until(self, condition: Any, what: str, timeout_s: float = WAIT_S) -> None:
         """Poll `condition`, which may become true without an event."""
-        deadline_s = asyncio.get_running_loop().time() + timeout_s
-        while not condition():
-            late = asyncio.get_running_loop().time() >= deadline_s
-            assert not late, f"{what}: {self.events} {self.logs()}\n{self.stacks()}"
-            await asyncio.sleep(0.01)
+        await wait_until_async(
+            condition, timeout_s, what, details=lambda: f"{self.events} {self.logs()}\n{self.stacks()}"
+        )
 
     def segment(self, worker: int) -> WorkerSegment:
         """Open a worker's shared-memory segment for reading. The caller must close it."""

@@ -8,7 +8,6 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import psutil
@@ -21,16 +20,9 @@ from keepstep.ledger.rundir import RunDirectory, write_private
 from keepstep.wire.auth import read_token
 from tests.support.certificates import Authority
 from tests.support.users import as_user, give_to_user
+from tests.support.waiting import wait_until
 
 TOKEN = "t" * 32
-
-
-def until(condition):
-    deadline_s = time.monotonic() + 90
-    while not (value := condition()):
-        assert time.monotonic() < deadline_s
-        time.sleep(0.05)
-    return value
 
 
 @pytest.fixture(autouse=True)
@@ -73,11 +65,11 @@ def test_hosts_join_leave_and_reconnect_to_a_restarted_collector(folder, capfd):
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(Path("log").open("a"))
         collector = start("a", *collecting)
-        url = until(run_dir.address).url
+        url = wait_until(run_dir.address, 90, poll_s=0.05).url
         endpoint = parse_join(url)[0]
         assert endpoint.host == "127.0.0.1"
         member = start("b", "--join", url)
-        until(lambda: len(measured()) == 2)
+        wait_until(lambda: len(measured()) == 2, 90, poll_s=0.05)
         # The collector's end of this connection lingers, so nobody is assigned the port during the restart.
         stack.enter_context(socket.create_connection((endpoint.host, endpoint.port), 60))
         assert get("/api/net/clocks", "wrong")[0] == get("/metrics", "wrong")[0] == 401
@@ -94,10 +86,14 @@ def test_hosts_join_leave_and_reconnect_to_a_restarted_collector(folder, capfd):
         assert len(json.loads(capfd.readouterr().out)["pairs"]) == 2
 
         collector = start("a", *collecting, "--bind", str(endpoint))
-        until(run_dir.address)
-        until(lambda: len(measured()) == 2)
+        wait_until(run_dir.address, 90, poll_s=0.05)
+        wait_until(lambda: len(measured()) == 2, 90, poll_s=0.05)
         stop(member)
-        until(lambda: [row["host"] for row in json.loads(get("/api/net/clocks")[1])["hosts"]] == ["a"])
+        wait_until(
+            lambda: [row["host"] for row in json.loads(get("/api/net/clocks")[1])["hosts"]] == ["a"],
+            90,
+            poll_s=0.05,
+        )
         stop(collector)
     assert "host b left" in Path("log").read_text()
     assert "Traceback" not in Path("log").read_text()

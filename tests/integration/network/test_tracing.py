@@ -8,6 +8,7 @@ from keepstep.monitor.network.paths.resolver import PathResolver
 from tests.support.fabric import fabric_or_skip
 from tests.support.fabric_probers import probers
 from tests.support.network import run_tool
+from tests.support.waiting import wait_until
 
 PAIRS = (("h0", "h1"), ("h1", "h0"))
 DEADLINE_S = 120
@@ -59,8 +60,6 @@ def test_paths_follow_ecmp_and_a_remote_route_change():
 
 def test_route_watcher_notices_a_new_route():
     with fabric_or_skip(2) as fabric, contextlib.closing(fabric.call("h0", RouteWatcher)) as watcher:
-        deadline_s = time.monotonic() + DEADLINE_S
-        while watcher.changed():
-            assert time.monotonic() < deadline_s
+        wait_until(lambda: not watcher.changed(), DEADLINE_S, poll_s=0)
         run_tool("ip", "-n", fabric.space("h0"), "route", "add", "unreachable", "10.99.0.0/16")
         assert watcher.changed()

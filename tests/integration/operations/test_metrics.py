@@ -7,7 +7,6 @@ import re
 import shutil
 import socket
 import subprocess
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
@@ -21,6 +20,7 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.auth import read_token
 from tests.integration.jobs import command, environment
 from tests.support.needs import needs
+from tests.support.waiting import wait_until
 
 PROMETHEUS, PROMTOOL = shutil.which("prometheus"), shutil.which("promtool")
 RULES = Path(__file__).resolve().parents[3] / "deploy" / "prometheus" / "keepstep.rules.yml"
@@ -46,15 +46,7 @@ def get(url: str, token: str = "") -> str:
 
 
 def until(found: Callable[[], Any], what: str) -> Any:
-    deadline_s = time.monotonic() + DEADLINE_S
-    while time.monotonic() < deadline_s:
-        try:
-            if value := found():
-                return value
-        except (OSError, ValueError):
-            pass
-        time.sleep(0.1)
-    raise AssertionError(f"waited {DEADLINE_S:.0f} s for {what}")
+    return wait_until(found, DEADLINE_S, what, poll_s=0.1, ignoring=(OSError, ValueError))
 
 
 class Prometheus:

@@ -11,7 +11,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -27,6 +26,7 @@ from tests.schedulers.kubernetes.runner.nodes import ERRORS
 from tests.schedulers.kubernetes.runner.pods import folder_of
 from tests.support.namespaces import enter_network
 from tests.support.needs import skip_or_fail
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 IMAGE = "example.test/train:1"  # runs as root by default, and has /workspace/train.py
@@ -226,12 +226,9 @@ class Cluster:
 
     def wait_for(self, condition: Callable[[], T], what: str, timeout_s: float = WAIT_S) -> T:
         """Return the first true result of `condition`."""
-        deadline_s = time.monotonic() + timeout_s
-        while not (result := condition()):
-            self._check()
-            assert time.monotonic() < deadline_s, f"timed out waiting for {what}\n{self.describe()}"
-            time.sleep(0.2)
-        return result
+        return wait_until(
+            lambda: condition() or self._check(), timeout_s, what, poll_s=0.2, details=self.describe
+        )
 
     def describe(self) -> str:
         """Return the pods, warnings and logs, for a failure message."""

@@ -13,7 +13,6 @@ import secrets
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -22,6 +21,7 @@ import httpx
 from tests.schedulers.kubernetes.api import Api, ApiError, path_of
 from tests.schedulers.kubernetes.runner.network import API_PORT, GATEWAY, create_bridge
 from tests.schedulers.kubernetes.runner.nodes import NodeRunner
+from tests.support.waiting import wait_until
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-scheduler", "kube-controller-manager", "kubectl")
 START_S = 240.0
@@ -126,16 +126,18 @@ class ControlPlane:
             self.api.get("/readyz")
 
     def _wait_for(self, probe: Callable[[], object]) -> None:
-        deadline_s = time.monotonic() + START_S
-        while True:
-            try:
-                probe()
-                return
-            except (OSError, ApiError, httpx.TransportError):
-                self.check()
-                if time.monotonic() > deadline_s:
-                    raise
-            time.sleep(0.2)
+        def answers() -> bool:
+            self.check()
+            probe()
+            return True
+
+        wait_until(
+            answers,
+            START_S,
+            "the control plane",
+            poll_s=0.2,
+            ignoring=(OSError, ApiError, httpx.TransportError),
+        )
 
 
 def main(folder: Path) -> None:

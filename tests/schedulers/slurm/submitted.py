@@ -9,7 +9,6 @@ import contextlib
 import re
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,6 +24,7 @@ from tests.integration.jobs import DDP, SCRIPT, Job
 from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm
 from tests.support.processes import cut_power
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 WAIT_S = 240.0
@@ -93,15 +93,14 @@ class Submitted:
         return dict(line.split("|") for line in listed.splitlines())
 
     def wait_for(self, condition: Callable[[], T], what: str, *, may_end: bool = False) -> T:
-        until_s = time.monotonic() + WAIT_S
-        while True:
-            ended = not may_end and self.field("JobState") in ENDED
-            if result := condition():
-                return result
-            assert not ended and time.monotonic() < until_s, (
-                f"waited for {what}\n{self.lab.run('squeue', '--states', 'all')}\n{self.output()}"
-            )
-            time.sleep(0.25)
+        return wait_until(
+            condition,
+            WAIT_S,
+            what,
+            poll_s=0.25,
+            ended=lambda: not may_end and self.field("JobState") in ENDED,
+            details=lambda: f"{self.lab.run('squeue', '--states', 'all')}\n{self.output()}",
+        )
 
     def wait_for_end(self) -> str:
         """Return the final state, once the job has no replacement jobs either."""

@@ -13,6 +13,7 @@ import psutil
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
+from tests.support.waiting import wait_until
 from tests.transparent.harness.plan import Call
 
 DRILLS = ("--drill-interval", "3600")
@@ -20,13 +21,6 @@ BACK_TO_BACK = ("--drill-interval", "0.01")
 WAIT_S = 110.0
 STEPS_PER_DRILL = 3
 ASKS_AGAIN_S = 1.5  # a drill that stays connected for this long needs more steps
-
-
-def wait_until(condition):
-    deadline_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "no drill got this far"
-        time.sleep(0.05)
 
 
 def drill_results(run_dir: Path) -> list[dict]:
@@ -63,7 +57,11 @@ def _has_tcp_socket(pid: int) -> bool:
 
 def hold_for_drill(step):
     """Hold the job until a drill has connected to its rank."""
-    return Call(step, lambda run_dir: wait_until(lambda: waiting_drill(run_dir)), pace_s=WAIT_S)
+    return Call(
+        step,
+        lambda run_dir: wait_until(lambda: waiting_drill(run_dir), WAIT_S, "a drill", poll_s=0.05),
+        pace_s=WAIT_S,
+    )
 
 
 @dataclass(slots=True)

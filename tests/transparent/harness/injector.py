@@ -8,7 +8,7 @@ import signal
 import statistics
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from itertools import pairwise
 
@@ -16,6 +16,7 @@ import psutil
 
 from keepstep.client.job import replicas_of
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.waiting import wait_until
 from tests.transparent.harness.drills import Drills
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome, SentKill
@@ -114,14 +115,16 @@ class Injector:
     def _stop(self, entry: Stop, seen: Announcement) -> None:
         """Hold the job while it saves, and until it has noticed the signal, so that it cannot outrun either."""
         if entry.saved:
-            _wait_for(lambda: all(self._checkpoints_from(max(entry.step, seen.step - 1))))
+            newest = max(entry.step, seen.step - 1)
+            wait_until(lambda: all(self._checkpoints_from(newest)), WAIT_S, "the checkpoint to be complete")
             if not any(self._checkpoints_from(entry.step)):
                 time.sleep(SAVE_PACE_S)
                 return
         del self._plan[0]
         self._launch.send_signal(entry.number, launcher_only=entry.launcher_only)
         if entry.number != signal.SIGKILL:
-            _wait_for(lambda: f"stopping on {entry.number.name}" in self._outcome.console)
+            notice = f"stopping on {entry.number.name}"
+            wait_until(lambda: notice in self._outcome.console, WAIT_S, "the job to begin to stop")
 
     def _checkpoints_from(self, step: int) -> list[bool]:
         """Return whether each checkpoint of `step` or a later one is complete."""
@@ -187,10 +190,3 @@ class Injector:
     def _step_s(self) -> float:
         gaps_s = [later - earlier for earlier, later in pairwise(self._step_times_s)]
         return statistics.median_low(gaps_s) if gaps_s else FIRST_STEP_S
-
-
-def _wait_for(condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline_s, "the job neither completed its checkpoint nor began to stop"
-        time.sleep(0.02)

@@ -11,6 +11,7 @@ from keepstep.agent import metrics_listener
 from keepstep.agent.metrics_listener import MetricsAddress, MetricsListener
 from keepstep.errors import UsageError
 from keepstep.wire.auth import read_token
+from tests.support.waiting import wait_until_async
 
 TOKEN = "the job's own token, long enough"
 
@@ -30,8 +31,7 @@ def with_listener(scenario: Callable[[int], Awaitable[None]], *, open_to_all: bo
         listener = MetricsListener(address, TOKEN, lambda: b"keepstep_x 1\n", "text/plain; version=0.0.4")
         running = asyncio.create_task(listener.run())
         async with asyncio.timeout(20):
-            while not listener.url:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: listener.url)
             await scenario(int(listener.url.rsplit(":", 1)[1].partition("/")[0]))
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)

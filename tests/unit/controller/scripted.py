@@ -107,12 +107,6 @@ async def receive(socket: ClientConnection) -> Any:
         return decode(await socket.recv(decode=False))
 
 
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():
-            await asyncio.sleep(0.005)
-
-
 def run_scenario(
     folder: Path,
     machine: ScriptedMachine,

@@ -19,6 +19,7 @@ from keepstep.errors import InvariantError
 from keepstep.ledger.store import LedgerReader
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Stop
+from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     END,
     Job,
@@ -26,7 +27,6 @@ from tests.unit.controller.scripted import (
     agent,
     receive,
     run_scenario,
-    until,
 )
 
 
@@ -79,7 +79,7 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
             )
             for step in range(3):
                 await socket.send(encode(progress(step)))
-            await until(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
+            await wait_until_async(lambda: sum(text == "continued" for text, _ in job.logs) == 3)
             status, body = await job.request("GET", "/api/incidents/7")
             assert status == 200 and body["number"] == 7
             blocker.execute("DROP TRIGGER full")

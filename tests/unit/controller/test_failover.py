@@ -20,6 +20,7 @@ from keepstep.core.types import Generation
 from keepstep.ledger.store import Ledger
 from keepstep.wire.codec import encode, from_json
 from keepstep.wire.messages import AgentHello, Answer
+from tests.support.waiting import wait_until_async
 
 
 class Node:
@@ -88,8 +89,7 @@ class Job:
         """Run the replicator, and enter the block once it has two followers."""
         running = asyncio.create_task(self.replicator.run())
         try:
-            while "will take over the job" not in "".join(self.logs):
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: "will take over the job" in "".join(self.logs))
             yield
         finally:
             running.cancel()
@@ -142,14 +142,12 @@ def test_commit_blocks_until_a_follower_returns(job: Job, monkeypatch: pytest.Mo
 def test_first_follower_is_replaced_if_lost_before_the_second_joins(job: Job) -> None:
     async def work() -> None:
         running = asyncio.create_task(job.replicator.run())
-        while not job.replicator.quorum.followers:
-            await asyncio.sleep(0)
+        await wait_until_async(lambda: job.replicator.quorum.followers, poll_s=0)
         assert job.replicator.quorum.followers == ("a",)
         job.away = {"a"}
         job.write("note", {"n": 1})
         await job.replicator.wait_for_commit()
-        while job.replicator.quorum.followers != ("b", "c"):
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: job.replicator.quorum.followers == ("b", "c"))
         running.cancel()
 
     run(work())
@@ -184,14 +182,11 @@ def test_lost_follower_is_replaced_and_losing_two_is_logged(job: Job) -> None:
     async def work() -> None:
         async with job.running():
             job.away = {"a"}
-            while job.replicator.quorum.followers != ("b", "c"):
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: job.replicator.quorum.followers == ("b", "c"))
             job.away = {"a", "c"}
-            while job.replicator.quorum.followers:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: not job.replicator.quorum.followers)
             await job.replicator.wait_for_commit()
-            while "no other node can take over" not in job.logs[-1]:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: "no other node can take over" in job.logs[-1])
 
     run(work())
 
@@ -206,15 +201,12 @@ def test_follower_with_a_full_disk_is_replaced_and_losing_two_is_logged(
             job.full = {"a"}
             job.write("note", {"n": 1})
             await job.replicator.wait_for_commit()
-            while job.replicator.quorum.followers != ("b", "c"):
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: job.replicator.quorum.followers == ("b", "c"))
             job.full = {"a", "b", "c"}
             job.write("note", {"n": 2})
-            while "no other node can take over" not in job.logs[-1]:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: "no other node can take over" in job.logs[-1])
             job.full = set()
-            while "will take over the job" not in job.logs[-1]:
-                await asyncio.sleep(0.01)
+            await wait_until_async(lambda: "will take over the job" in job.logs[-1])
 
     run(work())
 

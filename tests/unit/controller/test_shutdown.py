@@ -15,6 +15,7 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import Stop
+from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     END,
     HELLO,
@@ -23,7 +24,6 @@ from tests.unit.controller.scripted import (
     agent,
     receive,
     run_scenario,
-    until,
 )
 
 
@@ -54,7 +54,9 @@ def test_dropped_agent_can_rejoin(tmp_path: Path) -> None:
             await socket.send(encode(evt.NodeProgressed(node="n", generation=0, published=1, steps={1: 1})))
             await asyncio.wait_for(socket.wait_closed(), 10)
         async with agent(job):
-            await until(lambda: sum(isinstance(event, evt.AgentJoined) for event in machine.received) == 2)
+            await wait_until_async(
+                lambda: sum(isinstance(event, evt.AgentJoined) for event in machine.received) == 2
+            )
             job.controller.request_stop("SIGTERM", hard=True)
 
     run_scenario(tmp_path, machine, scenario)
@@ -98,7 +100,7 @@ def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> 
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         job.controller.request_stop("SIGTERM")
-        await until(lambda: job.controller._end is not None)
+        await wait_until_async(lambda: job.controller._end is not None)
         await asyncio.sleep(0.1)
         async with agent(job) as socket:
             stop = await receive(socket)

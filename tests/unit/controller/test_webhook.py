@@ -12,7 +12,7 @@ import ssl
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ import pytest
 from keepstep.controller.webhook import MAX_WAITING, Webhook
 from keepstep.ledger.incidents import IncidentIndex
 from tests.support.needs import needs
+from tests.support.waiting import wait_until_async
 
 SECRET = "a secret of the receiver"
 
@@ -96,11 +97,6 @@ class Harness:
         limits = {"first_pause_s": 0.02, "request_timeout_s": 15.0, **limits}
         self.hook = Webhook(url, secret, "job-1", lambda text, level: self.logs.append(text), **limits)
 
-    async def until(self, found: Callable[[], bool]) -> None:
-        async with asyncio.timeout(20):
-            while not found():
-                await asyncio.sleep(0.01)
-
 
 def test_incident_events_arrive_signed(receiver: Receiver) -> None:
     async def run() -> None:
@@ -111,7 +107,7 @@ def test_incident_events_arrive_signed(receiver: Receiver) -> None:
         index.add("incident", incident(), 1.0)
         index.add("incident_phase", incident(generations=[1]), 2.0)
         index.add("incident_closed", incident(resolution="rebuilt", total_s=0.2), 3.0)
-        await harness.until(lambda: len(receiver.seen) == 2)
+        await wait_until_async(lambda: len(receiver.seen) == 2)
         await harness.hook.close()
         assert harness.hook.stats() == {"delivered": 2, "retried": 0, "dropped": 0, "waiting": 0}
         assert harness.logs == []
@@ -138,7 +134,7 @@ def test_long_strings_and_lists_are_truncated(receiver: Receiver) -> None:
         harness = Harness(receiver.url)
         harness.hook.start()
         harness.hook.notify("incident.opened", incident(reason="x" * 10_000, victims=victims))
-        await harness.until(lambda: harness.hook.counts["delivered"] == 1)
+        await wait_until_async(lambda: harness.hook.counts["delivered"] == 1)
         await harness.hook.close()
 
     asyncio.run(run())
@@ -159,7 +155,7 @@ def test_failed_deliveries_are_retried_and_logged_once(receiver: Receiver) -> No
         harness.hook.notify("incident.opened", incident(1))
         harness.hook.notify("incident.closed", incident(1))
         assert not receiver.seen, "queuing does not wait for the receiver"
-        await harness.until(lambda: harness.hook.counts["delivered"] == 2)
+        await wait_until_async(lambda: harness.hook.counts["delivered"] == 2)
         await harness.hook.close()
         # On a loaded machine, other requests may time out too.
         assert harness.hook.counts["retried"] >= 3
@@ -177,7 +173,7 @@ def test_redirects_are_not_followed_and_expired_messages_are_dropped(receiver: R
         harness = Harness(receiver.url, secret=None, max_age_s=0.3)
         harness.hook.start()
         harness.hook.notify("incident.opened", incident())
-        await harness.until(lambda: harness.hook.counts["dropped"] == 1)
+        await wait_until_async(lambda: harness.hook.counts["dropped"] == 1)
         await harness.hook.close()
         assert "HTTP status 302" in harness.logs[0] and "dropped a webhook message" in harness.logs[1]
 
@@ -194,7 +190,7 @@ def test_queue_and_close_are_bounded_when_the_receiver_is_down(closed_url: str) 
             harness.hook.notify("incident.opened", incident(number, reason="x" * 10_000))
         assert harness.hook.stats()["waiting"] == MAX_WAITING
         # One line for the dropped messages and one for the failed delivery.
-        await harness.until(lambda: len(harness.logs) == 2)
+        await wait_until_async(lambda: len(harness.logs) == 2)
         async with asyncio.timeout(20):  # the next retry is at least 30 s away
             await harness.hook.close(timeout_s=0.2)
         assert harness.hook.stats()["waiting"] == 0 and harness.hook.counts["dropped"] == MAX_WAITING + 50
@@ -212,7 +208,7 @@ def test_job_end_is_delivered_during_a_long_backoff(receiver: Receiver) -> None:
         index.on_change = harness.hook.notify
         harness.hook.start()
         index.add("incident", incident(), 1.0)
-        await harness.until(lambda: harness.hook.counts["retried"] == 1)
+        await wait_until_async(lambda: harness.hook.counts["retried"] == 1)
         index.add("end", {"exit_code": 137, "reason": "rank 1 died", "steps": 12, "by": ""}, 2.0)
         await harness.hook.close(timeout_s=15.0)  # the next retry is at least 30 s away
         assert harness.hook.stats() == {"delivered": 2, "retried": 1, "dropped": 0, "waiting": 0}
@@ -252,7 +248,7 @@ def test_untrusted_certificate_prevents_delivery(tmp_path: Path) -> None:
         harness = Harness(receiver.url)
         harness.hook.start()
         harness.hook.notify("incident.opened", incident())
-        await harness.until(lambda: bool(harness.logs))
+        await wait_until_async(lambda: bool(harness.logs))
         await harness.hook.close(timeout_s=0.1)
         assert (
             harness.hook.counts["delivered"] == 0 and "certificate verify failed" in harness.logs[0].lower()

@@ -24,6 +24,7 @@ from keepstep.ledger.signing import HeadRecorder, Signer
 from keepstep.ledger.store import Ledger, LedgerReader
 from keepstep.tools.guarantee.view import percent
 from tests.support.disks import tiny_disk
+from tests.support.waiting import wait_until_async
 from tests.unit.core.accounting.test_guarantee import (
     killed_and_rebuilt,
     rolled_back,
@@ -403,8 +404,7 @@ def test_head_is_recorded_periodically(tmp_path: Path) -> None:
 
     async def a_while(heads: HeadRecorder) -> None:
         task = asyncio.create_task(heads.run(interval_s=0.001))
-        while len(lines) < 2:
-            await asyncio.sleep(0.001)
+        await wait_until_async(lambda: len(lines) >= 2, poll_s=0.001)
         task.cancel()
 
     with Ledger(tmp_path / "ledger.sqlite") as ledger:

@@ -8,7 +8,6 @@ import random
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable
 
 import pytest
@@ -24,6 +23,7 @@ from keepstep.wire.address import parse_address
 from keepstep.wire.framing import frame, recv_exactly, recv_frame, send_frame
 from keepstep.wire.handshake import BANNER_BYTES, CallerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, PeerHello, PeerWelcome
+from tests.support.waiting import wait_until
 from tests.unit.transfer.helpers import (
     KEY,
     SIZES,
@@ -203,10 +203,7 @@ def test_connection_limit_is_enforced_until_a_client_disconnects() -> None:
             fetch_manifest(server.address, TOKEN, KEY, 2.0)
         for holder in holders:
             holder.close()
-        until = time.monotonic() + 10
-        while True:
-            try:
-                assert fetch_manifest(server.address, TOKEN, KEY, 2.0).step == 7
-                break
-            except TransferError:
-                assert time.monotonic() < until
+        manifest = wait_until(
+            lambda: fetch_manifest(server.address, TOKEN, KEY, 2.0), 10, ignoring=(TransferError,)
+        )
+        assert manifest.step == 7

@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 import socket
-import time
 
 from keepstep.agent.control.client import _descriptor, unacknowledged
+from tests.support.waiting import wait_until
 
 
 def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
@@ -16,9 +16,7 @@ def test_unacknowledged_counts_bytes_the_peer_has_not_accepted() -> None:
             receiver, _ = listener.accept()
             with receiver:
                 sender.sendall(b"a word")
-                until_s = time.monotonic() + 5
-                while unacknowledged(sender.fileno()):
-                    assert time.monotonic() < until_s
+                wait_until(lambda: not unacknowledged(sender.fileno()), 5)
                 sender.setblocking(False)
                 with contextlib.suppress(BlockingIOError):
                     while True:

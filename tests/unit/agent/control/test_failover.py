@@ -21,6 +21,7 @@ from keepstep.core.failover.messages import (
 )
 from keepstep.errors import WireError
 from keepstep.wire.codec import as_json, decode
+from tests.support.waiting import wait_until_async
 
 SEATS = ("(controller)", "a", "b")
 
@@ -200,8 +201,7 @@ def test_elected_node_writes_the_failover_state(tmp_path: Path) -> None:
         await asyncio.sleep(0)
         await follower.keep(append_request("1", "2"))
         follower.away = 60.0
-        while not follower.hosted:
-            await asyncio.sleep(0.01)
+        await wait_until_async(lambda: follower.hosted)
         running.cancel()
 
     follower = Follower(tmp_path)

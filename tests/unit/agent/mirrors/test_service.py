@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from keepstep.agent.metrics import NodeMetrics
 from keepstep.redundancy.client import MirrorClient
 from keepstep.trainer.runtime.peer_client import PeerDirectory
+from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import TOKEN, run
 
 WAIT_S = 30.0
@@ -24,12 +25,6 @@ async def write(nodes, node, worker, generation=0):
 
 async def holders(node, rank=1):
     return json.loads((await node.fetch(9, "mirror", rank)).data)
-
-
-async def until(condition):
-    async with asyncio.timeout(WAIT_S):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def test_mirror_is_found_on_any_node_until_the_job_restarts(tmp_path):
@@ -49,7 +44,7 @@ def test_mirror_is_found_on_any_node_until_the_job_restarts(tmp_path):
 
         nodes.announce(2, 3, 4, lost="b", fresh=True)  # b misses the restart
         assert await holders(nodes["c"]) == []
-        await until(lambda: not store.usage())
+        await wait_until_async(lambda: not store.usage(), WAIT_S)
         for writer in writers:
             writer.close()
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -13,6 +11,7 @@ import pytest
 from keepstep.agent.peers import lookup
 from keepstep.wire.backup_frames import pack_record
 from keepstep.wire.messages import NEWEST, PeerReplayLog
+from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 
 
@@ -87,20 +86,14 @@ def test_lookup_stops_at_the_predecessors_final_record(tmp_path: Path) -> None:
 
 
 def test_replay_log_is_copied_to_each_new_backup_node(tmp_path: Path) -> None:
-    async def until(condition: Callable[[], bool]) -> None:
-        for _ in range(500):
-            if condition():
-                return
-            await asyncio.sleep(0.01)
-        raise AssertionError("the replay log did not arrive")
 
     async def scenario(nodes: Cluster) -> None:
         nodes.announce(0, 0, 1, keepers={"a": "b", "b": "a"})
         nodes["a"].peers.replay_logs.keep(0, b"log")
-        await until(lambda: nodes["b"].peers.replay_logs.get(0) == b"log")
+        await wait_until_async(lambda: nodes["b"].peers.replay_logs.get(0) == b"log", what="the replay log")
         assert nodes["c"].peers.replay_logs.get(0) is None
         nodes.announce(1, 0, 2, keepers={"a": "c"})
-        await until(lambda: nodes["c"].peers.replay_logs.get(0) == b"log")
+        await wait_until_async(lambda: nodes["c"].peers.replay_logs.get(0) == b"log", what="the replay log")
         await nodes["a"].peers.close()
         nodes.announce(2, 3, 2, lost="a", keepers={"b": "c", "c": "b"})
         assert (await nodes["c"].fetch(3, "journal", 0)).data == b"log"
@@ -123,9 +116,7 @@ def test_replay_log_reaches_the_second_backup_node_while_the_first_is_silent(
             nodes.announce(0, 0, 1, keepers={"a": "b"}, second_keepers={"a": "c"}, peers=peers)
             for data in (b"setup", b"setup and steps"):
                 nodes["a"].peers.replay_logs.keep(0, data)
-                async with asyncio.timeout(30):
-                    while nodes["c"].peers.replay_logs.get(0) != data:
-                        await asyncio.sleep(0.01)
+                await wait_until_async(lambda data=data: nodes["c"].peers.replay_logs.get(0) == data, 30)
 
     run(tmp_path, scenario)
 
@@ -135,9 +126,7 @@ def test_backup_node_that_takes_over_a_rank_backs_up_its_replay_log(tmp_path: Pa
         nodes["b"].peers.replay_logs.take(PeerReplayLog(rank=0, fresh_since=0, data=b"log", whole=True))
         nodes.announce(1, 2, 1, lost="a", keepers={"b": "c", "c": "b"})
         assert (await nodes["b"].fetch(2, "journal", 0)).data == b"log"
-        async with asyncio.timeout(30):
-            while nodes["c"].peers.replay_logs.get(0, whole=True) != b"log":
-                await asyncio.sleep(0.01)
+        await wait_until_async(lambda: nodes["c"].peers.replay_logs.get(0, whole=True) == b"log", 30)
 
     run(tmp_path, scenario)
 

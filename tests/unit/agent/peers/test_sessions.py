@@ -13,6 +13,7 @@ from keepstep.wire.messages import (
     StoreReply,
     StoreRequest,
 )
+from tests.support.waiting import wait_until_async
 from tests.unit.agent.peers.cluster import A, B, Caller, Cluster, record, run
 
 
@@ -32,11 +33,8 @@ def test_store_serves_a_remote_worker(tmp_path: Path) -> None:
         assert (await ask(3, "get", "g3/k")).detail == "this generation is over"
         await write_frame(worker.writer, encode(StoreRequest(request=4, op="get", keys=("g5/late",))))
         worker.writer.close()
-        for _ in range(200):
-            await asyncio.sleep(0.01)
-            if nodes["a"].store._wait_count == 0:
-                break
-        assert nodes["a"].store._wait_count == 0
+        await asyncio.sleep(0.01)  # lets the request arrive
+        await wait_until_async(lambda: nodes["a"].store._wait_count == 0, what="the wait to be dropped")
 
     run(tmp_path, scenario)
 

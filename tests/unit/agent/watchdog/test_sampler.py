@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from unittest.mock import Mock
 
 import pytest
 
 from keepstep.agent.watchdog.sampler import FIRST_STEPS, POLL_INTERVAL_S, ReportPacer, Sampler, children_cpu_s
+from tests.support.waiting import wait_until
 
 
 def reports_s(progress_s: float, until_s: float) -> list[float]:
@@ -64,9 +64,6 @@ subprocess.run([sys.executable, "-c", "while True: pass"])
             assert worker.stdout is not None and worker.stdout.readline() == b"ended\n"
             ended_s = children_cpu_s({worker.pid})[worker.pid]
             assert ended_s >= 0.2
-            deadline_s = time.monotonic() + 30
-            while children_cpu_s({worker.pid})[worker.pid] < ended_s + 0.2:
-                assert time.monotonic() < deadline_s
-                time.sleep(0.02)
+            wait_until(lambda: children_cpu_s({worker.pid})[worker.pid] >= ended_s + 0.2, 30)
         finally:
             subprocess.run(["pkill", "-KILL", "-s", str(worker.pid)], check=True)

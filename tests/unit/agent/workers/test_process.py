@@ -14,6 +14,7 @@ import pytest
 
 from keepstep.agent.workers import pidfd, procfs
 from keepstep.agent.workers.process import EXIT_POLL_S, Process
+from tests.support.waiting import wait_until_async
 
 WAIT_S = 30.0
 # The main thread ends, which makes the process look like a zombie. Another thread waits for the end of stdin.
@@ -58,9 +59,7 @@ def test_adopted_process_is_alive_until_its_last_thread_ends() -> None:
         process = Process.adopt(pid, started, lambda: None)
         assert process is not None
         child.stdin.write(b"\n")
-        async with asyncio.timeout(WAIT_S):
-            while procfs.stat(pid).state != "Z":
-                await asyncio.sleep(0.01)
+        await wait_until_async(lambda: procfs.stat(pid).state == "Z", WAIT_S)
         assert not await process.wait(2 * EXIT_POLL_S)
         process.send(signal.SIGTERM)
         assert await process.wait(WAIT_S)

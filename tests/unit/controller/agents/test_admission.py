@@ -23,7 +23,8 @@ from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.auth import read_token
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello
-from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario, until
+from tests.support.waiting import wait_until_async
+from tests.unit.controller.scripted import END, HELLO, TOKEN, Job, ScriptedMachine, agent, run_scenario
 
 BEGIN = (
     act.StartWorker(worker=4, node="n", slot=0, reason="first"),
@@ -151,7 +152,7 @@ def test_invalid_report_is_logged_and_closes_the_connection(
 
     async def scenario(job: Job) -> None:
         async with agent(job, replace(HELLO, node="m", workers=(7,))), agent(job) as sender:
-            await until(lambda: len(job.machine.received) == 2)
+            await wait_until_async(lambda: len(job.machine.received) == 2)
             await sender.send(encode(report))
             with pytest.raises(ConnectionClosed) as closed:
                 await drain(sender)

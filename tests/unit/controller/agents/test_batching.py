@@ -8,6 +8,7 @@ from dataclasses import replace
 from keepstep.controller.agents.batching import BATCHING_THRESHOLD, ReportBatcher
 from keepstep.core.actions import Persist
 from keepstep.core.events import Event, NodeProgressed, NodeRecoveryPlanned, NodeResumed, WorkerExited
+from tests.support.waiting import wait_until_async
 
 DEAD = WorkerExited(worker=1, status=-9)
 
@@ -46,9 +47,9 @@ async def queued_events(agents: int, *events: Event) -> list[Event | Persist]:
     listening = asyncio.create_task(listen())
     for event in events:
         await batcher.submit(event)
-    async with asyncio.timeout(10):
-        while sum(len(item.steps) for item in found if isinstance(item, NodeProgressed)) < 3:
-            await asyncio.sleep(0.01)
+    await wait_until_async(
+        lambda: sum(len(item.steps) for item in found if isinstance(item, NodeProgressed)) >= 3, 10
+    )
     listening.cancel()
     return found
 

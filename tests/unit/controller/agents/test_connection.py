@@ -20,6 +20,7 @@ from keepstep.core import events as evt
 from keepstep.core.types import Generation
 from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello, Stop
+from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     DEADLINE_S,
     END,
@@ -31,7 +32,6 @@ from tests.unit.controller.scripted import (
     agent,
     receive,
     run_scenario,
-    until,
 )
 
 
@@ -87,7 +87,7 @@ def test_batched_reports_stay_in_order_with_other_events(
         async with agent(job) as socket:
             for event in (steps[0], exits[0], steps[1], exits[1]):
                 await socket.send(encode(event))
-            await until(lambda: exits[1] in machine.received)
+            await wait_until_async(lambda: exits[1] in machine.received)
             job.controller.request_stop("SIGTERM", hard=True)
 
     run_scenario(tmp_path, machine, scenario)
@@ -113,9 +113,9 @@ def test_reconnected_agent_gets_only_new_messages_and_is_not_declared_lost(
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
-        await until(lambda: len(machine.received) == 2)
+        await wait_until_async(lambda: len(machine.received) == 2)
         await job.controller._events.put(evt.WorkerIdle(worker=1, readiness="warm"))
-        await until(lambda: len(machine.received) == 3)
+        await wait_until_async(lambda: len(machine.received) == 3)
         async with agent(job, AgentHello(**{**_fields(HELLO), "workers": (8,)})) as socket:
             assert (await receive(socket)).worker == 8
             job.controller.request_stop("SIGTERM")
@@ -141,7 +141,9 @@ def test_missed_and_resumed_heartbeats_are_reported(tmp_path: Path) -> None:
                 await asyncio.sleep(0.1)
                 await socket.send(HEARTBEAT)
             assert not any(isinstance(event, evt.HeartbeatMissed) for event in machine.received)
-            await until(lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.received))
+            await wait_until_async(
+                lambda: any(isinstance(event, evt.HeartbeatMissed) for event in machine.received)
+            )
             await socket.send(HEARTBEAT)
             await running
 
@@ -155,7 +157,7 @@ def test_blocked_event_loop_does_not_cause_missed_heartbeats(tmp_path: Path) -> 
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            await until(lambda: bool(machine.received))
+            await wait_until_async(lambda: bool(machine.received))
             time.sleep(2.5)
             await socket.send(HEARTBEAT)
             await asyncio.sleep(0.3)
@@ -190,7 +192,7 @@ def test_agent_is_declared_lost_when_its_queue_overflows(tmp_path: Path) -> None
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
-        await until(lambda: not job.controller._links["n"].connected)
+        await wait_until_async(lambda: not job.controller._links["n"].connected)
         await job.controller._events.put(
             evt.StateReceived(worker=4, generation=0, transfer_s=0.0, bytes=0, sources=())
         )

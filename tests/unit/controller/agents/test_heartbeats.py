@@ -15,7 +15,8 @@ from keepstep.controller.api.server import READ_BYTES
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
-from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, receive, run_scenario, until
+from tests.support.waiting import wait_until_async
+from tests.unit.controller.scripted import END, Job, ScriptedMachine, agent, receive, run_scenario
 
 
 def run_with_agent(
@@ -23,7 +24,7 @@ def run_with_agent(
 ) -> None:
     async def connected(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
-            await until(lambda: job.controller.nodes == ("n",) and bool(job.machine.received))
+            await wait_until_async(lambda: job.controller.nodes == ("n",) and bool(job.machine.received))
             await scenario(job, socket, job.controller._links["n"])
         job.controller.request_stop("SIGTERM", hard=True)
 
@@ -38,7 +39,7 @@ def test_heartbeat_refreshes_the_link_without_an_event(tmp_path: Path) -> None:
     async def scenario(job: Job, socket: ClientConnection, link: AgentLink) -> None:
         sent_s = time.monotonic()
         await socket.send(HEARTBEAT)
-        await until(lambda: link.last_seen_s > sent_s)
+        await wait_until_async(lambda: link.last_seen_s > sent_s)
         assert link.connected
         assert [type(event) for event in job.machine.received] == [evt.AgentJoined]
 
@@ -65,7 +66,7 @@ def test_messages_between_heartbeats_arrive_intact_and_in_order(tmp_path: Path, 
             data = encode(event)
             await socket.send(HEARTBEAT)
             await socket.send([data[:5], data[5:]] if event.worker % 2 else data)
-        await until(lambda: len(exits(job)) == len(events))
+        await wait_until_async(lambda: len(exits(job)) == len(events))
         assert exits(job) == events
 
     run_with_agent(tmp_path, scenario)
@@ -88,6 +89,6 @@ def test_message_queued_just_before_a_drop_is_still_sent(tmp_path: Path) -> None
         link.send(encode(release))
         link.drop()
         assert await receive(socket) == release
-        await until(lambda: not link.connected)
+        await wait_until_async(lambda: not link.connected)
 
     run_with_agent(tmp_path, scenario)

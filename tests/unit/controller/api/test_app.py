@@ -14,6 +14,7 @@ from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.errors import UsageError
 from keepstep.wire.codec import encode
+from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
     END,
     TOKEN,
@@ -21,7 +22,6 @@ from tests.unit.controller.scripted import (
     ScriptedMachine,
     agent,
     run_scenario,
-    until,
 )
 
 
@@ -50,7 +50,7 @@ def test_api_requires_the_token_and_validates_requests(tmp_path: Path) -> None:
         assert (await job.request("POST", "/api/stop", "guess"))[0] == 401
         async with agent(job) as socket:
             await socket.send(encode(evt.WorkerIdle(worker=1, readiness="warm")))
-            await until(lambda: job.controller.incidents.count() == 1)
+            await wait_until_async(lambda: job.controller.incidents.count() == 1)
         status, body = await job.request("GET", "/api/status")
         assert status == 200 and body["job"] == "j" and body["incident"]["reason"] == "why"
         assert await job.request("GET", "/api/job") == (200, {"job": "j"})
@@ -103,7 +103,7 @@ def test_unknown_node_is_404_and_disconnected_node_is_503(tmp_path: Path) -> Non
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job):
             pass
-        await until(lambda: not job.controller.nodes)
+        await wait_until_async(lambda: not job.controller.nodes)
         assert await job.request("GET", "/api/nodes/m/logs") == (404, {"error": "there is no node m"})
         assert (await job.request("GET", "/api/nodes/n/logs"))[0] == 503
         job.controller.request_stop("SIGINT")

@@ -18,7 +18,8 @@ from keepstep.controller.api.server import Server, bind
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
 from tests.support.certificates import Authority
-from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, run_scenario, until
+from tests.support.waiting import wait_until_async
+from tests.unit.controller.scripted import END, HELLO, Job, ScriptedMachine, agent, run_scenario
 
 
 def run_with_stop(folder: Path, scenario: Callable[[Job], Awaitable[None]]) -> Job:
@@ -51,7 +52,7 @@ def test_size_limit_applies_only_before_authentication(tmp_path: Path) -> None:
         async with agent(job) as authenticated:
             long = evt.WorkerExited(worker=4, status=1, phase="x" * unauthenticated.MAX_HELLO_BYTES)
             await authenticated.send(encode(long))
-            await until(lambda: long in job.machine.received)
+            await wait_until_async(lambda: long in job.machine.received)
 
     run_with_stop(tmp_path, scenario)
 
@@ -64,13 +65,13 @@ def test_connection_limit_counts_only_unauthenticated_clients(
     async def scenario(job: Job) -> None:
         async with agent(job):
             waiting = [await idle_connection(job), await idle_connection(job)]
-            await until(lambda: len(job.server.unauthenticated) == 2)
+            await wait_until_async(lambda: len(job.server.unauthenticated) == 2)
             reader, writer = await idle_connection(job)
             assert await is_closed(reader)
             writer.close()
             for _, item in waiting:
                 item.close()
-            await until(lambda: not job.server.unauthenticated)
+            await wait_until_async(lambda: not job.server.unauthenticated)
             assert (await job.request("GET", "/api/status"))[0] == 200
 
     run_with_stop(tmp_path, scenario)
@@ -88,7 +89,9 @@ def test_incomplete_request_is_aborted_at_the_deadline(
             assert await is_closed(reader)
             writer.close()
             await authenticated.send(encode(evt.WorkerExited(worker=4, status=1)))
-            await until(lambda: any(isinstance(item, evt.WorkerExited) for item in job.machine.received))
+            await wait_until_async(
+                lambda: any(isinstance(item, evt.WorkerExited) for item in job.machine.received)
+            )
 
     run_with_stop(tmp_path, scenario)
 
@@ -130,6 +133,6 @@ def test_fragments_count_towards_the_first_message_limit(tmp_path: Path) -> None
             with pytest.raises(ConnectionClosed) as closed:
                 await client.recv()
             assert closed.value.rcvd is not None and closed.value.rcvd.code == 1009
-        await until(lambda: not job.server.unauthenticated)
+        await wait_until_async(lambda: not job.server.unauthenticated)
 
     run_with_stop(tmp_path, scenario)

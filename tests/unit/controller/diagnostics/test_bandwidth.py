@@ -7,7 +7,6 @@ import contextlib
 import json
 import secrets
 import socket
-import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -20,6 +19,7 @@ from keepstep.wire.handshake import BANNER_BYTES, MAGIC
 from keepstep.wire.messages import Answer, Ask
 from keepstep.wire.tls import TlsFiles
 from tests.support.certificates import Authority
+from tests.support.waiting import wait_until_async
 
 
 class Nodes:
@@ -109,20 +109,19 @@ def test_listener_rejects_plaintext_when_the_job_uses_tls(tmp_path: Path) -> Non
 
 
 def test_listener_closes_after_a_measurement() -> None:
-    async def scenario() -> int:
+    async def scenario() -> None:
         nodes, secret = Nodes(a="127.0.0.1"), secrets.token_hex(32)
         listener = json.loads((await nodes.ask("a", "link.listen", {"secret": secret}, 5)).data)
         about = {**listener, "secret": secret, "bytes": 1, "seconds": 1.0}
         await nodes.ask("a", "link.send", about, 5)
-        until_s = time.monotonic() + 10
-        while time.monotonic() < until_s:
-            with socket.socket() as probe:
-                if probe.connect_ex((listener["host"], listener["port"])):
-                    return 0
-            await asyncio.sleep(0.01)
-        return 1
 
-    assert asyncio.run(scenario()) == 0
+        def is_closed() -> bool:
+            with socket.socket() as probe:
+                return probe.connect_ex((listener["host"], listener["port"])) != 0
+
+        await wait_until_async(is_closed, 10, "the listener to close")
+
+    asyncio.run(scenario())
 
 
 def test_clock_offset_is_within_its_reported_error() -> None:

@@ -14,6 +14,7 @@ from keepstep.controller.diagnostics.incidents import IncidentCollector
 from keepstep.controller.diagnostics.stalls import StallDetector
 from keepstep.core.events import NodeProgressed
 from keepstep.wire.messages import Answer
+from tests.support.waiting import wait_until_async
 
 
 def rank_state(rank: int, entered: int, phase: str = "STEP") -> dict[str, Any]:
@@ -70,12 +71,6 @@ class Nodes:
         return [(node, about) for node, asked, about in self.asked if asked == what]
 
 
-async def within(condition: Callable[[], Any], seconds: float = 20.0) -> None:
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 def run(scenario: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(scenario())  # type: ignore[arg-type]
 
@@ -101,7 +96,7 @@ def test_node_of_the_missing_rank_is_notified() -> None:
             log_line=lambda text, level: requests.append(text),
         )
         detector.on_event(progress(7))
-        await within(lambda: nodes.requests("waited-for") and requests)
+        await wait_until_async(lambda: nodes.requests("waited-for") and requests)
         assert nodes.requests("waited-for")[0] == ("b", {"workers": [12]})
         assert "rank 2 had not entered all_reduce #5" in requests[0] and len(requests) == 1
         detector.close()
@@ -117,7 +112,7 @@ def test_no_requests_during_progress_and_no_notice_without_a_missing_rank() -> N
             detector.on_event(progress(step))
             await asyncio.sleep(0.02)
         assert not nodes.asked
-        await within(lambda: len(nodes.requests("stands")) >= 2)
+        await wait_until_async(lambda: len(nodes.requests("stands")) >= 2)
         await asyncio.sleep(0.1)
         assert not nodes.requests("waited-for")
         detector.close()
@@ -150,7 +145,7 @@ def test_note_names_the_missing_rank_and_the_unresponsive_node() -> None:
         collector.on_written("incident", {"number": 1, "reason": "r"})
         collector.on_written("generation", {"number": 4})
         collector.on_written("incident_closed", {"number": 1})
-        await within(lambda: notes)
+        await wait_until_async(lambda: notes)
         (note,) = notes
         assert note["generation"] == 3 and note["blame"]["ranks"] == [1]
         assert nodes.requests("evidence")[0][1] == {
@@ -184,7 +179,7 @@ def test_migration_is_investigated_only_if_a_worker_dies() -> None:
                 collector.on_written("incident_phase", died)
                 collector.on_written("incident_phase", died)
             collector.on_written("incident_closed", {"number": number})
-        await within(lambda: notes)
+        await wait_until_async(lambda: notes)
         await collector.finish(5.0)
         assert [note["incident"] for note in notes] == [2]
 
@@ -215,7 +210,7 @@ def test_resumed_controller_investigates_an_open_incident_after_agents_reconnect
         connected.append("a")
         later.on_written("incident_phase", opened[1])
         later.on_written("incident_closed", opened[1])
-        await within(lambda: notes)
+        await wait_until_async(lambda: notes)
         assert [(note["incident"], note["generation"], note["blame"]["ranks"]) for note in notes] == [
             (2, 3, [1])
         ]

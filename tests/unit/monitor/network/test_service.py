@@ -14,6 +14,7 @@ from keepstep.monitor.network.analysis import DocumentSaver
 from keepstep.monitor.network.encoding import decode_plan, encode_report
 from keepstep.monitor.network.service import CollectorService
 from tests.support.net_reports import SimulatedFleet
+from tests.support.waiting import wait_until_async
 
 
 class Harness:
@@ -63,27 +64,21 @@ def analysis_processes():
     return found
 
 
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
-
-
 def test_service_isolates_bad_hosts_logs_findings_and_saves_the_documents(tmp_path):
     async def scenario():
         harness = Harness(save_to=tmp_path / "net")
         assert harness.document()["state"] == "starting"
         async with harness.running():
-            await until(lambda: harness.document()["state"] == "live")
+            await wait_until_async(lambda: harness.document()["state"] == "live", 60)
             harness.fleet.lost["h1"] = 2
-            await until(lambda: harness.logged("confirmed: loss on h1 ->"))
+            await wait_until_async(lambda: harness.logged("confirmed: loss on h1 ->"), 60)
             hosts = {row["host"]: (row["status"], row["detail"]) for row in harness.document()["hosts"]}
             assert (hosts["garbage"][0], hosts["hangs"][0]) == ("invalid", "silent")
             assert hosts["raises"] == ("silent", "no route")
             harness.fleet.lost.clear()
-            await until(lambda: harness.logged("cleared: loss on h1 ->"))
+            await wait_until_async(lambda: harness.logged("cleared: loss on h1 ->"), 60)
             harness.fleet.hosts.clear()
-            await until(lambda: "h0" not in harness.summaries[-1].hosts)
+            await wait_until_async(lambda: "h0" not in harness.summaries[-1].hosts, 60)
         assert harness.logged("confirmed:") == harness.logged("ignoring the reports of garbage") == 1
 
     asyncio.run(scenario())
@@ -98,12 +93,12 @@ def test_killed_analysis_is_reported_once_and_restarted(monkeypatch):
     async def scenario():
         harness = Harness()
         async with harness.running():
-            await until(lambda: harness.document()["state"] == "live")
+            await wait_until_async(lambda: harness.document()["state"] == "live", 60)
             analysis_processes()[0].kill()
-            await until(lambda: Summary() in harness.summaries)
+            await wait_until_async(lambda: Summary() in harness.summaries, 60)
             assert harness.document()["state"] == "stale"
             assert "the analysis failed" in harness.document()["warnings"][0]
-            await until(lambda: harness.document()["state"] == "live")
+            await wait_until_async(lambda: harness.document()["state"] == "live", 60)
         assert harness.logged("restarting the analysis") == 1
 
     asyncio.run(scenario())

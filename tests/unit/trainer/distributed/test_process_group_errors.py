@@ -135,4 +135,5 @@ def test_two_updates_after_all_backward_passes_form_one_step() -> None:
 def test_single_optimizer_installs_no_hooks() -> None:
     network = torch.nn.Linear(2, 2)
     reject_late_backward([torch.optim.SGD(network.parameters(), lr=0.1)], lambda: True)
+    assert not any(parameter._post_accumulate_grad_hooks for parameter in network.parameters())
     network(torch.ones(1, 2)).sum().backward()

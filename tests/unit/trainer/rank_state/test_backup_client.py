@@ -34,6 +34,7 @@ from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.messages import PeerFetch
 from keepstep.wire.shared_memory import WorkerSegment
 from tests.support.certificates import Authority
+from tests.support.waiting import wait_until
 from tests.unit.agent.peers import cluster
 
 TOKEN = "t" * 32
@@ -59,8 +60,8 @@ class Agent:
     def send(self, number: signal.Signals) -> None:
         self.process.send_signal(number)
         if number == signal.SIGSTOP:
-            while Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[0] != "T":
-                time.sleep(0.001)
+            stat = Path(f"/proc/{self.process.pid}/stat")
+            wait_until(lambda: stat.read_text().rpartition(")")[2].split()[0] == "T", WAIT_S, poll_s=0.001)
 
     def stored_record(self, lineage: str) -> bytes | None:
         question = PeerFetch(what="record", rank=1, lineage=lineage)
@@ -145,10 +146,7 @@ class Rank:
         return f"{step:032x}"
 
     def until_backed_up(self) -> None:
-        deadline_s = time.monotonic() + WAIT_S
-        while not self.barrier():
-            assert time.monotonic() < deadline_s, self.messages
-            time.sleep(0.01)
+        wait_until(self.barrier, WAIT_S, "a backup", poll_s=0.01, details=lambda: self.messages)
 
 
 @pytest.fixture
@@ -297,9 +295,12 @@ def test_stopped_backup_node_does_not_hold_up_the_other(
     ]
     stopped.send(signal.SIGCONT)
     monkeypatch.setattr("keepstep.trainer.rank_state.backup_link.LAG_BURST", 5)
-    deadline_s = time.monotonic() + WAIT_S
-    while len(rank.messages) < 2:
-        assert rank.barrier(payload) and time.monotonic() < deadline_s
+
+    def has_caught_up() -> bool:
+        assert rank.barrier(payload)
+        return len(rank.messages) >= 2
+
+    wait_until(has_caught_up, WAIT_S, poll_s=0)
     assert rank.messages[1] == "per-rank state is backed up on b and c again"
     assert stopped.stored_record(rank.lineage(rank.step)) == payload
     rank.page.close()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import multiprocessing
 import os
 import subprocess
 import threading
-import time
 from multiprocessing.connection import Connection
 
 import pytest
@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from keepstep.trainer.distributed.gloo import GlooFabric
 from keepstep.trainer.runtime import priority
+from tests.support.waiting import wait_until
 
 
 def test_only_gloo_threads_use_sched_batch() -> None:
@@ -39,13 +40,15 @@ def session_weight(wanted: int) -> int:
     """Return the session's nice value once it equals `wanted` or on timeout. Without autogroup, return
     `wanted`.
     """
-    until_s = time.monotonic() + 5.0
-    while priority.AUTOGROUP.exists():
-        found = int(priority.AUTOGROUP.read_text().split()[-1])
-        if found == wanted or time.monotonic() > until_s:
-            return found
-        time.sleep(0.01)
-    return wanted
+    if not priority.AUTOGROUP.exists():
+        return wanted
+
+    def weight() -> int:
+        return int(priority.AUTOGROUP.read_text().split()[-1])
+
+    with contextlib.suppress(AssertionError):  # the parent process compares the result
+        wait_until(lambda: weight() == wanted, 5)
+    return weight()
 
 
 def measure(pipe: Connection, user: int | None) -> None:

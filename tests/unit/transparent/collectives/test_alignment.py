@@ -7,6 +7,7 @@ import torch
 import torch.distributed as dist
 
 from keepstep.transparent.collectives import alignment, service
+from tests.support.waiting import wait_until
 from tests.unit.transparent.collectives.cluster import Rank
 
 
@@ -70,6 +71,5 @@ def test_replacement_with_an_extra_collective_diverges(make_cluster):
     survivor, replacement = cluster.ranks
     cluster.start(Rank.commit, survivor)
     replacement.world.allreduce([torch.ones(1)], dist.AllreduceOptions())
-    while not replacement.diverged:
-        time.sleep(0.01)
+    wait_until(lambda: replacement.diverged, 60)
     assert not survivor.collectives.misaligned
