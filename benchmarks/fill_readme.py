@@ -186,74 +186,37 @@ TABLES = {
     },
 }
 
-# The README names these systems of the comparison.
-PEERS = {
-    "keepstep": "Keepstep",
-    "keepstep_transparent": "transparent mode",
-    "torchft": "torchft with a spare",
-    "nvrx": "NVRx",
-    "torchrun": "torchrun",
-}
-
-
-def for_each_peer(template: str) -> str:
-    """Repeat a format string for each system, whose key replaces X."""
-    return ", ".join(f"{title} {template.replace('X', key)}" for key, title in PEERS.items())
-
-
-# The README's rows: benchmark, label, format string.
+# The README's rows: benchmark, label, and one format string for the three columns of README_HEADER.
 HEADLINES = (
     (
-        "recovery",
-        "Worker killed, until the next new step (DDP, 3 ranks, hot spare, median)",
-        "{ddp3_hot_kill_s:.2f} s",
+        "peers",
+        "Small GPT: from killing a rank to the next new step",
+        "{keepstep_transparent_kill_s:.1f} s | {keepstep_kill_s:.1f} s | {torchrun_kill_s:.1f} s",
     ),
     (
-        "recovery",
-        "Node killed, until the next new step (HSDP 2×2, hot spares, median)",
-        "{node_loss_s:.2f} s",
-    ),
-    (
-        "recovery",
-        "Committed steps lost",
-        "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
-    ),
-    ("migration", "Stall of a live migration (5M parameters, 4 ranks, median)", "{stall_s:.2f} s"),
-    (
-        "overhead",
-        "Step time relative to plain DDP (2 ranks, equal scheduling)",
-        "{ratio_0p8m:.3f} at 0.8M parameters, {ratio_16m:.3f} at 16M",
+        "peers",
+        "Small GPT: step time without failures, relative to plain DDP",
+        "{step_ratio_keepstep_transparent:.2f}× | {step_ratio_keepstep:.2f}× | {step_ratio_torchrun:.2f}×",
     ),
     (
         "transparent",
-        "Transparent mode with Hugging Face Trainer and distilgpt2: step time and recovery, relative to torchrun",
-        "{step_ratio:.2f}; {recovery_speedup:.1f} times as fast",
+        "Hugging Face Trainer: from killing a rank to the next new step",
+        "{recovery_s:.1f} s | unsupported | {restart_s:.1f} s",
     ),
     (
-        "clocks",
-        "Clock error on an emulated fabric under TCP saturation (p99)",
-        "{tcp_p99_ns:,.0f} ns",
+        "transparent",
+        "Hugging Face Trainer: step time without failures, relative to torchrun",
+        "{step_ratio:.2f}× | unsupported | 1×",
     ),
     (
-        "localise",
-        "Finding lossy links among 128 simulated hosts",
-        "precision {precision_100k:.2f}, recall {recall_100k:.2f}",
+        "recovery",
+        "Finished steps lost",
+        "not run | {committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures | not run",
     ),
-    (
-        "peers",
-        "Comparison: run time with two kills and a hang, relative to no faults (median and range of three runs)",
-        for_each_peer("{finish_ratio_X:.2f} ({finish_ratio_min_X:.2f} to {finish_ratio_max_X:.2f})"),
-    ),
-    (
-        "peers",
-        "Comparison: recovery from a kill, with faults that do not wait for a spare",
-        for_each_peer("{X_kill_s:.1f} s"),
-    ),
-    (
-        "peers",
-        "Comparison: recovery from a stopped process, which depends on timeouts",
-        for_each_peer("{X_hang_s:.1f} s"),
-    ),
+)
+README_HEADER = (
+    "| Measurement | Transparent mode | Model-aware mode | torchrun, restarting from checkpoints |",
+    "|---|---|---|---|",
 )
 HEADER = ("| Measurement | Result |", "|---|---|")
 SOURCE = re.compile(r"^- (?P<source>Commit .*): (?P<scripts>`.*`)\.$", re.MULTILINE)
@@ -338,7 +301,7 @@ def update_readme(text: str, results: dict[str, dict[str, Any]]) -> str:
             rows.append(row(label, template, results[benchmark]))
         else:
             rows += [line for line in text.splitlines() if line.startswith(f"| {label} |")]
-    return replace_block(text, "figures", "\n".join([*HEADER, *rows]))
+    return replace_block(text, "figures", "\n".join([*README_HEADER, *rows]))
 
 
 def main(folder: Path) -> None:

@@ -50,13 +50,16 @@ def test_rerun_changes_only_its_own_headlines() -> None:
     before = fill_readme.update_readme(
         README, {name: {"figures": {}} for name, _, _ in fill_readme.HEADLINES}
     )
-    [line] = changed_lines(before, fill_readme.update_readme(before, {"overhead": ALL["overhead"]}))
-    assert line.startswith("| Step time relative to plain DDP") and line.endswith("777.000 at 16M |")
+    [line] = changed_lines(before, fill_readme.update_readme(before, {"recovery": ALL["recovery"]}))
+    assert (
+        line.startswith("| Finished steps lost |") and "| 777 in 777 worker and 777 node failures |" in line
+    )
 
 
 def test_every_row_is_on_its_page() -> None:
     labels = [label for rows in fill_readme.TABLES.values() for label in rows]
     assert [label for label in labels if f"| {label} |" not in RESULTS] == []
+    assert [label for _, label, _ in fill_readme.HEADLINES if f"| {label} |" not in README] == []
     assert "not measured" not in fill_readme.update_readme(README, ALL)
 
 
@@ -81,7 +84,7 @@ def test_rerun_replaces_its_published_values_and_misses(
 
 def test_system_without_a_result_does_not_hide_the_others() -> None:
     page = fill_readme.update_readme(README, {"peers": {"figures": {"keepstep_kill_s": 0.5}}})
-    assert "| Keepstep 0.5 s, transparent mode n/a s, " in page
+    assert "| n/a s | 0.5 s | n/a s |" in page
 
 
 def test_missing_figure_does_not_keep_its_old_value() -> None:

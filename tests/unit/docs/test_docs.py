@@ -135,3 +135,7 @@ def test_links_outside_the_site_resolve(name: str) -> None:
 def test_index_links_to_every_page() -> None:
     linked = {DOCS / target for target in re.findall(r"\]\(([^)#]+\.md)", read(DOCS / "index.md"))}
     assert linked == set(DOCS.rglob("*.md")) - {DOCS / "index.md"}
+
+
+def test_readme_is_short() -> None:
+    assert (ROOT / "README.md").stat().st_size < 9000
