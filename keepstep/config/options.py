@@ -24,6 +24,7 @@ from keepstep.config.script_check import Launch, check_script
 from keepstep.config.settings import (
     DEFAULT_SIGNALS,
     FAILURE_GRACE_S,
+    SETTINGS,
     SIGNAL_GRACE_S,
     failover_settings,
     resolve,
@@ -33,6 +34,7 @@ from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.policy.rules import Policy
 from keepstep.core.replicas.formatting import counted
+from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
@@ -76,7 +78,7 @@ class NodeOptions:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RunOptions:
+class RunOptions(WorkerSettings):
     """The validated options of `keepstep run` and `keepstep controller`.
 
     Attributes:
@@ -96,7 +98,6 @@ class RunOptions:
     ranks_per_node: int
     spares: int
     replace_unit: Literal["rank", "node"]
-    mode: Literal["run", "observe"]
     job: str
     job_named: bool
     run_dir: Path
@@ -112,8 +113,6 @@ class RunOptions:
     max_restarts: int | None
     takeover_s: float
     policy: Policy
-    record_limit_bytes: int
-    record_ack_s: float
     preload: str
     tee: str
     redirects: str
@@ -122,18 +121,11 @@ class RunOptions:
     node: NodeOptions | None
     network: NetworkOptions | None = None  # None: the fleet monitor is off
     failover_state: FailoverState | None = None
-    hang_timeout_s: float | None
-    replica_check_steps: int
     transparent: bool
     require_protection: bool
-    drill_interval_s: float
-    timeouts: Mapping[str, float]
-    state_transport: Literal["auto", "nccl", "tcp"]
-    redundancy: Literal["auto", "mirror", "off"]
     signals: tuple[signal.Signals, ...]
     failover_settings: Mapping[str, str]  # inherited by a replacement controller
     env: Mapping[str, str] = field(default_factory=dict)  # exported to every worker
-    checkpoints: CheckpointSpec | None = None
     rank_inferred: bool = False  # --node-rank was not given
     reusable_name: bool = False  # the run directory is named after --rdzv-id, which torchrun lets jobs reuse
     inferred_flags: tuple[str, ...] = ()  # what a restart outside the Slurm step must add to the command
@@ -207,7 +199,6 @@ def resolve_run_options(
         ranks_per_node=per_node,
         spares=spares,
         replace_unit=settings["replace_unit"],
-        mode=settings["mode"],
         job=job,
         job_named=named,
         run_dir=run_dir,
@@ -221,18 +212,10 @@ def resolve_run_options(
         slurm_partition=settings["slurm_partition"] or "",
         stop_grace_s=_grace_s(settings, SIGNAL_GRACE_S),
         max_restarts=settings["max_restarts"],
-        hang_timeout_s=settings["hang_timeout"],
-        replica_check_steps=settings["replica_check_steps"],
         transparent=not settings["no_transparent"],
         require_protection=settings["require_protection"],
-        drill_interval_s=settings["drill_interval"],
-        timeouts=settings["timeouts"],
-        state_transport=settings["state_transport"],
-        redundancy=settings["redundancy"],
         takeover_s=settings["takeover_timeout"],
         policy=Policy() if settings["policy"] is None else read_policy(settings["policy"]),
-        record_limit_bytes=settings["record_limit"],
-        record_ack_s=settings["record_ack"],
         preload=settings["preload"],
         tee=settings["tee"],
         redirects=settings["redirects"],
@@ -250,6 +233,7 @@ def resolve_run_options(
             controller_port=bind.port,
         ),
         checkpoints=checkpoints,
+        **{setting.worker_field: settings[setting.key] for setting in SETTINGS if setting.worker_field},
         rank_inferred=settings["node_rank"] is None,
         reusable_name=bool(rdzv_id) and not (settings["job"] or settings["log_dir"]),
     )

@@ -18,6 +18,7 @@ from keepstep.config import parsers
 from keepstep.config.parsers import MAX_RANKS, SOURCES
 from keepstep.config.settings_file import read_settings_file
 from keepstep.core.timeouts import DRAIN
+from keepstep.core.worker.settings import WORKER_DEFAULTS
 from keepstep.errors import UsageError
 
 CONFIG_VARIABLE = "KEEPSTEP_CONFIG"
@@ -93,6 +94,7 @@ class Setting(Flag):
         fallback: Another torchrun variable, read last.
         failover: Whether a controller that replaces a failed one inherits the value.
         format: Converts the value back to text for the failover state, or to None to omit it.
+        worker_field: The field of `WorkerSettings` that takes the value to every worker, and holds its default.
     """
 
     parse: parsers.Parse
@@ -102,6 +104,7 @@ class Setting(Flag):
     fallback: str = ""
     failover: bool = False
     format: Callable[[Any], str | None] = str
+    worker_field: str = ""
 
     @property
     def default(self) -> Any:
@@ -164,9 +167,10 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.one_of("run", "observe"),
         metavar="MODE",
-        default_text="run",
+        default_text=WORKER_DEFAULTS.mode,
         description="Either run, or observe to log recovery decisions without acting on them.",
         failover=True,
+        worker_field="mode",
     ),
     Setting(
         name="preload",
@@ -315,10 +319,11 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.duration,
         metavar="DURATION",
-        default_text="1h",
+        default_text=f"{WORKER_DEFAULTS.drill_interval_s / 3600:g}h",
         description="Time between the drills that verify recovery in transparent mode; 0 turns drills off, "
         "which leaves recoveries unverified.",
         failover=True,
+        worker_field="drill_interval_s",
     ),
     Setting(
         name="max-restarts",
@@ -341,6 +346,7 @@ SETTINGS = (
         description="Replace a worker that is idle this long while other ranks wait for it, such as 90s "
         "or 30min; 0 disables this.",
         failover=True,
+        worker_field="hang_timeout_s",
     ),
     Setting(
         name="timeouts",
@@ -353,6 +359,7 @@ SETTINGS = (
         description="Fixed timeouts for recovery and migration, such as members=30min,switch=300.",
         unset_value={},
         failover=True,
+        worker_field="timeouts",
         format=lambda timeouts: ",".join(f"{name}={value}" for name, value in timeouts.items()) or None,
     ),
     Setting(
@@ -361,10 +368,11 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.one_of("auto", "mirror", "off"),
         metavar="MODE",
-        default_text="auto",
+        default_text=WORKER_DEFAULTS.redundancy,
         description="Which ranks are mirrored into host memory: mirror (all), off, or auto (those whose state "
         "has no replica on another node, if memory allows).",
         failover=True,
+        worker_field="redundancy",
     ),
     Setting(
         name="state-transport",
@@ -372,9 +380,10 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.one_of("auto", "nccl", "tcp"),
         metavar="NAME",
-        default_text="auto",
+        default_text=WORKER_DEFAULTS.state_transport,
         description="How GPU state is copied: nccl, tcp, or auto (nccl unless TLS is on).",
         failover=True,
+        worker_field="state_transport",
     ),
     Setting(
         name="replica-check-steps",
@@ -382,10 +391,11 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.integer(0, 1000),
         metavar="N",
-        default_text="100",
+        default_text=str(WORKER_DEFAULTS.replica_check_steps),
         description="Compare all replicated state between ranks within this many steps; 0 disables the "
         "periodic comparison.",
         failover=True,
+        worker_field="replica_check_steps",
     ),
     Setting(
         name="record-limit",
@@ -393,10 +403,11 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.record_size,
         metavar="SIZE",
-        default_text="4MiB",
+        default_text=f"{WORKER_DEFAULTS.record_bytes >> 20}MiB",
         description="Largest per-rank state record stored inline, from 4KiB to 8MiB. Larger state is "
         "stored in chunks.",
         failover=True,
+        worker_field="record_bytes",
     ),
     Setting(
         name="record-ack",
@@ -404,9 +415,10 @@ SETTINGS = (
         commands=JOB_COMMANDS,
         parse=parsers.duration,
         metavar="DURATION",
-        default_text="0.2s",
+        default_text=f"{WORKER_DEFAULTS.record_ack_s:g}s",
         description="How long the commit barrier waits for the backup node to acknowledge per-rank state.",
         failover=True,
+        worker_field="record_ack_s",
     ),
     Setting(
         name="checkpoint-dir",

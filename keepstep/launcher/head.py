@@ -20,11 +20,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
 from keepstep.agent.agent import Agent
-from keepstep.agent.config import AgentConfig, ConsoleLine
+from keepstep.agent.config import ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers import limits
 from keepstep.client.views.status import MAX_ROWS, draw_table, progress_line
-from keepstep.config import gpu_count, numa
+from keepstep.config import gpu_count
 from keepstep.config.addresses import is_wildcard
 from keepstep.config.options import NodeOptions, RunOptions
 from keepstep.config.script_scan import calls_init, is_python_program
@@ -46,9 +46,8 @@ from keepstep.launcher.addresses import advertised, check_ports_free
 from keepstep.launcher.archive import archive_previous_run
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.dashboard import OnDemandDashboard
-from keepstep.launcher.health_sources import build_source_runner
+from keepstep.launcher.node import agent_config
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
-from keepstep.launcher.prober import build_prober
 from keepstep.launcher.restart_command import build_restart_command
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
@@ -309,27 +308,15 @@ class _Job:
         gpu_count.warn_of_shortage(node.slots, self.terminal.log_line)
         try:
             self._embedded_agent = Agent(
-                AgentConfig(
-                    controller_url=url.replace("http", "ws", 1) + "/agent",
-                    token=self.controller.token,
-                    tls=node.trust.tls,
-                    node=name,
-                    slots=node.slots,
-                    labels=node.labels,
-                    metrics=node.metrics,
-                    health=build_source_runner(
-                        node.sources, name, node.slots, self._run_dir.path, self.terminal.log_line
-                    ),
-                    prober=build_prober(
-                        node, name, self._advertise, self.controller.token, self.terminal.log_line
-                    ),
-                    run_dir=self._run_dir.path,
-                    advertise=self._advertise,
-                    peer_port=node.peer_port,
-                    mirror_memory_bytes=node.mirror_memory_bytes,
+                agent_config(
+                    node,
+                    name,
+                    url,
+                    self.controller.token,
+                    self._advertise,
+                    self._run_dir.path,
+                    self.terminal.log_line,
                     embedded=True,
-                    stop_grace_s=node.stop_grace_s,
-                    cpus=numa.bindings(node.numa_binding, node.slots, self.terminal.log_line),
                     console=self._show,
                 )
             )
@@ -491,23 +478,14 @@ def _spec(options: RunOptions) -> JobSpec:
         ranks_per_node=options.ranks_per_node,
         spares=options.spares,
         launch=options.launch,
-        mode=options.mode,
-        record_bytes=options.record_limit_bytes,
-        record_ack_s=options.record_ack_s,
         fill_grace_s=options.fill_grace_s,
         tee=options.tee,
         redirects=options.redirects,
         working_dir=os.getcwd(),
         preload=options.preload,
         env=options.env,
-        hang_timeout_s=options.hang_timeout_s,
-        replica_check_steps=options.replica_check_steps,
-        drill_interval_s=options.drill_interval_s,
-        timeouts=options.timeouts,
-        state_transport=options.state_transport,
-        redundancy=options.redundancy,
-        checkpoints=options.checkpoints,
         judged_above=value_thresholds(options.policy),
+        **options.worker_settings(),
     )
 
 

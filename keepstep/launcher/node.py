@@ -9,8 +9,9 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from keepstep.agent.agent import Agent
 from keepstep.agent.config import AgentConfig, ConsoleLine
@@ -42,6 +43,39 @@ def join(
         return asyncio.run(_Node(node, endpoint, terminal, working_dir).run(warnings))
     finally:
         terminal.close()
+
+
+def agent_config(
+    node: NodeOptions,
+    name: str,
+    url: str,
+    token: str,
+    advertise: str,
+    run_dir: Path,
+    log_line: Callable[[str, str], None],
+    /,
+    **role: Any,
+) -> AgentConfig:
+    """Return an agent's configuration. `role` has the fields in which embedded and standalone agents differ."""
+    return AgentConfig(
+        controller_url=url.replace("http", "ws", 1) + "/agent",
+        token=token,
+        tls=node.trust.tls,
+        node=name,
+        slots=node.slots,
+        labels=node.labels,
+        metrics=node.metrics,
+        health=build_source_runner(node.sources, name, node.slots, run_dir, log_line),
+        prober=build_prober(node, name, advertise, token, log_line),
+        run_dir=run_dir,
+        advertise=advertise,
+        peer_port=node.peer_port,
+        mirror_memory_bytes=node.mirror_memory_bytes,
+        stop_grace_s=node.stop_grace_s,
+        isolation_timeout_s=node.isolation_timeout_s,
+        cpus=numa.bindings(node.numa_binding, node.slots, log_line),
+        **role,
+    )
 
 
 class _Node:
@@ -86,26 +120,17 @@ class _Node:
         host.adopt(run_dir, name)
         gpu_count.warn_of_shortage(node.slots, log_line)
         self._agent = Agent(
-            AgentConfig(
-                controller_url=url.replace("http", "ws", 1) + "/agent",
+            agent_config(
+                node,
+                name,
+                url,
+                node.trust.token,
+                advertise,
+                run_dir,
+                log_line,
                 controller_named=self._endpoint.named,
-                token=node.trust.token,
-                tls=node.trust.tls,
-                node=name,
-                slots=node.slots,
-                labels=node.labels,
-                metrics=node.metrics,
-                health=build_source_runner(node.sources, name, node.slots, run_dir, log_line),
-                prober=build_prober(node, name, advertise, node.trust.token, log_line),
-                run_dir=run_dir,
-                advertise=advertise,
-                peer_port=node.peer_port,
-                mirror_memory_bytes=node.mirror_memory_bytes,
                 working_dir=self._working_dir,
-                stop_grace_s=node.stop_grace_s,
                 signal_grace_s=node.signal_grace_s,
-                cpus=numa.bindings(node.numa_binding, node.slots, log_line),
-                isolation_timeout_s=node.isolation_timeout_s,
                 console=self._show,
                 log_line=log_line,
                 host_controller=host.start,

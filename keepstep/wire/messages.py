@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import field
 from typing import Any, Literal
 
-from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.message import message
+from keepstep.core.worker.settings import WorkerSettings
 
 PROTOCOL_VERSION = 14
 WHOLE = "whole"  # requests a replay log that includes the first steps; see Fetch
@@ -36,31 +36,17 @@ class Hello:
 
 
 @message("Welcome")
-class Welcome:
+class Welcome(WorkerSettings):
     """The agent's reply to a control Hello.
 
     Attributes:
         advertise: The address that this node's process groups bind to.
-        record_ack_s: How long the commit barrier waits for the backup node to acknowledge a state record.
-        mode: With "observe", collective failures reach the script as they would without Keepstep.
-        drill_interval_s: The time between drills in transparent mode. 0 turns them off.
-        redundancy: The job's `--redundancy`. `Announce.mirrors` says which ranks are mirrored.
     """
 
     job: str
     world_size: int
-    record_bytes: int
     orphan_timeout_s: float
     advertise: str
-    record_ack_s: float = 0.2
-    replica_check_steps: int = 100
-    hang_timeout_s: float | None = None
-    timeouts: Mapping[str, float] = field(default_factory=dict)
-    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
-    mode: Literal["run", "observe"] = "run"
-    drill_interval_s: float = 3600.0
-    redundancy: Literal["auto", "mirror", "off"] = "auto"
-    checkpoints: CheckpointSpec | None = None
 
 
 @message("Fenced")
@@ -256,18 +242,12 @@ class AgentHello:
 
 
 @message("JobSpec")
-class JobSpec:
+class JobSpec(WorkerSettings):
     """Everything that an agent needs to start the job's workers.
 
     Attributes:
         ranks_per_node: As requested at launch, even if ranks move later. 0 puts all ranks on one node.
         launch: "script" (a Python file), "module" (python -m) or "program" (run directly).
-        replica_check_steps: All replicated state is compared within this many steps. 0 disables the check.
-        drill_interval_s: See `Welcome`.
-        timeouts: Seconds by name, overriding the defaults in `keepstep.core.timeouts`.
-        state_transport: How GPU state is copied between workers.
-        redundancy: See `Welcome`.
-        hang_timeout_s: See `VitalsConfig`.
         fill_grace_s: The delay between SIGTERM and SIGKILL when a backfill job is preempted.
         tee: torchrun's `-t` value ("0" to "3", or per slot as in "0:1,1:3").
         redirects: torchrun's `-r` value, in the same format.
@@ -284,16 +264,7 @@ class JobSpec:
     ranks_per_node: int = 0
     spares: int = 0
     launch: Literal["script", "module", "program"] = "script"
-    mode: Literal["run", "observe"] = "run"
-    record_bytes: int = 4 << 20
     orphan_timeout_s: float = 600.0
-    record_ack_s: float = 0.2
-    replica_check_steps: int = 100
-    drill_interval_s: float = 3600.0
-    timeouts: Mapping[str, float] = field(default_factory=dict)
-    state_transport: Literal["auto", "nccl", "tcp"] = "auto"
-    redundancy: Literal["auto", "mirror", "off"] = "auto"
-    hang_timeout_s: float | None = None
     fill_grace_s: float = 5.0
     tee: str = "0"
     redirects: str = "0"
@@ -301,7 +272,6 @@ class JobSpec:
     preload: str = ""
     env: Mapping[str, str] = field(default_factory=dict)
     judged_above: Mapping[str, float] = field(default_factory=dict)
-    checkpoints: CheckpointSpec | None = None
 
 
 @message("AgentWelcome")

@@ -19,9 +19,11 @@ from dataclasses import dataclass
 from types import TracebackType
 
 from keepstep.core.timeouts import Workload
+from keepstep.core.worker.settings import WORKER_DEFAULTS
 from keepstep.errors import WireError
 
-DEFAULT_RECORD_BYTES, MAX_RECORD_BYTES = 4 << 20, 8 << 20  # must fit into one message as base64
+DEFAULT_RECORD_BYTES = WORKER_DEFAULTS.record_bytes
+MAX_RECORD_BYTES = 8 << 20  # must fit into one message as base64
 
 # Recovery may need any of start(T), gate(T), start(T+1) and gate(T+1). Writes go to a fifth slot, so that a
 # crash during a write loses none of the four.

@@ -75,18 +75,9 @@ class WorkerService:
             Welcome(
                 job=spec.job,
                 world_size=spec.world_size,
-                record_bytes=spec.record_bytes,
                 orphan_timeout_s=spec.orphan_timeout_s,
                 advertise=self._advertise,
-                record_ack_s=spec.record_ack_s,
-                mode=spec.mode,
-                replica_check_steps=spec.replica_check_steps,
-                drill_interval_s=spec.drill_interval_s,
-                hang_timeout_s=spec.hang_timeout_s,
-                timeouts=spec.timeouts,
-                state_transport=spec.state_transport,
-                checkpoints=spec.checkpoints,
-                redundancy=spec.redundancy,
+                **spec.worker_settings(),
             )
         )
         if worker.prepare is not None and worker.before_init:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.policy.rules import Policy
+from keepstep.core.worker.settings import WORKER_DEFAULTS
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,7 +65,7 @@ class JobConfig:
     transparent: bool = False
     not_transparent_because: str = ""
     require_protection: bool = False
-    drill_interval_s: float = 3600.0
+    drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s
     setup_timeout_s: float = 3600.0
     spare_timeout_s: float = 600.0
     report_grace_s: float = 0.15
@@ -98,7 +99,7 @@ class JobConfig:
     scale_switch_timeout: bool = True
     can_preempt: bool = False
     nodes_are_replaced: bool = False
-    redundancy: str = "auto"
+    redundancy: str = WORKER_DEFAULTS.redundancy
     policy: Policy = field(default_factory=Policy)
     checkpoints: CheckpointSpec | None = None
     signal_gather_s: float = 2.0
