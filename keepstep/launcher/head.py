@@ -412,7 +412,7 @@ def slurm_backend(options: RunOptions, run_dir: RunDirectory, url: str, job: str
     )
 
 
-def _obstacle_to_transparent_mode(options: RunOptions) -> str:
+def _transparent_unsupported_reason(options: RunOptions) -> str:
     if not options.transparent:
         return "--no-transparent is set"
     if options.mode == "observe":
@@ -438,7 +438,7 @@ def _expected_mode(config: JobConfig) -> str:
 
 def _machine_config(options: RunOptions) -> JobConfig:
     expects_init = options.launch == "script" and calls_init(Path(options.script))
-    obstacle = _obstacle_to_transparent_mode(options)
+    unsupported_reason = _transparent_unsupported_reason(options)
     optional: dict[str, Any] = {} if options.max_restarts is None else {"max_restarts": options.max_restarts}
     return JobConfig(
         world_size=options.world_size,
@@ -458,8 +458,8 @@ def _machine_config(options: RunOptions) -> JobConfig:
         policy=options.policy,
         default_restart_budget=options.max_restarts is None,
         expects_init=expects_init,
-        transparent=not expects_init and not obstacle,
-        not_transparent_because="" if expects_init else obstacle,
+        transparent=not expects_init and not unsupported_reason,
+        not_transparent_because="" if expects_init else unsupported_reason,
         require_protection=options.require_protection,
         redundancy=options.redundancy,
         drill_interval_s=options.drill_interval_s,

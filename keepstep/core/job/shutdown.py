@@ -16,7 +16,7 @@ from keepstep.core.recovery.protection import count_lost_steps
 from keepstep.core.recovery.restart_budget import may_restart_all
 from keepstep.core.recovery.restoring import is_warming_up
 from keepstep.core.recovery.worker_loss import member_lost
-from keepstep.core.scheduling.spare_checks import warmup_failed
+from keepstep.core.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.state.incident import SCRIPT_ERROR
 from keepstep.core.state.job_state import JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -235,7 +235,7 @@ def usage_rejected(state: JobState, event: UsageRejected, now_s: float) -> None:
         if worker.stage is WorkerStage.STARTING:
             state.start_failures += 1
         elif worker.stage is WorkerStage.IDLE:
-            warmup_failed(state)
+            hot_spare_warmup_failed(state)
         state.kill(event.worker, event.message)
 
 

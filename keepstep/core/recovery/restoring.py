@@ -73,7 +73,7 @@ def is_warming_up(state: JobState, worker: int) -> bool:
     return worker not in started.ranks and all(worker != other for _, other in incident.received)
 
 
-def warm_up_failed(state: JobState, worker: Worker, text: str, now_s: float) -> None:
+def replacement_warmup_failed(state: JobState, worker: Worker, text: str, now_s: float) -> None:
     """Handle a replacement that crashed, or whose script failed or ended. That says nothing about the job's own script."""
     why = f"it {text} during its warm-up (see logs/worker-{worker.number}.stderr in the run directory)"
     _count_failure(state, worker, state.member_ranks[worker.number], why, now_s, retry=True)

@@ -14,13 +14,13 @@ from keepstep.core.job.first_start import before_init, runs_unprotected
 from keepstep.core.job.observe_mode import victim_of
 from keepstep.core.process_status import exit_code_of
 from keepstep.core.recovery.copies import has_state, survives_without_workers
-from keepstep.core.recovery.restoring import exited_to_restart, is_warming_up, warm_up_failed
+from keepstep.core.recovery.restoring import exited_to_restart, is_warming_up, replacement_warmup_failed
 from keepstep.core.recovery.waiting import refill_later
 from keepstep.core.scheduling.spare_checks import (
     exited_after_failed_test,
     exited_during_warmup,
+    hot_spare_warmup_failed,
     rank_was_read,
-    warmup_failed,
 )
 from keepstep.core.state.incident import Victim
 from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
@@ -58,7 +58,7 @@ def process_lost(
             and (status >= 0 or -status in _CRASHES)
             and is_warming_up(state, worker.number)
         ):
-            warm_up_failed(state, worker, text, now_s)
+            replacement_warmup_failed(state, worker, text, now_s)
         elif refusal is not None and status is not None and status >= 0:
             _script_exited(state, worker, status, refusal, now_s)
         elif status == EXIT_PEER_LOST and state.config.observe:
@@ -139,7 +139,7 @@ def _spare_lost(
             reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
             state.end(code or 1, reason, now_s)
     elif exited_during_warmup(worker) and not state.transparent:
-        warmup_failed(state)
+        hot_spare_warmup_failed(state)
     if state.over is None:
         what = "while starting" if before is WorkerStage.STARTING else "while idle"
         hint = f": see {log}" if state.transparent and before is WorkerStage.STARTING else ""

@@ -58,7 +58,7 @@ def enforce_memory_limit(state: JobState, worker: Worker, held_bytes: int) -> No
     state.kill(worker.number, text)
 
 
-def warmup_failed(state: JobState) -> None:
+def hot_spare_warmup_failed(state: JobState) -> None:
     """Count a failed warm-up, and stop warming up after several, because retries take CPU from the ranks."""
     state.warmup_failures += 1
     if state.warmup_failures >= state.config.start_failure_limit:
