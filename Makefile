@@ -3,7 +3,10 @@ PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin
 STAMP := $(VENV)/.keepstep-installed
+DEMO_STAMP := $(VENV)/.keepstep-demo-installed
+INSTALL := $(RUN)/python -m pip install -q --disable-pip-version-check --no-compile -c constraints.txt
 TEST_FLAGS ?=
+DEMO_FLAGS ?=
 SOAK_KILLS ?= 50
 SOAK_FAULTS ?= 100
 FUZZ_INPUTS ?= 1000000
@@ -46,7 +49,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 help:
 	@echo "make venv    create $(VENV) from pinned versions"
-	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost"
+	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost (DEMO_FLAGS='--mode model-aware')"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
 	@echo "make test-all  make test and these lanes (about an hour; durations in $(JUNIT)):"
@@ -71,18 +74,26 @@ help:
 
 venv: $(STAMP)
 
-$(STAMP): constraints.txt pyproject.toml
-	@if [ ! -x $(RUN)/python ]; then \
-	  $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
-	    echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }; \
-	  $(PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
-	    echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }; \
-	fi
-	$(RUN)/python -m pip install -q --disable-pip-version-check -c constraints.txt -e '.[dev]'
-	@touch $(STAMP)
+$(RUN)/python:
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
+	  echo "Keepstep needs Python 3.11 or newer; '$(PYTHON)' is $$($(PYTHON) -V 2>&1). Select another with: make PYTHON=python3.12 $(MAKECMDGOALS)" >&2; exit 1; }
+	@$(PYTHON) -m venv $(VENV) >/dev/null || $(VENV_PACKAGE) || { rm -rf $(VENV); \
+	  echo "'$(PYTHON) -m venv' failed; on Debian and Ubuntu: apt-get install $(notdir $(PYTHON))-venv" >&2; exit 1; }
 
-demo: venv
-	$(RUN)/keepstep demo --out build/demo
+# Tests need every module compiled, or their first imports count against timeouts. Unlike pip, compileall uses all
+# cores and includes what `make demo` installed. It fails on the files that some packages ship for other Pythons.
+$(STAMP): constraints.txt pyproject.toml | $(RUN)/python
+	$(INSTALL) -e '.[dev]'
+	@$(RUN)/python -W ignore -m compileall -qq -j0 $(VENV)/lib || true
+	@touch $(STAMP) $(DEMO_STAMP)
+
+# The demo imports few of the installed modules, and compiles those as it goes.
+$(DEMO_STAMP): constraints.txt pyproject.toml | $(RUN)/python
+	$(INSTALL) -e '.[demo]'
+	@touch $(DEMO_STAMP)
+
+demo: $(DEMO_STAMP)
+	$(RUN)/keepstep demo --out build/demo $(DEMO_FLAGS)
 
 demo-network: venv
 	CUDA_VISIBLE_DEVICES= $(RUN)/python -m tests.integration.network.demo build/demo-network

@@ -1,10 +1,11 @@
-"""Train a small GPT on the source of Python's standard library. `keepstep demo` runs this script.
+"""Train a small GPT on the source of Python's standard library.
 
     keepstep run --nproc-per-node 4 --spares 1 examples/gpt.py --parallel hsdp --symmetric
     torchrun --nproc-per-node 4 examples/gpt.py --parallel hsdp        # same script, unprotected
     python examples/gpt.py                                             # one process
 
-Only the lines that use `run` and `step` are specific to Keepstep.
+Only the lines that use `run` and `step` are specific to Keepstep. `keepstep demo --mode model-aware` runs
+this script.
 """
 
 from __future__ import annotations

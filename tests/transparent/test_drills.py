@@ -56,6 +56,7 @@ NOT_DRILLED_HERE = {
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "drill_results.py": "fails its drills on purpose",
+    "example-gpt.py": "a plain DDP loop like the other examples; the demo's tests kill it",
     "hidden_state.py": "drilled in test_heap.py",
     "imports_init.py": "uses model-aware mode",
     "library_state.py": "drilled in test_verification.py",

@@ -202,6 +202,7 @@ def test_model_aware_script_survives_a_node_loss(installed: Installation, baseli
 
 
 def test_demo_recovers_exactly(installed: Installation) -> None:
-    installed.run("keepstep demo --steps 20 --seed 1 --json demo.json")
+    output = installed.run("keepstep demo --steps 20 --seed 1 --json demo.json")
+    assert output.startswith("Transparent mode") and "the script calls init_process_group" in output
     result = json.loads((installed.folder / "demo.json").read_text())
     assert (result["identical"], result["steps"], result["committed_steps_lost"]) == (True, 20, 0)

@@ -14,7 +14,7 @@ from keepstep.exit_codes import EXIT_FAILED
 
 if TYPE_CHECKING:
     from keepstep.client.views.console import Console
-    from keepstep.tools.demo.runs import Outcome, Plan
+    from keepstep.tools.demo.runs import Outcome
 
 
 def demo(
@@ -22,6 +22,7 @@ def demo(
     steps: Annotated[int, typer.Option(metavar="N", help="Optimizer steps in each run.")] = 80,
     seed: Annotated[int | None, typer.Option(metavar="N", help="Seed that chooses the rank to kill and when. [default: random]")] = None,
     out: Annotated[Path, typer.Option(metavar="DIR", help="Directory for the runs and the loss chart.")] = Path("keepstep-runs/demo"),
+    mode: Annotated[str, typer.Option("--mode", metavar="MODE", help="Either transparent for an unmodified script, model-aware for one that calls keepstep.init(), or auto: transparent if this Python supports it.")] = "auto",
 ) -> None:  # fmt: skip
     """Kill a rank of a small GPT job and watch it recover.
 
@@ -29,14 +30,18 @@ def demo(
     every loss and the final state, bit for bit, with a run without failures.
     """
     from keepstep.client.views.console import Console
-    from keepstep.tools.demo.runs import MIN_STEPS, Plan, run_demo
+    from keepstep.tools.demo.runs import MIN_STEPS, Plan, choose_script, run_demo
 
     if steps < MIN_STEPS:
         raise UsageError(f"--steps must be at least {MIN_STEPS}, not {steps}")
     plan = Plan.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
+    script, explanation = choose_script(mode)
     console = Console()
-    outcome, chart = run_demo(console, plan, out)
-    show_outcome(console, outcome, plan, chart)
+    console.print(explanation, soft_wrap=True)
+    outcome, chart = run_demo(console, script, plan, out)
+    show_outcome(console, outcome, chart)
+    again = f"keepstep demo --seed {plan.seed} --steps {steps} --mode {script.mode}"
+    console.print(f"to kill the same rank at the same point: {again}", soft_wrap=True)
     if json_file is not None:
         json_file.parent.mkdir(parents=True, exist_ok=True)
         json_file.write_text(json.dumps(outcome.as_json(), indent=2) + "\n")
@@ -44,7 +49,7 @@ def demo(
         raise typer.Exit(EXIT_FAILED)
 
 
-def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | None) -> None:
+def show_outcome(console: Console, outcome: Outcome, chart: Path | None) -> None:
     from keepstep.client.views.console import Table, Text
 
     table = Table(
@@ -76,4 +81,3 @@ def show_outcome(console: Console, outcome: Outcome, plan: Plan, chart: Path | N
     console.print()
     console.print(verdict, soft_wrap=True)
     console.print(f"chart: {chart}" if chart else "no chart: install matplotlib (the `demo` extra)")
-    console.print(f"to kill the same rank at the same point: keepstep demo --seed {plan.seed}")

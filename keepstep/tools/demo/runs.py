@@ -1,7 +1,8 @@
 """The two training runs of `keepstep demo`, and their comparison.
 
 Both are real `keepstep run` jobs. One loses a rank to SIGKILL at a random moment, and the other is the
-baseline. Every loss of every rank and the final state are then compared bit for bit.
+baseline. Every loss of every rank and the final state are then compared bit for bit. A
+model-aware script reports its losses to Keepstep, and an unmodified one prints them.
 """
 
 from __future__ import annotations
@@ -10,13 +11,22 @@ import importlib.metadata
 import importlib.util
 import random
 import re
+import subprocess
+import sys
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import keepstep
-from keepstep.client.step_reports import Comparison, Reports, compare, kill_to_next_new_step_s, recomputation
+from keepstep.client.step_reports import (
+    Comparison,
+    Line,
+    Reports,
+    compare,
+    kill_to_next_new_step_s,
+    recomputation,
+)
 from keepstep.client.views.console import Console
 from keepstep.errors import UsageError
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
@@ -28,12 +38,76 @@ SPARES = 1
 LIMIT_S = 1800.0
 STALL_TIMEOUT_S = 150.0  # allows for slow machines; a job without output for this long is stuck
 MIN_STEPS = 20
-PRELOAD = "torch,torch.distributed.fsdp"  # otherwise each of the nine workers imports them
 LAUNCHER_PREFIX = "keepstep: "  # prefix of the launcher's own lines
 PROGRESS = re.compile(r"keepstep: \w+: (step \d|waiting for)")  # skipped; see status.progress_line
+PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see examples/transparent/gpt.py
 STATUS_INTERVAL_S = 0.5
+# Runs in its own process, because it reads the interpreter's memory.
+SELF_TEST = "import sys; from keepstep.transparent import cpython; sys.exit(cpython.self_test() or 0)"
 
 PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DemoScript:
+    """The example that the demo runs in one mode."""
+
+    mode: str
+    example: str
+    arguments: tuple[str, ...]
+    parallelism: str
+    preload: str  # otherwise each worker imports these modules
+    ready_spare: str  # the state of a spare that has finished starting
+
+
+TRANSPARENT = DemoScript(
+    mode="transparent",
+    example="transparent/gpt.py",
+    arguments=(),
+    parallelism="DDP",
+    preload="torch,torch._dynamo",
+    ready_spare="warm",
+)
+MODEL_AWARE = DemoScript(
+    mode="model-aware",
+    example="gpt.py",
+    arguments=("--parallel", "hsdp", "--symmetric"),
+    parallelism="HSDP 2×2",
+    preload="torch,torch.distributed.fsdp",
+    ready_spare="hot",
+)
+
+
+def choose_script(mode: str) -> tuple[DemoScript, str]:
+    """Return the script for a value of --mode, and a sentence that explains the choice.
+
+    Raises:
+        UsageError: If `mode` is unknown, or is "transparent" and this interpreter does not support that.
+    """
+    if mode not in ("auto", TRANSPARENT.mode, MODEL_AWARE.mode):
+        raise UsageError(f"--mode must be auto, transparent or model-aware, not {mode!r}")
+    if mode == MODEL_AWARE.mode:
+        return MODEL_AWARE, "Model-aware mode: the script calls keepstep.init()."
+    reason = transparent_unsupported_reason()
+    if reason is None:
+        return TRANSPARENT, "Transparent mode: the script is plain PyTorch and never mentions Keepstep."
+    if mode == TRANSPARENT.mode:
+        raise UsageError(f"{reason}: use another Python, or --mode model-aware")
+    return MODEL_AWARE, f"Model-aware mode, because {reason}. The script calls keepstep.init()."
+
+
+def transparent_unsupported_reason() -> str | None:
+    """Return why this interpreter cannot run transparent mode, or None if it can."""
+    try:
+        done = subprocess.run(
+            [sys.executable, "-c", SELF_TEST], capture_output=True, text=True, timeout=STALL_TIMEOUT_S
+        )
+    except subprocess.TimeoutExpired:
+        return f"transparent mode's self-test did not end within {STALL_TIMEOUT_S:.0f} s"
+    if done.returncode == 0:
+        return None
+    last_line = done.stderr.strip().rpartition("\n")[2]
+    return last_line or f"transparent mode's self-test exited with code {done.returncode}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -84,9 +158,8 @@ class Outcome:
         }
 
 
-def run_demo(console: Console, plan: Plan, out: Path) -> tuple[Outcome, Path | None]:
+def run_demo(console: Console, script: DemoScript, plan: Plan, out: Path) -> tuple[Outcome, Path | None]:
     """Run both jobs under `out`. Return the outcome and the chart's path (None without matplotlib)."""
-    script = find_example("gpt.py")
     folder = new_folder(out)
     with stoppable():
         faulted, sent, incident = run_with_fault(console, script, plan, folder / "struck")
@@ -99,7 +172,7 @@ def run_demo(console: Console, plan: Plan, out: Path) -> tuple[Outcome, Path | N
     newest = max((ln.step for ln in faulted.lines[plan.rank] if ln.time_s <= sent.at_s), default=-1)
     draw_comparison(
         chart,
-        title="A GPT of 1.3 million parameters on 4 ranks (HSDP 2×2), one killed",
+        title=f"A GPT of 1.3 million parameters on {RANKS} ranks ({script.parallelism}), one killed",
         baseline=baseline,
         faulted=faulted,
         mark=IncidentMark(
@@ -143,24 +216,28 @@ def new_folder(out: Path) -> Path:
 # ---- the two runs -----------------------------------------------------------------------------------
 
 
-def launch(script: Path, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJob:
+def launch(script: DemoScript, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJob:
     return LaunchedJob(
-        script,
-        ["--parallel", "hsdp", "--symmetric", "--steps", str(plan.steps)],
+        find_example(script.example),
+        [*script.arguments, "--steps", str(plan.steps)],
         ranks=RANKS,
         spares=spares,
         run_dir=run_dir,
         # On the CPU, so that the demo works with any number of GPUs.
-        environment={"KEEPSTEP_FINGERPRINT": "1", "KEEPSTEP_PRELOAD": PRELOAD, "CUDA_VISIBLE_DEVICES": ""},
+        environment={
+            "KEEPSTEP_FINGERPRINT": "1",
+            "KEEPSTEP_PRELOAD": script.preload,
+            "CUDA_VISIBLE_DEVICES": "",
+        },
     )
 
 
 def run_with_fault(
-    console: Console, script: Path, plan: Plan, run_dir: Path
+    console: Console, script: DemoScript, plan: Plan, run_dir: Path
 ) -> tuple[Reports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
-    flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {PRELOAD}"
-    title = f"keepstep run {flags} examples/gpt.py --parallel hsdp"
+    flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {script.preload}"
+    title = " ".join(["keepstep run", flags, f"examples/{script.example}", *script.arguments])
     with (
         launch(script, plan, run_dir, spares=SPARES) as job,
         DemoView(console, title, ranks=RANKS, steps=plan.steps) as view,
@@ -168,7 +245,9 @@ def run_with_fault(
         watch = JobWatcher(job, view)
         view.note(f"seed {plan.seed}: rank {plan.rank} will be killed in or after step {plan.step}")
         job.wait_until(
-            lambda: watch.poll() and watch.due(plan), timeout_s=LIMIT_S, what="the step of the kill"
+            lambda: watch.poll() and watch.due(plan, script.ready_spare),
+            timeout_s=LIMIT_S,
+            what="the step of the kill",
         )
         moment_s = time.monotonic() + plan.fraction * job.reader.reports.step_time_s(plan.rank)
         job.wait_until(lambda: time.monotonic() >= moment_s, timeout_s=10, what="the moment of the kill")
@@ -184,17 +263,18 @@ def run_with_fault(
         view.note(f"rank {sent.rank} reports a new step, {took_s:.3f} s after the kill", "bold green")
         view.end_incident()
         finish(job, watch)
-        return job.reader.reports, sent, only_incident(job)
+        return watch.reports(), sent, only_incident(job)
 
 
-def run_baseline(console: Console, script: Path, plan: Plan, run_dir: Path) -> Reports:
+def run_baseline(console: Console, script: DemoScript, plan: Plan, run_dir: Path) -> Reports:
     """Run the same job without faults."""
     with (
         launch(script, plan, run_dir, spares=0) as job,
         DemoView(console, "baseline run, without faults", ranks=RANKS, steps=plan.steps) as view,
     ):
-        finish(job, JobWatcher(job, view))
-        return job.reader.reports
+        watch = JobWatcher(job, view)
+        finish(job, watch)
+        return watch.reports()
 
 
 def finish(job: LaunchedJob, watch: JobWatcher) -> None:
@@ -210,6 +290,8 @@ class JobWatcher:
         self._job = job
         self._view = view
         self._spares: dict[int, str] = {}
+        self._printed_losses: dict[tuple[int, int], float] = {}  # by rank and step
+        self._log_offsets: dict[Path, int] = {}
         self._status_s = 0.0
         self._progress_s = time.monotonic()
 
@@ -226,21 +308,60 @@ class JobWatcher:
         for text in output:
             if text.startswith(LAUNCHER_PREFIX) and not PROGRESS.match(text):
                 self._view.note(text.removeprefix(LAUNCHER_PREFIX))
-        self._view.reported(reported)
+        if reported:
+            self._read_printed_losses()
+        self._view.reported([self._with_printed_loss(line) for line in reported])
         if time.monotonic() - self._status_s > STATUS_INTERVAL_S:
             self._status_s = time.monotonic()
             self._spares = self._job.spares()
             self._view.spares(self._spares)
         return True
 
-    def due(self, plan: Plan) -> bool:
-        """Return whether the planned step is reached and the spare is hot. Late in the run, any spare will
-        do.
+    def reports(self) -> Reports:
+        """Return the finished job's reports, with the losses that its script has printed.
+
+        Raises:
+            JobFailed: If a step has no loss, which would otherwise compare as equal.
         """
+        self._read_printed_losses()
+        reports = self._job.reader.reports
+        lines = {rank: list(reported) for rank, reported in reports.lines.items()}
+        for rank, reported in lines.items():
+            # Transparent mode reports a step after its update, so a rank that is killed during the update
+            # leaves a gap. Its printed loss must still be compared.
+            counted = reports.counted(rank)
+            reported += [
+                replace(line, step=step + 1)
+                for step, line in counted.items()
+                if step + 1 not in counted and (rank, step + 1) in self._printed_losses
+            ]
+            reported[:] = map(self._with_printed_loss, reported)
+            if missing := [line.step for line in reported if line.loss is None]:
+                raise JobFailed(f"rank {rank} gave no loss for step {missing[0]}: see {self._job.run_dir}")
+        return replace(reports, lines=lines)
+
+    def _read_printed_losses(self) -> None:
+        """Read the workers' logs, since the console shows only rank 0. A replacement's log comes last."""
+        for path in sorted((self._job.run_dir / "logs").glob("worker-?.stdout")):
+            with path.open("rb") as file:
+                offset = file.seek(self._log_offsets.get(path, 0))
+                for printed in PRINTED_LOSS.finditer(file.read()):
+                    rank, step = int(printed[1]), int(printed[2])
+                    # A replacement's warm-up prints the first step again, and its result is discarded.
+                    if (rank, step + 1) not in self._printed_losses:
+                        self._printed_losses[rank, step] = float(printed[3])
+                    self._log_offsets[path] = offset + printed.end()
+
+    def _with_printed_loss(self, line: Line) -> Line:
+        loss = self._printed_losses.get((line.rank, line.step))
+        return line if loss is None else replace(line, values={"loss": loss})
+
+    def due(self, plan: Plan, ready_spare: str) -> bool:
+        """Return whether the planned step is reached and the spare is ready. Late in the run, any will do."""
         newest = self._job.newest(plan.rank)
         if newest is None or newest.step < plan.step - 1:
             return False
-        return newest.step >= int(0.8 * plan.steps) or "hot" in self._spares.values()
+        return newest.step >= int(0.8 * plan.steps) or ready_spare in self._spares.values()
 
 
 def only_incident(job: LaunchedJob) -> dict[str, Any]:

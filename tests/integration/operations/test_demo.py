@@ -25,8 +25,9 @@ WORKER, FORK_SERVER = "LOCAL_RANK", "keepstep.trainer.forkserver"
 @pytest.mark.integration
 @pytest.mark.timeout(LIMIT_S + 30)
 def test_demo_kills_a_rank_and_loses_no_steps(tmp_path: Path) -> None:
+    """The wheel lane runs the default, which is transparent mode."""
     result = tmp_path / "result.json"
-    demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS]
+    demo = [sys.executable, "-m", "keepstep", "demo", "--steps", FEW_STEPS, "--mode", "model-aware"]
     done = subprocess.run(
         [*demo, "--json", str(result), "--out", str(tmp_path / "demos")],
         capture_output=True,

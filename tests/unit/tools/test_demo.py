@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import signal
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -92,6 +93,56 @@ def test_exit_code_is_0_only_when_equal_and_nothing_was_lost(
 def test_too_few_steps_are_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert run_command(["demo", "--steps", "3"]) == 2
     assert capsys.readouterr().err.count("\n") == 1
+
+
+def test_default_script_is_unmodified() -> None:
+    script, _ = demo.choose_script("auto")
+    assert script is demo.TRANSPARENT
+    assert "keepstep" not in demo.find_example(script.example).read_text().lower()
+
+
+def test_unsupported_interpreter_gets_model_aware_mode_and_the_reason(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(demo, "SELF_TEST", f"import sys; sys.maxsize = 1 << 31; {demo.SELF_TEST}")
+    script, explanation = demo.choose_script("auto")
+    assert script is demo.MODEL_AWARE and "32-bit builds" in explanation
+    with pytest.raises(UsageError, match=r"32-bit builds.*--mode model-aware"):
+        demo.choose_script("transparent")
+
+
+def test_unknown_mode_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_command(["demo", "--mode", "observe"]) == 2
+    assert "auto, transparent or model-aware, not 'observe'" in capsys.readouterr().err
+
+
+def with_printed_losses(run_dir: Path, logs: dict[int, str]) -> Reports:
+    """Return the reports of an unmodified script whose rank 1 was killed in the update of step 4."""
+    found = reports(kill_after=4)
+    found.lines = {1: [replace(line, values={}) for line in found.lines[1] if line.step != 4]}
+    (run_dir / "logs").mkdir()
+    for worker, text in logs.items():
+        (run_dir / "logs" / f"worker-{worker}.stdout").write_text(text)
+    job = SimpleNamespace(run_dir=run_dir, reader=SimpleNamespace(reports=found))
+    return demo.JobWatcher(cast(Any, job), cast(Any, None)).reports()
+
+
+def printed(steps: range) -> str:
+    return "".join(f"rank 1 step {step} loss {step / 3}\n" for step in steps)
+
+
+def test_each_step_gets_the_loss_of_its_last_attempt_outside_the_warm_up(tmp_path: Path) -> None:
+    logs = {
+        1: printed(range(5)) + "rank 1 step 5 loss 9.0\n",
+        2: "rank 1 step 0 loss 9.0\n" + printed(range(5, 10)),
+    }
+    counted = with_printed_losses(tmp_path, logs).counted(1)
+    assert {step: line.loss for step, line in counted.items()} == {step: step / 3 for step in range(10)}
+
+
+def test_step_without_a_loss_fails_the_demo(tmp_path: Path) -> None:
+    with pytest.raises(JobFailed, match="rank 1 gave no loss for step 9"):
+        with_printed_losses(tmp_path, {1: printed(range(9)) + "rank 1 step 9 loss 3"})
 
 
 def test_missing_example_suggests_reinstalling(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

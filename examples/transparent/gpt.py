@@ -1,0 +1,71 @@
+"""Train a small GPT with DDP on the source of Python's standard library, on the CPU.
+
+torchrun --nproc-per-node 4 examples/transparent/gpt.py
+"""
+
+from __future__ import annotations
+
+import argparse
+import sysconfig
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+VOCABULARY, CONTEXT, WIDTH, BATCH = 128, 64, 160, 4
+
+
+class GPT(nn.Module):
+    """A decoder of 1.3 million parameters that predicts the next character."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.characters = nn.Embedding(VOCABULARY, WIDTH)
+        self.positions = nn.Embedding(CONTEXT, WIDTH)
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, batch_first=True, norm_first=True, bias=False)
+            for _ in range(4)
+        )
+        self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, VOCABULARY))
+
+    def forward(self, text: Tensor) -> Tensor:
+        hidden = self.characters(text) + self.positions.weight
+        mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT)
+        for block in self.blocks:
+            hidden = block(hidden, mask, is_causal=True)
+        return self.head(hidden)
+
+
+def standard_library_text() -> Tensor:
+    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))[:50]
+    text = bytearray().join(path.read_bytes() for path in paths)
+    return torch.frombuffer(text, dtype=torch.uint8) % VOCABULARY
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Train a small GPT with DDP.")
+    parser.add_argument("--steps", type=int, default=80)
+    arguments = parser.parse_args()
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    torch.manual_seed(rank)  # for batches and dropout; DDP starts every rank from rank 0's weights
+    windows = standard_library_text().unfold(0, CONTEXT + 1, CONTEXT)
+    model = DistributedDataParallel(GPT())
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3, fused=True)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, arguments.steps)
+    for step in range(arguments.steps):
+        batch = windows[torch.randint(len(windows), (BATCH,))].long()
+        loss = nn.functional.cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
+        print(f"rank {rank} step {step} loss {loss.item()}")
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        scheduler.step()
+        optimizer.zero_grad()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
