@@ -1,4 +1,4 @@
-"""An optional, minimal HTTP server for GET /metrics.
+"""An optional HTTP server for GET /metrics, on uvicorn.
 
 Requests are limited in time and size. They need one of the job's tokens, unless loopback clients are
 exempted.
@@ -7,20 +7,23 @@ exempted.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import ipaddress
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
 from keepstep.errors import UsageError
+from keepstep.wire.address import format_address
 from keepstep.wire.auth import read_token, same_token
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_REQUEST_BYTES = 16 << 10
 MAX_CONNECTIONS = 16
 
-_REASONS = {200: "OK", 400: "Bad Request", 401: "Unauthorized", 404: "Not Found", 405: "Method Not Allowed"}
+log = logging.getLogger(__name__)
+log.setLevel(logging.ERROR)  # uvicorn warns about each malformed request, so clients could flood the log
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +45,6 @@ class MetricsListener:
         self._token, self._read_token = token, read_token(token)
         self._text = text
         self._content_type = content_type
-        self._connections = 0
         self.url = ""
 
     async def run(self) -> None:
@@ -50,54 +52,62 @@ class MetricsListener:
         if self._address is None:
             return
         host, port = self._address.host, self._address.port
+        new_protocol = await asyncio.to_thread(self._protocol_factory)
         try:
-            server = await asyncio.start_server(self._serve, host, port, limit=MAX_REQUEST_BYTES)
+            server = await asyncio.get_running_loop().create_server(new_protocol, host, port)
         except OSError as error:
             why = "is in use" if error.errno == errno.EADDRINUSE else f"cannot be bound: {error.strerror}"
             raise UsageError(f"--metrics-port {port} on {host} {why}") from None
-        bound = server.sockets[0].getsockname()
-        name = f"[{bound[0]}]" if ":" in bound[0] else bound[0]
-        self.url = f"http://{name}:{bound[1]}/metrics"
+        self.url = f"http://{format_address(*server.sockets[0].getsockname()[:2])}/metrics"
         async with server:
             await server.serve_forever()
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            if self._connections >= MAX_CONNECTIONS:
-                return
-            self._connections += 1
-            try:
-                async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    head = await reader.readuntil(b"\r\n\r\n")
-                    writer.write(self._handle(head, writer.get_extra_info("peername")))
-                    await writer.drain()
-            finally:
-                self._connections -= 1
-        except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            pass  # drop malformed, oversized and slow requests
-        finally:
-            writer.close()
-            with contextlib.suppress(OSError):
-                await writer.wait_closed()
+    def _protocol_factory(self) -> Callable[[], asyncio.Protocol]:
+        """Import and configure the HTTP server. The imports are slow, so call this off the event loop."""
+        from starlette.requests import Request
+        from starlette.responses import PlainTextResponse
+        from uvicorn import Config
+        from uvicorn.protocols.http.h11_impl import H11Protocol
+        from uvicorn.server import ServerState
 
-    def _handle(self, head: bytes, peer: tuple[str, int]) -> bytes:
-        first, *lines = head.decode("latin-1").split("\r\n")
-        parts = first.split(" ")
-        if len(parts) != 3 or not parts[2].startswith("HTTP/1."):
-            return self._response(400, b"not HTTP\n")
-        fields = {
-            name.strip().lower(): value.strip() for name, _, value in (ln.partition(":") for ln in lines)
-        }
-        if not self._is_authorized(fields.get("authorization", ""), peer):
-            return self._response(
-                401, b"this job's token is missing or wrong\n", "WWW-Authenticate: Bearer\r\n"
-            )
-        if parts[0] not in ("GET", "HEAD"):
-            return self._response(405, b"only GET\n", "Allow: GET, HEAD\r\n")
-        if parts[1].partition("?")[0] != "/metrics":
-            return self._response(404, b"only /metrics is here\n")
-        response = self._response(200, self._text())
-        return response if parts[0] == "GET" else response[: response.index(b"\r\n\r\n") + 4]
+        async def app(scope: Any, receive: Any, send: Any) -> None:
+            request = Request(scope)
+            if not self._is_authorized(request.headers.get("authorization", ""), scope["client"]):
+                challenge = {"WWW-Authenticate": "Bearer"}
+                response = PlainTextResponse("this job's token is missing or wrong\n", 401, challenge)
+            elif request.method not in ("GET", "HEAD"):
+                response = PlainTextResponse("only GET\n", 405, {"Allow": "GET, HEAD"})
+            elif scope["path"] != "/metrics":
+                response = PlainTextResponse("only /metrics is here\n", 404)
+            else:
+                response = PlainTextResponse(self._text(), 200, {"Content-Type": self._content_type})
+            response.headers["Connection"] = "close"
+            await response(scope, receive, send)
+
+        class LimitedProtocol(H11Protocol):
+            received_bytes = 0
+
+            def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+                super().connection_made(transport)
+                self.logger = log
+                self.loop.call_later(REQUEST_TIMEOUT_S, transport.abort)
+                if len(self.connections) > MAX_CONNECTIONS:
+                    transport.abort()
+
+            def data_received(self, data: bytes) -> None:
+                self.received_bytes += len(data)
+                if self.received_bytes > MAX_REQUEST_BYTES:
+                    self.transport.abort()
+                else:
+                    super().data_received(data)
+
+        # With proxy headers, a client could change the address that the loopback exemption checks.
+        config = Config(
+            app, http=LimitedProtocol, ws="none", lifespan="off", log_config=None, proxy_headers=False
+        )
+        config.load()
+        state = ServerState()
+        return lambda: LimitedProtocol(config, state, {})
 
     def _is_authorized(self, authorization: str, peer: tuple[str, int]) -> bool:
         if (
@@ -109,11 +119,3 @@ class MetricsListener:
         scheme, _, token = authorization.partition(" ")
         full, reader = same_token(token.strip(), self._token), same_token(token.strip(), self._read_token)
         return scheme.lower() == "bearer" and (full or reader)
-
-    def _response(self, status: int, body: bytes, more: str = "") -> bytes:
-        kind = self._content_type if status == 200 else "text/plain; charset=utf-8"
-        head = (
-            f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: {kind}\r\nContent-Length: {len(body)}\r\n"
-            f"{more}Connection: close\r\n\r\n"
-        )
-        return head.encode("ascii") + body

@@ -6,13 +6,13 @@ The log readers start at the end and yield each line once, when it is complete.
 
 from __future__ import annotations
 
-import http.client
+import functools
 import os
 import ssl
 import time
-import urllib.request
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.files import decode
@@ -125,41 +125,61 @@ MAX_FETCH_BYTES = 16 << 20
 TIMEOUT_S = 10.0
 
 
-def fetch_text(
-    where: str,
-    *,
-    headers: Mapping[str, str] | None = None,
-    authority: Path | None = None,
-    strict: bool = True,
-) -> str:
-    """Read text from a URL or local file, with size and time limits and without a proxy. Raises OSError.
+class HttpStatusError(OSError):
+    """The server answered with an error `status`, and `text` as the body."""
 
-    `authority` is the CA file used to verify an HTTPS server. `strict=False` turns off the checks of certificate
-    extensions that Python 3.13 added; the chain and the host name are still verified.
-    """
-    if not where.startswith(("http://", "https://")):
-        descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block forever
-        with os.fdopen(descriptor, "rb") as file:
-            return _bounded(file.read(MAX_FETCH_BYTES + 1), where)
-    context = ssl.create_default_context(cafile=authority) if authority is not None else None
-    if context is not None and not strict:
-        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    opener = urllib.request.build_opener(
-        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context)
-    )
-    until_s = time.monotonic() + TIMEOUT_S
-    data = bytearray()
+    def __init__(self, status: int, reason: str, text: str) -> None:
+        super().__init__(f"HTTP Error {status}: {reason}")
+        self.status, self.text = status, text
+
+
+def fetch_text(where: str) -> str:
+    """Read text from a URL or local file, with size and time limits and without a proxy. Raises OSError."""
+    if where.startswith(("http://", "https://")):
+        return http_request("GET", where, _system_authorities())
+    descriptor = os.open(where, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # a FIFO would block forever
+    with os.fdopen(descriptor, "rb") as file:
+        return _bounded(file.read(MAX_FETCH_BYTES + 1), where)
+
+
+_system_authorities = functools.cache(ssl.create_default_context)
+
+
+def http_request(
+    method: str,
+    url: str,
+    tls: ssl.SSLContext,
+    headers: Mapping[str, str] | None = None,
+    json: Any = None,
+    timeout_s: float = TIMEOUT_S,
+) -> str:
+    """Return the body of the response, within the limits of `fetch_text`. Raises OSError or HttpStatusError."""
+    import httpx  # slow, and most sources do not need it
+
+    until_s, data = time.monotonic() + timeout_s, bytearray()
+    headers = {**(headers or {}), "Accept-Encoding": "identity"}  # the size limit is on the raw bytes
     try:
-        with opener.open(
-            urllib.request.Request(where, headers=dict(headers or {})), timeout=TIMEOUT_S
-        ) as answer:
-            while len(data) <= MAX_FETCH_BYTES and (part := answer.read1(1 << 16)):
+        with (
+            httpx.Client(verify=tls, trust_env=False, timeout=timeout_s, max_redirects=10) as client,
+            client.stream(
+                method, url, headers=headers, json=json, follow_redirects=method == "GET"
+            ) as answer,
+        ):
+            for part in answer.iter_raw():
                 data += part
+                if len(data) > MAX_FETCH_BYTES:
+                    break
                 if time.monotonic() > until_s:
-                    raise TimeoutError(f"reading {where} timed out after {TIMEOUT_S:g} s")
-    except http.client.HTTPException as error:
-        raise OSError(f"{where}: {error!r}") from None
-    return _bounded(bytes(data), where)
+                    raise TimeoutError(f"reading {url} timed out after {timeout_s:g} s")
+    except (httpx.HTTPError, httpx.InvalidURL) as error:
+        cause: BaseException | None = error
+        while cause is not None and not isinstance(cause, OSError):  # callers inspect TLS errors
+            cause = cause.__cause__ or cause.__context__
+        raise cause or OSError(f"{url}: {error!r}") from None
+    text = _bounded(bytes(data), url)
+    if not answer.is_success:
+        raise HttpStatusError(answer.status_code, answer.reason_phrase, text)
+    return text
 
 
 def _bounded(data: bytes, where: str) -> str:

@@ -12,11 +12,10 @@ import ssl
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError, URLError
 
 from keepstep.core.events import SignalSeen
 from keepstep.inputs.documents import parse_json
-from keepstep.monitor.readers import fetch_text
+from keepstep.monitor.readers import TIMEOUT_S, HttpStatusError, fetch_text, http_request
 from keepstep.monitor.source import NotHereError, Place, one_line
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -26,6 +25,21 @@ SOFT = "PreferNoSchedule"  # a hint to the scheduler; the cluster autoscaler set
 _GOOD_IF_TRUE = re.compile(r"(?<!Not)(?<!Non)(?<!Un)(?:Ready|Healthy|Available)$")
 NEUTRAL = frozenset({"EtcdIsVoter"})  # a role on k3s and RKE2
 STRICT_ERRORS = range(78, 95)  # OpenSSL's X509_V_ERR_* codes for the checks of strict mode
+
+
+def call_api(
+    url: str, account: Path, *, strict_tls: bool, patch: Any = None, timeout_s: float = TIMEOUT_S
+) -> str:
+    """Read an object of the Kubernetes API, or merge `patch` into it, as the service account. Raises OSError."""
+    headers = {"Authorization": f"Bearer {(account / 'token').read_text().strip()}"}  # rotated hourly
+    if patch is not None:
+        headers["Content-Type"] = "application/merge-patch+json"
+    tls = ssl.create_default_context(cafile=account / "ca.crt")
+    if (
+        not strict_tls
+    ):  # older clusters lack some certificate extensions; the chain and name are still verified
+        tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return http_request("GET" if patch is None else "PATCH", url, tls, headers, patch, timeout_s)
 
 
 class KubernetesSource:
@@ -74,8 +88,8 @@ class KubernetesSource:
         self._where = f"https://{host}:{port}/api/v1/nodes/{self._node}"
         try:
             self._read()
-        except HTTPError as error:
-            if error.code in (401, 403, 404):
+        except HttpStatusError as error:
+            if error.status in (401, 403, 404):
                 raise NotHereError(f"permission to read the node {self._node} ({error})") from None
         except OSError:
             return  # retry on the next poll
@@ -114,15 +128,12 @@ class KubernetesSource:
     def _read(self) -> str:
         if not self._where.startswith("https://"):
             return fetch_text(self._where)
-        token = (self._account / "token").read_text().strip()  # rotated hourly
-        headers, authority = {"Authorization": f"Bearer {token}"}, self._account / "ca.crt"
         try:
-            return fetch_text(self._where, headers=headers, authority=authority, strict=self._strict_tls)
-        except URLError as error:
-            cause = error.reason
-            if isinstance(cause, ssl.SSLCertVerificationError) and cause.verify_code in STRICT_ERRORS:
+            return call_api(self._where, self._account, strict_tls=self._strict_tls)
+        except ssl.SSLCertVerificationError as error:
+            if error.verify_code in STRICT_ERRORS:
                 raise OSError(
-                    f"the cluster's certificate was rejected ({cause.verify_message}); "
+                    f"the cluster's certificate was rejected ({error.verify_message}); "
                     "for an older cluster, set strict_tls = false in [sources.kubernetes]"
                 ) from None
             raise

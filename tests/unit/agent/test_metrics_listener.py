@@ -80,6 +80,21 @@ def test_slow_and_oversized_requests_do_not_block_others(monkeypatch: pytest.Mon
     with_listener(scenario)
 
 
+def test_connections_beyond_the_limit_are_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(metrics_listener, "MAX_CONNECTIONS", 2)
+    monkeypatch.setattr(metrics_listener, "REQUEST_TIMEOUT_S", 600.0)
+
+    async def scenario(port: int) -> None:
+        streams = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3)]
+        assert await streams[2][0].read() == b""
+        streams[1][1].write(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+        assert (await streams[1][0].read()).startswith(b"HTTP/1.1 401")
+        for _, writer in streams:
+            writer.close()
+
+    with_listener(scenario)
+
+
 def test_port_in_use_raises_a_clear_error() -> None:
     async def scenario(port: int) -> None:
         second = MetricsListener(MetricsAddress(port=port), TOKEN, lambda: b"", "text/plain")
