@@ -42,7 +42,7 @@ def measure(chromium: Chromium, folder: Path, chance: random.Random) -> list[tup
     delays = []
     with paused_job(folder, ARGUMENTS, ranks=2) as job:
         job.resume()
-        page = Dashboard(chromium, printed_url(job.output.read_text))
+        page = Dashboard(chromium, printed_url(lambda: job.output))
         for rank in range(KILLS_PER_JOB):
             job.ready("hot")
             page.wait_for("#protection .good")

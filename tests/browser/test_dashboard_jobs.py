@@ -38,7 +38,7 @@ def test_kill_shows_an_incident_and_a_click_migrates(
 ) -> None:
     baseline, step = reference(references, DDP, 2), stepper(tmp_path)
     with paused_job(tmp_path, (*DDP, *HOT), ranks=2) as job:
-        url = printed_url(job.output.read_text)
+        url = printed_url(lambda: job.output)
         page = Dashboard(chromium, url)
         job.ready("hot")
         page.wait_for("#protection .good")

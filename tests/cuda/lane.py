@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.integration import jobs
-from tests.integration.jobs import Job
+from tests.integration.jobs import FinishedJob
 from tests.integration.paused_job import HELD, PausedJob, paused_job
 from tests.prefork.commands import WITH_TORCH
 from tests.support.waiting import wait_until
@@ -43,18 +43,20 @@ class Lane:
         folder.mkdir()
         return folder
 
-    def baseline(self, program: Program, ranks: int) -> Job:
+    def baseline(self, program: Program, ranks: int) -> FinishedJob:
         """Return the run without faults, which all tests of the session share."""
         return jobs.reference(self._baselines, command_line(program), ranks)
 
-    def run(self, program: Program, *, ranks: int = 2, extra: Sequence[str] = (), **options: Any) -> Job:
+    def run(
+        self, program: Program, *, ranks: int = 2, extra: Sequence[str] = (), **options: Any
+    ) -> FinishedJob:
         """Run under `keepstep run`. `extra` is passed to the script, and `options` to `jobs.run_job`."""
         options.setdefault("timeout_s", TIMEOUT_S)
         return jobs.run_job(
             self._new_folder() / "run", (*command_line(program), *extra), ranks=ranks, **options
         )
 
-    def assert_recovers(self, program: Program, *faults: str, ranks: int = 2, **options: Any) -> Job:
+    def assert_recovers(self, program: Program, *faults: str, ranks: int = 2, **options: Any) -> FinishedJob:
         """Run with a spare and `faults`, and assert exact recovery. The baseline does not get `options`."""
         baseline = self.baseline(program, ranks)
         job = self.run(program, ranks=ranks, faults=faults, **{"spares": 1, **options})
@@ -62,7 +64,7 @@ class Lane:
         assert len(list(job.run_dir.glob("faults/*.done"))) == len(faults), "a fault was not injected"
         return job
 
-    def assert_migrates(self, program: Program, *, rank: int, ranks: int = 2) -> Job:
+    def assert_migrates(self, program: Program, *, rank: int, ranks: int = 2) -> FinishedJob:
         """Migrate `rank` to a spare after step 8, and assert an exact result. The script must accept --permit."""
         baseline, arguments = self.baseline(program, ranks), command_line(program)
         with paused_job(self._new_folder(), arguments, ranks=ranks) as running:
@@ -123,7 +125,7 @@ def _step_until_switching(job: PausedJob) -> None:
     job.wait_for(advance, "the switch to the target")
 
 
-def _assert_exact(baseline: Job, job: Job) -> None:
+def _assert_exact(baseline: FinishedJob, job: FinishedJob) -> None:
     jobs.assert_identical(baseline, job)
     incidents = job.ledger("incident_closed")
     assert incidents, f"no incident was recorded\n{job.output}"

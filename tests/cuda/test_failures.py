@@ -18,7 +18,7 @@ import keepstep
 from keepstep.trainer.cuda.group import NcclGroup
 from keepstep.trainer.distributed import store
 from tests.cuda.lane import Lane
-from tests.integration.jobs import Job
+from tests.integration.jobs import FinishedJob
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -27,7 +27,7 @@ HSDP = "--parallel hsdp --bf16 --symmetric --steps 20"
 FAULTY = {"TEST_FAULTY": "1"}  # the baseline of a function runs without it
 
 
-def replaced_ranks(job: Job) -> list[int]:
+def replaced_ranks(job: FinishedJob) -> list[int]:
     return [rank for rank, lines in sorted(job.reports.lines.items()) if lines[0].worker != lines[-1].worker]
 
 

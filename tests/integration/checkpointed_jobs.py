@@ -6,22 +6,18 @@ import contextlib
 import os
 import re
 import signal
-import socket
 import subprocess
-import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
 
-from keepstep.client.job import status_of
 from keepstep.errors import KeepstepError
-from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import environment
+from tests.support.job import KEEPSTEP, Job, free_port
 from tests.support.processes import cut_power
 
 SCRIPTS = Path(__file__).parent / "scripts"
@@ -29,15 +25,14 @@ MODES = {"model-aware": SCRIPTS / "stoppable_aware.py", "transparent": SCRIPTS /
 DEADLINE_S = 120.0
 
 
-class CheckpointedJob:
+class CheckpointedJob(Job):
     """Two ranks of `stoppable.py`. They train slowly until `finish`. Nodes share the run directory."""
 
     def __init__(self, folder: Path, mode: str, parallel: str) -> None:
+        super().__init__(folder / "run", folder / "launch-0.txt", DEADLINE_S)
         self.folder = folder
         self.script = (str(MODES[mode]), parallel)
-        self.run_dir = folder / "run"
         self.checkpoints = self.run_dir / "checkpoints"  # inside the run directory, which each launch reuses
-        self.launchers: list[subprocess.Popen[bytes]] = []
         self._launches = 0
         self._name = f"c{os.getpid()}-{time.monotonic_ns():x}"
         self._token = folder / "job.token"
@@ -76,34 +71,21 @@ class CheckpointedJob:
     def _begin(self) -> None:
         self.kill()
         self.launchers, self._launches = [], self._launches + 1
+        self.console = self.folder / f"launch-{self._launches}.txt"
 
     def _job(self, options: Sequence[str]) -> tuple[str, ...]:
         places = ("--log-dir", str(self.run_dir), "--checkpoint-dir", str(self.checkpoints))
         return ("--job", self._name, *places, *options, *self.script)
 
     def _spawn(self, *words: str) -> None:
-        with (self.folder / f"launch-{self._launches}.txt").open("ab") as output:
-            process = subprocess.Popen(
-                [sys.executable, "-m", "keepstep", *words],
-                env=environment(),
-                cwd=self.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
-        self.launchers.append(process)
+        self.launch([*KEEPSTEP, *words], environment(), cwd=self.folder)
 
     # ---- observing ----
-
-    @property
-    def output(self) -> str:
-        return (self.folder / f"launch-{self._launches}.txt").read_text(errors="replace")
 
     def status(self) -> dict[str, Any]:
         """Return the live status, or {} if the controller does not answer."""
         try:
-            found = status_of(RunDirectory(self.run_dir)) if "generation " in self.output else {}
+            found = super().status() if "generation " in self.output else {}
         except KeepstepError:
             return {}
         return found if found.get("live") else {}
@@ -113,18 +95,6 @@ class CheckpointedJob:
         return [
             one for one in self.ledger("note") if (one["about"], one.get("event")) == ("checkpoint", event)
         ]
-
-    def ledger(self, kind: str) -> list[dict[str, Any]]:
-        with LedgerReader(self.run_dir / "ledger.sqlite") as ledger:
-            return [entry.value() for entry in ledger.entries() if entry.kind == kind]
-
-    def until(self, reached: Callable[[], Any]) -> Any:
-        """Return the first result that is true."""
-        deadline_s = time.monotonic() + DEADLINE_S
-        while not (result := reached()):
-            assert time.monotonic() < deadline_s and self.launchers[0].poll() is None, self.output
-            time.sleep(0.05)
-        return result
 
     def train(self, steps: int = 4) -> None:
         """Wait until the job is protected, and has then committed this many steps."""
@@ -161,12 +131,6 @@ class CheckpointedJob:
         for launcher in self.launchers:
             launcher.wait()
 
-    def exit_codes(self) -> list[int]:
-        try:
-            return [launcher.wait(DEADLINE_S) for launcher in self.launchers]
-        except subprocess.TimeoutExpired:
-            raise AssertionError(self.output) from None
-
     def finish(self) -> dict[str, str]:
         """Let the job run to its end, and return each rank's digest."""
         (self.folder / "slow").unlink(missing_ok=True)
@@ -178,6 +142,4 @@ class CheckpointedJob:
 
 
 def _free_address() -> str:
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{free.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"

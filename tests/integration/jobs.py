@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.client.step_reports import Comparison, Final, Reports, compare, read_reports
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import LedgerReader
+from tests.support.job import read_ledger
 
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"
 JOB_TIMEOUT_S = 120.0
@@ -37,7 +37,7 @@ NON_NUMERICAL_FLAGS = {"--symmetric": 1, "--step-s": 2, "--save-s": 2}
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class FinishedJob:
     """A finished job."""
 
     status: int
@@ -50,8 +50,7 @@ class Job:
 
     def ledger(self, kind: str | None = None) -> list[dict[str, Any]]:
         """Return the bodies of the ledger entries of one kind (default: all), oldest first."""
-        with LedgerReader(self.run_dir / "ledger.sqlite") as ledger:
-            return [entry.value() for entry in ledger.entries() if kind is None or entry.kind == kind]
+        return read_ledger(self.run_dir, kind)
 
     def worker_log(self) -> str:
         """Return the stderr of all workers."""
@@ -62,7 +61,7 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
-class TruncatedBaseline(Job):
+class TruncatedBaseline(FinishedJob):
     """A baseline that recorded its state after every step, viewed as if it had ended after `steps`."""
 
     steps: int
@@ -115,7 +114,7 @@ def run_job(
     options: Sequence[str] = (),
     env: dict[str, str] | None = None,
     timeout_s: float = JOB_TIMEOUT_S,
-) -> Job:
+) -> FinishedJob:
     """Run a job to completion. `faults` uses the syntax of `keepstep.core.faults`."""
     ended = subprocess.run(
         command(run_dir, arguments, ranks=ranks, spares=spares, options=options),
@@ -127,7 +126,7 @@ def run_job(
         errors="replace",
         check=False,
     )
-    return Job(ended.returncode, ended.stdout, run_dir)
+    return FinishedJob(ended.returncode, ended.stdout, run_dir)
 
 
 def keepstep(*words: str, code: int = 0) -> str:
@@ -195,7 +194,7 @@ def with_steps(arguments: Sequence[str], steps: int) -> tuple[str, ...]:
     return (*arguments[:place], str(steps), *arguments[place + 1 :])
 
 
-def reference(folder: Path, arguments: Sequence[str], ranks: int) -> Job:
+def reference(folder: Path, arguments: Sequence[str], ranks: int) -> FinishedJob:
     """Return the baseline run. The first test process that needs it runs it for the whole session.
 
     Shorter runs of a SHARED configuration reuse its full-length baseline.
@@ -214,10 +213,10 @@ def reference(folder: Path, arguments: Sequence[str], ranks: int) -> Job:
             job = run_job(run_dir, arguments, ranks=ranks, env=noted)
             assert job.status == 0, job.output + job.worker_log()
             output.write_text(job.output)
-    return Job(0, output.read_text(), run_dir)
+    return FinishedJob(0, output.read_text(), run_dir)
 
 
-def assert_identical(baseline: Job, faulted: Job) -> Comparison:
+def assert_identical(baseline: FinishedJob, faulted: FinishedJob) -> Comparison:
     """Assert that all losses and the final state are bit-identical to the baseline."""
     assert faulted.status == 0, faulted.output + faulted.worker_log()
     comparison = compare(baseline.reports, faulted.reports)

@@ -16,6 +16,8 @@ from typing import Any
 import psutil
 
 from keepstep.ledger.rundir import Address, RunDirectory
+from tests.support.job import KEEPSTEP, Job
+from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 FAKE = ROOT / "tests" / "integration" / "fake_worker.py"
@@ -24,7 +26,7 @@ TWO_AND_A_SPARE = ("--nproc-per-node", "2", "--spares", "1")
 LONG = (str(FAKE), "--steps", "100000")
 
 
-class FakeWorkerJob:
+class FakeWorkerJob(Job):
     """One `keepstep run` process in its own session."""
 
     def __init__(
@@ -35,36 +37,15 @@ class FakeWorkerJob:
         stdout: Any = None,
         program: Sequence[str] = ("-m", "keepstep"),
     ) -> None:
-        self.run_dir = run_dir or folder / "run"
+        super().__init__(run_dir or folder / "run", folder / "console.txt", DEADLINE_S)
         self.job = f"t{os.getpid()}-{time.monotonic_ns()}"
-        self.console = folder / "console.txt"
-        with self.console.open("wb") as console:
-            self.process = subprocess.Popen(
-                [
-                    sys.executable,
-                    *program,
-                    "run",
-                    "--job",
-                    self.job,
-                    "--log-dir",
-                    str(self.run_dir),
-                    *command,
-                ],
-                cwd=folder,
-                stdin=subprocess.DEVNULL,
-                stdout=stdout or console,
-                stderr=subprocess.STDOUT,
-                env={
-                    **os.environ,
-                    "PYTHONPATH": str(ROOT),
-                    "KEEPSTEP_PRELOAD": "",
-                },  # these workers need no torch
-                start_new_session=True,
-            )
-
-    @property
-    def output(self) -> str:
-        return self.console.read_text()
+        self.console.write_bytes(b"")
+        self.launch(
+            [sys.executable, *program, "run", "--job", self.job, "--log-dir", str(self.run_dir), *command],
+            {**os.environ, "PYTHONPATH": str(ROOT), "KEEPSTEP_PRELOAD": ""},  # these workers need no torch
+            cwd=folder,
+            **({"stdout": stdout} if stdout else {}),
+        )
 
     def members(self) -> list[psutil.Process]:
         """Return this job's live processes, including the workers' children, found by environment."""
@@ -102,12 +83,9 @@ class FakeWorkerJob:
             answer = connection.getresponse()
             return answer.status, json.loads(answer.read())
 
-    def until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while not condition():
-            assert time.monotonic() < deadline, f"timed out:\n{self.output}"
-            assert self.process.poll() is None, f"the job ended:\n{self.output}"
-            time.sleep(0.02)
+    def until(self, condition: Callable[[], Any], what: str = "a condition", **options: Any) -> Any:
+        """Poll more often than for real workers, since these start within milliseconds."""
+        return super().until(condition, what, poll_s=0.02, **options)
 
     def training(self) -> bool:
         """Return whether setup has finished and the spares are idle."""
@@ -117,33 +95,18 @@ class FakeWorkerJob:
         return status["state"] == "running" and all(one["state"] != "starting" for one in status["workers"])
 
     def end(self, timeout_s: float = DEADLINE_S) -> int:
-        try:
-            return self.process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            raise AssertionError(f"the job did not end:\n{self.output}") from None
+        return self.exit_codes(timeout_s)[0]
 
     def incidents(self, *arguments: str) -> Any:
         """Run `keepstep incidents --json` and return the parsed output."""
-        command = [
-            sys.executable,
-            "-m",
-            "keepstep",
-            "incidents",
-            "--run",
-            str(self.run_dir),
-            *arguments,
-            "--json",
-        ]
+        command = [*KEEPSTEP, "incidents", "--run", str(self.run_dir), *arguments, "--json"]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=True)
         return json.loads(done.stdout)
 
 
 def assert_cleaned_up(job: FakeWorkerJob) -> None:
     """Assert that no process, shared memory, socket, address file or token file remains."""
-    deadline = time.monotonic() + 15
-    while job.members() and time.monotonic() < deadline:
-        time.sleep(0.05)
-    assert not job.members(), job.members()
+    wait_until(lambda: not job.members(), 15, "all processes to exit", poll_s=0.05, details=job.members)
     assert not [name for name in os.listdir("/dev/shm") if job.job in name]
     unix = Path("/proc/net/unix").read_text()
     assert job.job not in unix

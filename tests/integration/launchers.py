@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import socket
 import subprocess
 import sys
 import time
@@ -16,9 +15,10 @@ import psutil
 from keepstep.client.job import status_of
 from keepstep.client.step_reports import Reports, merge, read_reports
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, SCRIPT, environment
+from tests.support.job import free_port, read_ledger, spawn
+from tests.support.waiting import wait_until
 
 
 class Launchers:
@@ -33,9 +33,7 @@ class Launchers:
         self.folder, self.racks = folder, racks
         self.options = ("--spares", str(spares), *options)
         self.job = f"l{os.getpid()}-{time.monotonic_ns():x}"
-        with socket.socket() as free:
-            free.bind(("127.0.0.1", 0))
-            self.port = free.getsockname()[1]
+        self.port = free_port()
         self.token = folder / "job.token"
         self.token.touch(mode=0o600)
         self.token.write_text("a-token-of-these-tests-only")
@@ -57,16 +55,7 @@ class Launchers:
             *("--rdzv-id", self.job, "--token-file", str(self.token), "--log-dir", str(self.run_dir(node))),
             *(str(SCRIPT), *DDP, *HOT, "--step-s", "0.02", "--permit", str(self.folder / "permit")),
         ]
-        with (self.folder / f"{node}.txt").open("ab") as output:
-            self.processes[node] = subprocess.Popen(
-                command,
-                env=environment(),
-                cwd=self.folder,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+        self.processes[node] = spawn(command, self.folder / f"{node}.txt", environment(), cwd=self.folder)
 
     def run_dir(self, node: int) -> Path:
         return self.folder / f"run-{node}"
@@ -87,14 +76,10 @@ class Launchers:
         return len(lines) == 2 and all(one[-1].step >= step for one in lines.values())
 
     def ledger(self, kind: str) -> list[dict[str, object]]:
-        with LedgerReader(self.run_dir(0) / "ledger.sqlite") as ledger:
-            return [entry.value() for entry in ledger.entries() if entry.kind == kind]
+        return read_ledger(self.run_dir(0), kind)
 
     def until(self, reached: Callable[[], object], what: str) -> None:
-        deadline_s = time.monotonic() + 60
-        while not reached():
-            assert time.monotonic() < deadline_s, f"waited for {what}:\n{self.logs()}"
-            time.sleep(0.05)
+        wait_until(reached, 60, what, poll_s=0.05, details=self.logs)
 
     def logs(self) -> str:
         return "\n".join(f"--- node {node}\n{self.output(node)}" for node in self.processes)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from keepstep.client.step_reports import Comparison, compare
 from keepstep.config.addresses import Endpoint
-from tests.integration.jobs import SCRIPT, Job
+from tests.integration.jobs import SCRIPT, FinishedJob
 from tests.support import network as wires
 from tests.support.cluster import Cluster, Node
 from tests.support.needs import skip_or_fail
@@ -80,7 +80,7 @@ def permit(folder: Path, steps: int) -> None:
     draft.rename(folder / "permit")
 
 
-def assert_matches_baseline(job: Cluster, baseline: Job, *, incidents: int | None = 1) -> Comparison:
+def assert_matches_baseline(job: Cluster, baseline: FinishedJob, *, incidents: int | None = 1) -> Comparison:
     """Assert exit code 0, results bit-identical to the baseline, and no lost committed steps."""
     code = job.wait_for_exit()
     logs = f"{job.last_output()}\n{job.worker_logs()}"

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.job import RequestFailed, request, status_of
+from keepstep.client.job import RequestFailed, request
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import (
     STEP_S,
-    Job,
+    FinishedJob,
     command,
     environment,
     keepstep,
     run_cli_while_training,
 )
+from tests.support.job import Job
 
 HELD, UNLIMITED = 8, 1_000_000
 WAIT_S = 90.0
 
 
-class PausedJob:
+class PausedJob(Job):
     """A running job that pauses before step 8 until `resume` is called."""
 
     def __init__(
@@ -41,10 +41,9 @@ class PausedJob:
         options: tuple[str, ...],
         environ: dict[str, str],
     ) -> None:
+        super().__init__(folder / "run", folder / "out", WAIT_S)
         self.permit = folder / "permit"
         self.permit.write_text(str(HELD))
-        self.run_dir = folder / "run"
-        self.output = folder / "out"
         line = command(
             self.run_dir,
             (*arguments, "--permit", str(self.permit)),
@@ -52,30 +51,13 @@ class PausedJob:
             spares=spares,
             options=options,
         )
-        with self.output.open("w") as file:
-            self.process = subprocess.Popen(
-                line,
-                env=environment(KEEPSTEP_FAULTS=json.dumps(faults), **environ),
-                stdout=file,
-                stderr=subprocess.STDOUT,
-            )
-
-    def status(self) -> dict[str, Any]:
-        return status_of(RunDirectory(self.run_dir))
+        self.console.write_bytes(b"")
+        self.launch(line, environment(KEEPSTEP_FAULTS=json.dumps(faults), **environ), start_new_session=False)
 
     def wait_for(self, condition: Callable[[dict[str, Any]], object], what: str) -> None:
-        deadline_s = time.monotonic() + WAIT_S
-        while True:
-            try:
-                if condition(self.status()):
-                    return
-            except (OSError, RequestFailed, UsageError, KeyError, TypeError, ValueError):
-                pass  # the job is still starting
-            assert self.process.poll() is None, f"{what}: the job has ended\n{self.output.read_text()}"
-            assert time.monotonic() < deadline_s, (
-                f"{what}: timed out after {WAIT_S} s\n{self.output.read_text()}"
-            )
-            time.sleep(0.05)
+        """Wait until the job's status meets the condition."""
+        starting = (OSError, RequestFailed, UsageError, KeyError, TypeError, ValueError)
+        self.until(lambda: condition(self.status()), what, ignoring=starting)
 
     def ready(self, kind: str, count: int = 1, held: int = HELD) -> None:
         """Wait for `count` spares of readiness `kind` (empty: none) and for the ranks to reach `held`."""
@@ -111,7 +93,7 @@ class PausedJob:
             step += 1
             self.permit.write_text(str(step))
             time.sleep(STEP_S)  # only paces the steps; correctness does not depend on it
-        raise AssertionError(f"no switch in {WAIT_S} s\n{self.output.read_text()}")
+        raise AssertionError(f"no switch in {WAIT_S} s\n{self.output}")
 
     def cli(self, *words: str, code: int = 0) -> str:
         """Run a `keepstep` command on this job and return its output."""
@@ -124,8 +106,8 @@ class PausedJob:
         """Return the pid of a worker."""
         return workers_of(self.run_dir)[number].pid
 
-    def finish(self) -> Job:
-        return Job(self.process.wait(100), self.output.read_text(), self.run_dir)
+    def finish(self) -> FinishedJob:
+        return FinishedJob(self.exit_codes(100)[0], self.output, self.run_dir)
 
 
 @contextmanager

@@ -21,8 +21,9 @@ import psutil
 from keepstep.client.job import get_json
 from keepstep.client.step_reports import ReportReader, Reports, merge
 from keepstep.ledger.rundir import Address, RunDirectory
-from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, starting
+from tests.support.job import read_ledger, spawn
+from tests.support.waiting import wait_until
 
 POLL_S = 0.02
 END_GRACE_S = 20.0
@@ -38,16 +39,8 @@ class Process:
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.console = folder / f"{name}.console.txt"
-        with self.console.open("ab") as output, starting() as unfinished:
-            self.process = subprocess.Popen(
-                command,
-                cwd=folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+        with starting() as unfinished:
+            self.process = spawn(command, self.console, environment, cwd=folder)
             unfinished.callback(self.end)
 
     @property
@@ -291,8 +284,7 @@ class Cluster:
 
     def ledger(self, kind: str | None = None) -> list[dict[str, Any]]:
         """Return the bodies of the ledger entries of `kind` (all if None), oldest first."""
-        with LedgerReader(self.run.ledger) as ledger:
-            return [entry.value() for entry in ledger.entries() if kind is None or entry.kind == kind]
+        return read_ledger(self.run.path, kind)
 
     def worker_logs(self) -> str:
         parts = [
@@ -315,11 +307,7 @@ class Cluster:
         self, reached: Callable[[], object], timeout_s: float, what: str, poll_s: float = POLL_S
     ) -> None:
         """Poll until `reached()` is true. Raises JobFailed on timeout."""
-        deadline_s = time.monotonic() + timeout_s
-        while not reached():
-            if time.monotonic() > deadline_s:
-                raise JobFailed(f"waited {timeout_s:.0f} s for {what}:\n{self.last_output()}")
-            time.sleep(poll_s)
+        wait_until(reached, timeout_s, what, poll_s=poll_s, details=self.last_output, error=JobFailed)
 
     def wait_for_step(self, step: int, timeout_s: float = 90.0) -> None:
         """Wait until every rank has reported `step`."""

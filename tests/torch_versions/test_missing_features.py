@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import SCRIPT, Job, assert_identical, run_job
+from tests.integration.jobs import SCRIPT, FinishedJob, assert_identical, run_job
 
 pytestmark = pytest.mark.usefixtures("prefork")
 
@@ -17,7 +17,7 @@ del FSDPModule.reset_iter_state, _fsdp_common.DDPMeshInfo
 """
 
 
-def run_without_apis(folder: Path, arguments: list[str], *faults: str) -> Job:
+def run_without_apis(folder: Path, arguments: list[str], *faults: str) -> FinishedJob:
     """The fork server removes the APIs before it imports Keepstep, so it cannot be the shared one."""
     (folder / "remove_apis.py").write_text(REMOVE_APIS)
     path = f"{folder}:{SCRIPT.parents[3]}"

@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import groupby
 from pathlib import Path
 
+from tests.support.job import KEEPSTEP
 from tests.transparent.harness import (
     Call,
     Job,
@@ -17,7 +18,6 @@ from tests.transparent.harness import (
     run_baseline,
     run_protected,
 )
-from tests.transparent.harness.launch import KEEPSTEP
 from tests.transparent.harness.outcome import SentKill
 
 COMMAND_TIMEOUT_S = 200

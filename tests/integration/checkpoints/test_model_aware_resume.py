@@ -7,7 +7,7 @@ import pytest
 
 from keepstep.ledger.checkpoints import list_checkpoints
 from tests.integration import jobs
-from tests.integration.jobs import Job
+from tests.integration.jobs import FinishedJob
 from tests.support.checkpoints import assert_continues, flip_bit, run_without_keepstep
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -38,7 +38,7 @@ for step, path in zip(sys.argv[2::2], sys.argv[3::2]):
 """
 
 
-def run(run_dir: Path, saved: Path, script: tuple[str, ...], every: str = "1h", **options) -> Job:
+def run(run_dir: Path, saved: Path, script: tuple[str, ...], every: str = "1h", **options) -> FinishedJob:
     """Run a job. It gives up after a fault unless it has a spare."""
     flags = ["--checkpoint-dir", str(saved), "--checkpoint-every", every, "--checkpoint-keep", "9"]
     gives_up = "faults" in options and "spares" not in options

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.integration
 SAMPLE = Path(__file__).with_name("format_1")
 
 
-def resume(tmp_path: Path, width: int) -> jobs.Job:
+def resume(tmp_path: Path, width: int) -> jobs.FinishedJob:
     shutil.unpack_archive(SAMPLE / "checkpoint.tar.gz", tmp_path / "saved", filter="data")
     options = ["--checkpoint-dir", str(tmp_path / "saved")]
     return jobs.run_job(tmp_path / "run", [str(SAMPLE / "train.py"), str(width)], ranks=2, options=options)

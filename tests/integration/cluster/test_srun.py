@@ -10,7 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import DDP, HOT, SCRIPT, Job, assert_identical, environment, reference, with_steps
+from tests.integration.jobs import (
+    DDP,
+    HOT,
+    SCRIPT,
+    FinishedJob,
+    assert_identical,
+    environment,
+    reference,
+    with_steps,
+)
 from tests.integration.slurm import Slurm, missing, slurm
 from tests.support.needs import needs
 
@@ -66,7 +75,7 @@ def test_extra_node_replaces_a_killed_rank(lab: Slurm, references: Path, tmp_pat
     )
     assert code == 0 and "2 ranks, 1 spare" in output, output
     [run_dir] = (tmp_path / "keepstep-runs").iterdir()
-    job = Job(code, output, run_dir)
+    job = FinishedJob(code, output, run_dir)
     assert_identical(baseline, job)
     assert len(job.ledger("incident_closed")) == 1
 

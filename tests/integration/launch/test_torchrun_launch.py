@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ import pytest
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
+from tests.support.job import Job, free_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -39,31 +39,18 @@ dist.destroy_process_group()
 """
 
 
-class Job:
+class TorchrunJob(Job):
     """The launchers of one job, with a shared console file."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.name = f"parity-{os.getpid()}-{time.monotonic_ns()}"
-        self.run_dir = folder / "keepstep-runs" / self.name
-        self.launchers: list[subprocess.Popen[bytes]] = []
+        super().__init__(folder / "keepstep-runs" / self.name, folder / "console", 120)
 
     def start(self, *words: str, **variables: str) -> subprocess.Popen[bytes]:
         command = [sys.executable, "-m", "keepstep", "run", "--rdzv-id", self.name, *words]
         env = {**os.environ, "KEEPSTEP_JOB_TOKEN": "a-token-of-these-tests-only", **variables}
-        with (self.folder / "console").open("ab") as out:
-            self.launchers.append(subprocess.Popen(command, cwd=self.folder, env=env, stdout=out, stderr=out))
-        return self.launchers[-1]
-
-    @property
-    def output(self) -> str:
-        return (self.folder / "console").read_text()
-
-    def until(self, condition: Callable[[], object]) -> None:
-        deadline_s = time.monotonic() + 120
-        while not condition():
-            assert time.monotonic() < deadline_s and self.launchers[0].poll() is None, self.output
-            time.sleep(0.05)
+        return self.launch(command, env, cwd=self.folder, start_new_session=False)
 
     def until_training(self, workers: int) -> None:
         self.until(lambda: len(list(self.folder.glob("trains-*"))) >= workers)
@@ -71,33 +58,24 @@ class Job:
     def until_spare(self, readiness: str) -> None:
         self.until(lambda: status_of(RunDirectory(self.run_dir))["spares"][readiness])
 
-    def exit_codes(self) -> list[int]:
-        return [launcher.wait(120) for launcher in self.launchers]
-
     def read(self, name: str) -> Any:
         assert (self.folder / name).exists(), self.output
         return json.loads((self.folder / name).read_text())
 
 
 @pytest.fixture
-def job(tmp_path: Path) -> Iterator[Job]:
-    job = Job(tmp_path)
+def job(tmp_path: Path) -> Iterator[TorchrunJob]:
+    job = TorchrunJob(tmp_path)
     yield job
     for process in (*job.launchers, *workers_of(job.run_dir).values()):
         process.kill()
     job.exit_codes()
 
 
-def free_port() -> str:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return str(probe.getsockname()[1])
-
-
-def test_no_transparent_gives_a_script_torchruns_variables_and_no_spare_runs_it(job: Job) -> None:
+def test_no_transparent_gives_a_script_torchruns_variables_and_no_spare_runs_it(job: TorchrunJob) -> None:
     (job.folder / "plain.py").write_text(PLAIN)
     flags = ("--role", "trainer", "--max-restarts", "2", "--signals-to-handle", "SIGTERM,SIGUSR1")
-    flags += ("--nproc-per-node", "2", "--master-port", free_port())
+    flags += ("--nproc-per-node", "2", "--master-port", str(free_port()))
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--rdzv-id", job.name, *flags]
     subprocess.run([*torchrun, "plain.py", "theirs"], cwd=job.folder, env=os.environ, check=True, timeout=180)
     job.start(*flags, "--spares", "1", "--no-transparent", "plain.py", "ours")
@@ -112,16 +90,16 @@ def test_no_transparent_gives_a_script_torchruns_variables_and_no_spare_runs_it(
         assert differing <= {"TORCHELASTIC_ERROR_FILE", "TORCHELASTIC_USE_AGENT_STORE"}
 
 
-def test_identical_c10d_lines_form_one_job(job: Job) -> None:
+def test_identical_c10d_lines_form_one_job(job: TorchrunJob) -> None:
     (job.folder / "plain.py").write_text(PLAIN)
-    line = ("--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()}")
+    line = ("--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", f"127.0.0.1:{free_port()!s}")
     for _ in range(3):
         job.start(*line, "plain.py", "out")
     assert job.exit_codes() == [0, 0, 0], job.output
     assert [job.read(f"out-{rank}")["GROUP_RANK"] for rank in range(3)] == ["0", "1", "2"]
 
 
-def test_unprotected_failure_restarts_only_with_max_restarts_and_the_id_is_reusable(job: Job) -> None:
+def test_unprotected_failure_restarts_only_with_max_restarts_and_the_id_is_reusable(job: TorchrunJob) -> None:
     program = ("--no-python", "sh", "-c", '[ "$RANK$TORCHELASTIC_RESTART_COUNT" != 10 ] || exit 7')
     assert job.start(*TWO_AND_A_SPARE, *program).wait(120) == 7, job.output
     assert job.start(*TWO_AND_A_SPARE, *program, PET_MAX_RESTARTS="1").wait(120) == 0, job.output
@@ -129,7 +107,7 @@ def test_unprotected_failure_restarts_only_with_max_restarts_and_the_id_is_reusa
 
 
 @pytest.mark.parametrize(("read", "action"), [("early", "kill"), ("late", "kill"), ("early", "migrate")])
-def test_replacement_sees_only_the_lost_ranks_variables(job: Job, read: str, action: str) -> None:
+def test_replacement_sees_only_the_lost_ranks_variables(job: TorchrunJob, read: str, action: str) -> None:
     job.start(*TWO_AND_A_SPARE, SCRIPT, ".", read, CUDA_VISIBLE_DEVICES="4,5,6")
     job.until_training(2)
     if read == "late":
@@ -149,7 +127,7 @@ def test_replacement_sees_only_the_lost_ranks_variables(job: Job, read: str, act
 
 
 @pytest.mark.parametrize("launch", ["script", "module", "program"])
-def test_spare_without_preload_waits_at_its_first_line(job: Job, launch: str) -> None:
+def test_spare_without_preload_waits_at_its_first_line(job: TorchrunJob, launch: str) -> None:
     fake = Path(__file__).parents[1] / "fake_worker.py"
     (job.folder / "first.py").write_text(
         "import os, pathlib, runpy\n"
@@ -170,7 +148,7 @@ def test_spare_without_preload_waits_at_its_first_line(job: Job, launch: str) ->
     assert job.exit_codes() == [143]
 
 
-def test_sigusr2_reaches_the_ranks_and_a_hot_spare_does_not_delay_the_exit(job: Job) -> None:
+def test_sigusr2_reaches_the_ranks_and_a_hot_spare_does_not_delay_the_exit(job: TorchrunJob) -> None:
     launcher = job.start(*TWO_AND_A_SPARE, "--shutdown-timeout", "600", SCRIPT, ".", "signals")
     job.until_training(2)
     job.until_spare("hot")
@@ -181,8 +159,8 @@ def test_sigusr2_reaches_the_ranks_and_a_hot_spare_does_not_delay_the_exit(job: 
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
-def test_signal_to_every_launcher_reaches_each_rank_once(job: Job, number: signal.Signals) -> None:
-    variables = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "PET_MASTER_PORT": free_port()}
+def test_signal_to_every_launcher_reaches_each_rank_once(job: TorchrunJob, number: signal.Signals) -> None:
+    variables = {"PET_NNODES": "2", "PET_MASTER_ADDR": "127.0.0.1", "PET_MASTER_PORT": str(free_port())}
     for node in range(2):
         job.start(SCRIPT, ".", "signals", SLURM_NODEID=str(node), **variables)
     job.until_training(2)
@@ -193,7 +171,7 @@ def test_signal_to_every_launcher_reaches_each_rank_once(job: Job, number: signa
     assert job.read("saved-0")["signals"] == [number]
 
 
-def test_child_of_a_shell_wrapper_gets_the_signal_and_its_grace_period(job: Job) -> None:
+def test_child_of_a_shell_wrapper_gets_the_signal_and_its_grace_period(job: TorchrunJob) -> None:
     (job.folder / "child.sh").write_text(
         "trap 'sleep 1; echo 1 > saved; exit' ALRM\ntouch trains-0\nwhile :; do sleep 0.1; done\n"
     )
@@ -230,7 +208,7 @@ finally:
 """
 
 
-def test_ranks_of_a_stopping_job_unwind_when_a_peer_has_exited(job: Job) -> None:
+def test_ranks_of_a_stopping_job_unwind_when_a_peer_has_exited(job: TorchrunJob) -> None:
     """Rank 0 is in a collective, rank 1 at the commit barrier, and rank 2 in its own code."""
     (job.folder / "survivors.py").write_text(SURVIVORS)
     launcher = job.start("--nproc-per-node", "4", "--shutdown-timeout", "600", "survivors.py")
@@ -241,7 +219,7 @@ def test_ranks_of_a_stopping_job_unwind_when_a_peer_has_exited(job: Job) -> None
     assert job.read("computed-2") == 5, "a rank that is not blocked on a peer must not be interrupted"
 
 
-def test_id_is_reusable_after_its_launcher_was_killed_but_not_while_it_runs(job: Job) -> None:
+def test_id_is_reusable_after_its_launcher_was_killed_but_not_while_it_runs(job: TorchrunJob) -> None:
     first = job.start("--no-python", "sh", "-c", "touch trains-0; exec sleep 100")
     job.until_training(1)
     assert job.start("--no-python", "true").wait(120) == 2, job.output

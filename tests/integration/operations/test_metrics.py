@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import socket
 import subprocess
 import urllib.error
 import urllib.parse
@@ -19,6 +18,7 @@ import pytest
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.wire.auth import read_token
 from tests.integration.jobs import command, environment
+from tests.support.job import free_port
 from tests.support.needs import needs
 from tests.support.waiting import wait_until
 
@@ -31,12 +31,6 @@ pytestmark = [
     pytest.mark.timeout(240),
     needs("prometheus", PROMETHEUS and PROMTOOL, "needs Prometheus (as root: apt-get install prometheus)"),
 ]
-
-
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 def get(url: str, token: str = "") -> str:

@@ -16,7 +16,7 @@ import pytest
 from keepstep.tools.local_job import LaunchedJob
 from keepstep.wire.shared_memory import Phase, WorkerSegment
 from tests.integration.fault_injection import JobResult, Scenario, run_scenarios
-from tests.integration.jobs import DDP, HSDP, Job, with_steps
+from tests.integration.jobs import DDP, HSDP, FinishedJob, with_steps
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -65,7 +65,7 @@ def wake_when_replaced(job: LaunchedJob) -> None:
     hold = job.run_dir.with_name("hold")  # delays the kill until the worker has exited by itself
     hold.touch()
     workers = {number: psutil.Process(pid) for number, pid in job.workers().items()}
-    ended = Job(0, "", job.run_dir)
+    ended = FinishedJob(0, "", job.run_dir)
     before = len(ended.ledger("generation"))
     line = job.newest(0)
     assert line is not None
@@ -246,7 +246,7 @@ class DoubleFailures:
         assert f"exiting: worker {strike.worker} is not a member of generation" in output, (
             "the worker was killed before it resumed"
         )
-        job = Job(0, result.console, result.run_dir)
+        job = FinishedJob(0, result.console, result.run_dir)
         lines = [line for line in job.reports.lines[1] if line.worker == strike.worker]
         assert max(line.step for line in lines) == strike.fault.step
         generations = job.ledger("generation")
@@ -354,7 +354,7 @@ class TestDdpStartupWithWarmSpare(Ddp, StartupFailures):
     def test_freed_slot_is_used_when_no_spare_is_left(self, result: JobResult) -> None:
         incidents = result.assert_recovered("two with one spare", recomputed_max=None)
         assert {incident["resolution"] for incident in incidents} == {"rebuilt"}
-        job = Job(0, result.console, result.run_dir)
+        job = FinishedJob(0, result.console, result.run_dir)
         slots = {note["worker"]: note["slot"] for note in job.ledger("note") if note["about"] == "worker"}
         dead = {victim["worker"] for incident in incidents for victim in incident["victims"]}
         replacements = set(job.ledger("generation")[-1]["ranks"][1:])

@@ -15,7 +15,7 @@ from keepstep.errors import UsageError
 from tests.integration.jobs import (
     HOT,
     HSDP,
-    Job,
+    FinishedJob,
     assert_identical,
     keepstep,
     reference,
@@ -25,7 +25,7 @@ from tests.integration.jobs import (
 from tests.integration.paused_job import HELD, paused_job
 
 
-def migrations(job: Job) -> list[dict[str, Any]]:
+def migrations(job: FinishedJob) -> list[dict[str, Any]]:
     return [body for body in job.ledger("incident_closed") if body["cause"] == "migration"]
 
 

@@ -12,7 +12,14 @@ from pathlib import Path
 import pytest
 
 from tests.integration.fault_injection import JobResult, Scenario, run_scenarios
-from tests.integration.jobs import SCRIPT, Job, assert_identical, reference, run_cli_while_training, run_job
+from tests.integration.jobs import (
+    SCRIPT,
+    FinishedJob,
+    assert_identical,
+    reference,
+    run_cli_while_training,
+    run_job,
+)
 from tests.integration.paused_job import HELD, paused_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -182,7 +189,7 @@ def test_migrated_rank_is_covered_from_its_first_step(references: Path, tmp_path
             job.run_dir, job.permit, HELD, "migrate", "--rank", "1", pause_until="is preparing"
         )
         assert code == 0, progress
-        target = Job(0, "", job.run_dir).ledger("generation")[-1]["ranks"][1]
+        target = FinishedJob(0, "", job.run_dir).ledger("generation")[-1]["ranks"][1]
         os.kill(job.worker(target), signal.SIGKILL)
         job.resume()
         ended = job.finish()

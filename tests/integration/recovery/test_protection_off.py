@@ -12,7 +12,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import DDP, HOT, Job, assert_identical, command, environment, reference, run_job
+from tests.integration.jobs import (
+    DDP,
+    HOT,
+    FinishedJob,
+    assert_identical,
+    command,
+    environment,
+    reference,
+    run_job,
+)
 from tests.unit.controller.test_webhook import Receiver
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -92,7 +101,7 @@ def test_protection_is_off_while_shared_memory_is_full(tmp_path: Path) -> None:
         timeout=200,
         check=False,
     )
-    job = Job(ended.returncode, ended.stdout, run_dir)
+    job = FinishedJob(ended.returncode, ended.stdout, run_dir)
     checks = [note for note in job.ledger("note") if note["about"] == "self_check"]
     assert [bool(note["reason"]) for note in checks] == [True, False, True], job.output + job.worker_log()
     assert "No space left on device" in checks[0]["reason"]

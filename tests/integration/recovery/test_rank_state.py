@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import Job, assert_identical, reference, run_job
+from tests.integration.jobs import FinishedJob, assert_identical, reference, run_job
 from tests.integration.nodes import assert_matches_baseline, cluster, permit
 from tests.integration.paused_job import paused_job
 
@@ -16,11 +16,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 
 @pytest.fixture
-def baseline(references: Path) -> Job:
+def baseline(references: Path) -> FinishedJob:
     return reference(references, SCRIPT, 2)
 
 
-def test_state_survives_kills_and_a_migration(baseline: Job, tmp_path: Path) -> None:
+def test_state_survives_kills_and_a_migration(baseline: FinishedJob, tmp_path: Path) -> None:
     faults = ("rank=0,step=4,at=backward", "rank=0,step=73,at=block_end")
     with paused_job(tmp_path, SCRIPT, ranks=2, faults=faults) as running:
         running.ready("warm")
@@ -31,7 +31,7 @@ def test_state_survives_kills_and_a_migration(baseline: Job, tmp_path: Path) -> 
     assert [incident["bit_exact"] for incident in job.ledger("incident_closed")] == [True] * 3
 
 
-def test_state_survives_an_agent_restart_and_a_node_loss(baseline: Job, tmp_path: Path) -> None:
+def test_state_survives_an_agent_restart_and_a_node_loss(baseline: FinishedJob, tmp_path: Path) -> None:
     """The backup node restarts, so most of the rollout is restored from chunks that were sent a second time."""
     options = ("--record-ack", "5")
     with cluster(tmp_path, SCRIPT, ranks_per_node=1, spares=1, permitted=12, options=options) as job:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.integration.jobs import Job, run_job
+from tests.integration.jobs import FinishedJob, run_job
 
 SCRIPT = """
 import os, pathlib, random, sys, time
@@ -63,7 +63,7 @@ def setup_values(run_dir: Path) -> dict[int, str]:
     return found
 
 
-def logs_of(job: Job) -> list[Path]:
+def logs_of(job: FinishedJob) -> list[Path]:
     return sorted((job.run_dir / "logs").glob("*.stderr"))
 
 

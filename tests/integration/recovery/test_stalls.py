@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import Job, run_job
+from tests.integration.jobs import FinishedJob, run_job
 from tests.integration.nodes import cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -17,7 +17,7 @@ DIAGNOSIS = "rank 1 left the loop at step 6"
 SHORT_TIMEOUT = ("--hang-timeout", "3")
 
 
-def run_scenarios(folder: Path, scenarios: dict[str, tuple[str, ...]]) -> dict[str, Job]:
+def run_scenarios(folder: Path, scenarios: dict[str, tuple[str, ...]]) -> dict[str, FinishedJob]:
     """Run one job per scenario, with its options. The jobs mostly wait, so they run concurrently."""
     with ThreadPoolExecutor() as pool:
         futures = {

@@ -11,7 +11,7 @@ import pytest
 
 from tests.integration.jobs import (
     SCRIPT,
-    Job,
+    FinishedJob,
     assert_identical,
     environment,
     keepstep,
@@ -33,13 +33,13 @@ def preload_libraries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KEEPSTEP_PRELOAD", "torch,accelerate,datasets")
 
 
-def bit_exact_flags(job: Job) -> list[bool]:
+def bit_exact_flags(job: FinishedJob) -> list[bool]:
     incidents = json.loads(keepstep("incidents", "--json", "--run", str(job.run_dir)))
     assert not any(incident["steps_lost"] for incident in incidents), job.output
     return [incident["bit_exact"] for incident in incidents]
 
 
-def assert_each_sample_once_per_epoch(job: Job) -> None:
+def assert_each_sample_once_per_epoch(job: FinishedJob) -> None:
     epochs: tuple[list[float], list[float]] = ([], [])
     for rank in (0, 1):
         steps = job.reports.counted(rank)

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.integration.jobs import Job, assert_identical, environment, run_job
+from tests.integration.jobs import FinishedJob, assert_identical, environment, run_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
@@ -41,7 +41,7 @@ def print_result():
 """
 
 
-def launch(folder: Path, source: str, *, ranks: int = 2, **options: Any) -> Job:
+def launch(folder: Path, source: str, *, ranks: int = 2, **options: Any) -> FinishedJob:
     folder.mkdir(exist_ok=True)
     script = folder / "script.py"
     script.write_text(source)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.core.state.nodes import Link
-from tests.integration.jobs import Job, reference
+from tests.integration.jobs import FinishedJob, reference
 from tests.schedulers.kubernetes.cluster import Cluster
 from tests.schedulers.kubernetes.pods import pod_of, wait_for_phase
 from tests.schedulers.kubernetes.training import (
@@ -24,12 +24,14 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(TEST_TIMEOUT_S)]
 
 
 @pytest.fixture
-def baseline(cluster: Cluster, prefork: None, session_dir: Path) -> Job:
+def baseline(cluster: Cluster, prefork: None, session_dir: Path) -> FinishedJob:
     """Return the baseline run. It depends on `cluster` so that a skipped test does not run it."""
     return reference(session_dir, ARGUMENTS, RANKS)
 
 
-def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Cluster, baseline: Job) -> None:
+def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(
+    cluster: Cluster, baseline: FinishedJob
+) -> None:
     cluster.add_nodes(3)
     with submitted(cluster, "--spare-nodes", "1") as job:
         status = job.wait_for_training(spares=1)
@@ -51,7 +53,7 @@ def test_deleted_pod_returns_as_a_spare_and_a_drain_migrates_to_it(cluster: Clus
     assert [incident["resolution"] for incident in incidents] == ["rebuilt", "moved"]
 
 
-def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, baseline: Job) -> None:
+def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, baseline: FinishedJob) -> None:
     cluster.add_nodes(4)
     with submitted(cluster, "--spare-nodes", "1") as job:
         faulty = rank_nodes(job.wait_for_training(spares=1))[0]
@@ -92,7 +94,7 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
 
 
 def test_without_spares_a_rank_preempts_a_pod_and_migrates_to_its_replacement(
-    cluster: Cluster, baseline: Job
+    cluster: Cluster, baseline: FinishedJob
 ) -> None:
     cluster.add_nodes(3, cpus=8)
     cluster.create("priorityclasses", {"metadata": {"name": cluster.namespace}, "value": 1000})

@@ -12,7 +12,7 @@ from typing import Any
 from keepstep.client.job import RemoteJob, RequestFailed, get_json, request
 from keepstep.client.step_reports import compare, merge, read_reports
 from keepstep.ledger.rundir import Address
-from tests.integration.jobs import Job
+from tests.integration.jobs import FinishedJob
 from tests.integration.nodes import permit
 from tests.schedulers.kubernetes.api import Object
 from tests.schedulers.kubernetes.cluster import IMAGE, SHARED, Cluster
@@ -120,7 +120,7 @@ class Training:
         self.permit(2)
         return self.wait_for(lambda status: settled(status) and status["step"] >= step + 2, "two more steps")
 
-    def assert_finishes_like(self, baseline: Job) -> list[Object]:
+    def assert_finishes_like(self, baseline: FinishedJob) -> list[Object]:
         """Let the job finish. Assert that it completes, bit-identical and without lost steps; return its incidents."""
         cluster = self._cluster
         self.release()
@@ -130,7 +130,7 @@ class Training:
         folders = (cluster.folder / "pods" / cluster.namespace).glob("*/volumes/**/reports")
         comparison = compare(baseline.reports, merge(read_reports(path.parent) for path in folders))
         assert comparison.identical, f"{comparison.difference}\n{cluster.describe()}"
-        incidents = Job(0, "", run_dir).ledger("incident_closed")
+        incidents = FinishedJob(0, "", run_dir).ledger("incident_closed")
         assert not any(incident["steps_lost"] for incident in incidents), incidents
         return incidents
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import DDP, Job, reference
+from tests.integration.jobs import DDP, FinishedJob, reference
 from tests.integration.slurm import NODES, Slurm, missing, slurm
 from tests.support.needs import skip_or_fail
 
@@ -38,7 +38,7 @@ def lab(tmp_path: Path) -> Iterator[Slurm]:
 
 
 @pytest.fixture
-def baseline(lab: Slurm, session_dir: Path) -> Job:
+def baseline(lab: Slurm, session_dir: Path) -> FinishedJob:
     folder = session_dir / "references"
     folder.mkdir(exist_ok=True)
     return reference(folder, DDP, 2)

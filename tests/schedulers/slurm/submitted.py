@@ -20,7 +20,7 @@ from keepstep.client.step_reports import Reports, compare, merge, read_reports
 from keepstep.errors import KeepstepError
 from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
-from tests.integration.jobs import DDP, SCRIPT, Job
+from tests.integration.jobs import DDP, SCRIPT, FinishedJob
 from tests.integration.nodes import permit
 from tests.integration.slurm import Slurm
 from tests.support.processes import cut_power
@@ -145,7 +145,7 @@ class Submitted:
         this_attempt = self.output().rpartition("the previous run's logs were moved")[2]
         return "saving a checkpoint first" in this_attempt
 
-    def finish(self, baseline: Job) -> None:
+    def finish(self, baseline: FinishedJob) -> None:
         """Run the remaining steps, and assert that the job completes with the baseline's results."""
         permit(self.folder, 1_000_000)
         assert self.wait_for_end() == "COMPLETED", self.output()

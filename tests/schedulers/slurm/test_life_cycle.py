@@ -6,14 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.jobs import Job
+from tests.integration.jobs import FinishedJob
 from tests.integration.slurm import Slurm
 from tests.schedulers.slurm.submitted import Submitted, kill_command, mark_down, power_off
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 
 
-def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: Job, tmp_path: Path) -> None:
+def test_lost_nodes_are_replenished_and_the_job_completes(
+    lab: Slurm, baseline: FinishedJob, tmp_path: Path
+) -> None:
     job = Submitted.training(lab, tmp_path / "job", "--nodes", "2", "--spare-nodes", "1")
     job.train(5)
     job.wait_for_spare("n3")
@@ -46,7 +48,7 @@ def test_lost_nodes_are_replenished_and_the_job_completes(lab: Slurm, baseline: 
 
 
 def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
-    lab: Slurm, baseline: Job, tmp_path: Path
+    lab: Slurm, baseline: FinishedJob, tmp_path: Path
 ) -> None:
     options = ("--nodes", "2", "--spare-nodes", "1", "--time", "10h", "--save-before", "1h")
     job = Submitted.training(lab, tmp_path / "job", *options, "--takeover-timeout", "3")

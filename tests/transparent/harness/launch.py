@@ -15,7 +15,9 @@ from pathlib import Path
 import psutil
 
 from keepstep.ledger.rundir import RunDirectory
+from tests.support.job import KEEPSTEP, spawn
 from tests.support.users import as_user, give_to_user
+from tests.support.waiting import wait_until
 from tests.transparent.harness.job import Job
 from tests.transparent.harness.servers import prefork_socket
 
@@ -23,7 +25,6 @@ ROOT = Path(__file__).parents[3]
 SOCKET_VARIABLE = "TEST_PROBE_SOCKET"  # as in probe.py, which must not be imported here
 START_S = 60.0
 END_GRACE_S = 10.0
-KEEPSTEP = (sys.executable, "-m", "keepstep")
 
 
 class Launch:
@@ -102,10 +103,10 @@ class Launch:
 
     def leftovers(self) -> list[str]:
         """Describe the processes that are still running some time after the job has ended."""
-        deadline_s = time.monotonic() + END_GRACE_S
-        while (alive := self.processes()) and time.monotonic() < deadline_s:
-            time.sleep(0.05)
-        return [str(process) for process in alive]
+        with contextlib.suppress(AssertionError):
+            wait_until(lambda: not self.processes(), END_GRACE_S, poll_s=0.05)
+            return []
+        return [str(process) for process in self.processes()]
 
     def end(self) -> None:
         for command in self._commands.values():
@@ -124,24 +125,21 @@ class Launch:
         if self.job.unprivileged:
             give_to_user(self.folder)
             command = as_user(list(command))
-        with (self.folder / f"{name}.txt").open("wb") as console:
-            self._commands[name] = subprocess.Popen(
-                command,
-                cwd=self.outputs,
-                env=self._environment | {"TEST_NODE": name},
-                stdin=subprocess.DEVNULL,
-                stdout=console,
-                stderr=subprocess.STDOUT,
-                start_new_session=True,
-            )
+        console = self.folder / f"{name}.txt"
+        console.write_bytes(b"")
+        self._commands[name] = spawn(
+            command, console, self._environment | {"TEST_NODE": name}, cwd=self.outputs
+        )
 
     def _controller_url(self) -> str:
-        deadline_s = time.monotonic() + START_S
-        while (address := RunDirectory(self.run_dir).address()) is None:
-            failed = self.exit_code is not None or time.monotonic() > deadline_s
-            assert not failed, f"the controller did not start:\n{(self.folder / 'launcher.txt').read_text()}"
-            time.sleep(0.05)
-        return address.url
+        return wait_until(
+            RunDirectory(self.run_dir).address,
+            START_S,
+            "the controller to start",
+            poll_s=0.05,
+            ended=lambda: self.exit_code is not None,
+            details=(self.folder / "launcher.txt").read_text,
+        ).url
 
 
 def _environment(job: Job) -> dict[str, str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.ledger.incidents import read_incidents
-from keepstep.ledger.store import LedgerReader
+from tests.support.job import read_ledger
 from tests.transparent.harness.job import Job
 from tests.transparent.harness.plan import Call, Kill, Stop
 
@@ -77,8 +77,7 @@ class Outcome:
         return read_incidents(self.run_dir)
 
     def ledger(self, kind: str) -> list[dict[str, Any]]:
-        with LedgerReader(self.run_dir / "ledger.sqlite") as ledger:
-            return [entry.value() for entry in ledger.entries() if entry.kind == kind]
+        return read_ledger(self.run_dir, kind)
 
     def weights(self, rank: int, place: str) -> list[str]:
         """Return the digests of the weights that a rank announced at a place, oldest first."""
