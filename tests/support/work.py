@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import tracemalloc
 from collections.abc import Callable
 from types import FrameType
 from typing import Any
@@ -28,6 +29,37 @@ class LineCounter:
 
 def lines_run(work: Callable[[], object]) -> int:
     counter = LineCounter()
+    counter.start()
+    try:
+        work()
+    finally:
+        counter.stop()
+    return counter.lines
+
+
+class WorkCounter(LineCounter):
+    """Also counts a line for every 100 bytes allocated, because one line can copy a whole container."""
+
+    def start(self) -> None:
+        tracemalloc.start()
+        self._held_bytes = 0
+        super().start()
+
+    def stop(self) -> None:
+        super().stop()
+        tracemalloc.stop()
+
+    def _trace(self, frame: FrameType, event: str, argument: object) -> Any:
+        held_bytes, peak_bytes = tracemalloc.get_traced_memory()
+        tracemalloc.reset_peak()
+        self.lines += max(0, peak_bytes - self._held_bytes) // 100
+        self._held_bytes = held_bytes
+        return super()._trace(frame, event, argument)
+
+
+def work_done(work: Callable[[], object]) -> int:
+    """Return the count of a `WorkCounter`, for comparing two sizes of a problem."""
+    counter = WorkCounter()
     counter.start()
     try:
         work()

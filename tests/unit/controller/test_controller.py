@@ -100,16 +100,21 @@ def test_ledger_write_failure_is_logged_once_and_the_job_continues(tmp_path: Pat
 
 
 def test_deadline_fires_without_other_events(tmp_path: Path) -> None:
-    machine = ScriptedMachine({evt.Ticked: END})
+    ticked_s = []
+
+    def on_tick(_: evt.Ticked) -> tuple[act.Action, ...]:
+        ticked_s.append(time.monotonic())
+        return END
+
+    machine = ScriptedMachine({evt.Ticked: on_tick})
     machine.deadline_s = time.monotonic() + 0.2
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         await running
 
-    begun = time.monotonic()
     _, code = run_scenario(tmp_path, machine, scenario)
     assert code == 5 and [type(event) for event in machine.received] == [evt.Ticked]
-    assert time.monotonic() - begun >= 0.2
+    assert ticked_s[0] >= machine.deadline_s
 
 
 def crash(event: Any) -> Sequence[act.Action]:

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from websockets.asyncio.client import connect
 
+from keepstep.controller import shutdown
 from keepstep.controller.agents.connection import CLOSE_JOB_ENDED, HEARTBEAT
-from keepstep.controller.shutdown import RECONNECT_WAIT_S, STOP_TIMEOUT_S, UNRESPONSIVE_S
+from keepstep.controller.shutdown import RECONNECT_WAIT_S, UNRESPONSIVE_S
 from keepstep.core import actions as act
 from keepstep.core import events as evt
 from keepstep.wire.codec import encode
@@ -27,20 +30,30 @@ from tests.unit.controller.scripted import (
 )
 
 
-def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path) -> None:
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Stop the shutdown's clock, so that only the deadlines that a test passes can expire."""
+    clock = SimpleNamespace(now_s=time.monotonic(), monotonic=lambda: clock.now_s)
+    monkeypatch.setattr(shutdown, "time", clock)
+    return clock
+
+
+def test_shutdown_stops_waiting_when_heartbeats_stop(tmp_path: Path, clock: SimpleNamespace) -> None:
     machine = ScriptedMachine({evt.StopRequested: END})
 
     async def scenario(job: Job, running: asyncio.Task[int]) -> None:
         async with agent(job) as socket:
             job.controller.request_stop("SIGTERM")
             assert isinstance(await receive(socket), Stop)
-            began_s = time.monotonic()
-            for _ in range(4):  # still sending heartbeats while it stops its workers
-                await asyncio.sleep(0.5)
-                await socket.send(HEARTBEAT)
+            link, stopped_s = job.controller._links[HELLO.node], time.monotonic()
+            await asyncio.sleep(0.2)
+            await socket.send(HEARTBEAT)  # still sent while it stops its workers
+            await wait_until_async(lambda: link.last_seen_s > stopped_s + 0.1)
+            clock.now_s = link.last_seen_s + UNRESPONSIVE_S - 0.05
+            await asyncio.sleep(3 * shutdown.POLL_INTERVAL_S)
             assert not running.done()
+            clock.now_s += 0.1
             await running
-            assert 2.0 + UNRESPONSIVE_S - 0.5 < time.monotonic() - began_s < STOP_TIMEOUT_S - 2
 
     run_scenario(tmp_path, machine, scenario)
 
@@ -91,7 +104,7 @@ def test_agent_being_welcomed_when_the_job_ends_is_told_to_stop(tmp_path: Path) 
     run_scenario(tmp_path, machine, scenario)
 
 
-def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> None:
+def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path, clock: SimpleNamespace) -> None:
     """Regression: a resumed controller ended the job before a node of spares reconnected, and that node
     failed ten minutes later as if the job had been abandoned.
     """
@@ -105,8 +118,7 @@ def test_agent_that_reconnects_after_the_end_is_told_to_stop(tmp_path: Path) -> 
         async with agent(job) as socket:
             stop = await receive(socket)
             assert isinstance(stop, Stop) and (stop.exit_code, stop.reason) == (5, "over")
-        began_s = time.monotonic()
+        clock.now_s += RECONNECT_WAIT_S + 0.1
         await running
-        assert time.monotonic() - began_s < RECONNECT_WAIT_S + 1
 
     run_scenario(tmp_path, machine, scenario)

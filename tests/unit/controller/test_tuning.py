@@ -5,10 +5,10 @@ from __future__ import annotations
 import gc
 import selectors
 import socket
-import time
 import weakref
 from collections.abc import Iterator
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -68,10 +68,12 @@ def test_quiet_loop_does_not_sleep(selector: BatchingSelector, clock: SimpleName
 
 
 def test_idle_select_waits_for_the_full_timeout(clock: SimpleNamespace) -> None:
-    with BatchingSelector() as selector:
-        before_s = time.monotonic()
+    with (
+        BatchingSelector() as selector,
+        patch.object(selectors.DefaultSelector, "select", return_value=[]) as select,
+    ):
         assert selector.select(0.05) == []
-        assert time.monotonic() - before_s >= 0.05
+    select.assert_called_once_with(0.05)
 
 
 class Cyclic:

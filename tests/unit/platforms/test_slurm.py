@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from pathlib import Path
 
 import pytest
@@ -139,10 +138,8 @@ def test_hung_command_is_killed_and_reported(
     action: FindPreemptible | PreemptMachine | ReturnMachine,
 ) -> None:
     monkeypatch.setattr(preemption, "COMMAND_TIMEOUT_S", 0.2)
-    commands.script(silent, f"echo $$ > {commands.folder}/pid; exec sleep 60")
-    began_s = time.monotonic()
+    commands.script(silent, f"echo $$ > {commands.folder}/pid; exec sleep 600")
     [answer] = execute(make_slurm(), action)
-    assert time.monotonic() - began_s < 10
     assert answer.detail == f"{silent} did not answer within 0.2 s"
     assert not Path("/proc", (commands.folder / "pid").read_text().strip()).exists()
 

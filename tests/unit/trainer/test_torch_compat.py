@@ -6,10 +6,10 @@ import ast
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 from keepstep.trainer import torch_internals
+from tests.support.work import lines_run
 
 TRAINER = Path(torch_internals.__file__).parent
 
@@ -35,9 +35,8 @@ OPTIONAL_ATTRIBUTES = {
 
 def test_supported_pytorch_has_all_internals_and_the_check_is_fast() -> None:
     torch_internals.missing()
-    started_s = time.process_time()
     assert torch_internals.missing() == []
-    assert time.process_time() - started_s < 0.05
+    assert lines_run(torch_internals.missing) < 15_000
 
 
 def test_every_imported_private_torch_module_is_listed() -> None:

@@ -173,6 +173,12 @@ def proxy(address: str, corrupt: Callable[[bytearray], None]) -> contextlib.Abst
     return listening(serve)
 
 
+def stay_silent(peer: socket.socket) -> None:
+    """Send nothing until the peer disconnects."""
+    while peer.recv(4096):
+        pass
+
+
 def slowly(data: bytearray) -> None:
     time.sleep(0.002)
 

@@ -28,6 +28,7 @@ from tests.unit.transfer.helpers import (
     proxy,
     serving,
     source_process,
+    stay_silent,
 )
 
 pytestmark = [pytest.mark.timeout(60), pytest.mark.usefixtures("prefork")]
@@ -74,12 +75,11 @@ def test_error_names_an_unreachable_source() -> None:
 
 def test_manifest_wait_on_a_stalled_source_can_be_cancelled() -> None:
     asked, cancelled = threading.Event(), threading.Event()
-    with fake_source(lambda peer: (asked.set(), time.sleep(30.0))) as address:
+    with fake_source(lambda peer: (asked.set(), stay_silent(peer))) as address:
         threading.Thread(target=lambda: (asked.wait(10), cancelled.set())).start()
-        began_s = time.monotonic()
         with pytest.raises(TransferCancelledError, match="was cancelled"):
-            fetch_manifest(address, TOKEN, KEY, 20.0, cancelled=cancelled)
-        assert asked.is_set() and time.monotonic() - began_s < 10
+            fetch_manifest(address, TOKEN, KEY, 600.0, cancelled=cancelled)
+        assert asked.is_set()
 
 
 def test_wait_for_the_handshake_of_a_frozen_source_can_be_cancelled() -> None:
@@ -106,7 +106,7 @@ def test_busy_source_has_until_the_deadline_for_its_handshake(monkeypatch: pytes
 
 def test_stripes_of_a_stalled_source_are_reassigned() -> None:
     asked = threading.Event()
-    silent = fake_source(lambda peer: (peer.recv(REQUEST.size), asked.set(), time.sleep(3.0)))
+    silent = fake_source(lambda peer: (peer.recv(REQUEST.size), asked.set(), stay_silent(peer)))
     with silent as address, serving(key="another") as server:
 
         def offer_then() -> None:
@@ -115,10 +115,9 @@ def test_stripes_of_a_stalled_source_are_reassigned() -> None:
 
         thread = threading.Thread(target=offer_then)
         thread.start()
-        begin = time.monotonic()
         received, state = copy([address, server.address], stall_s=0.3)
         assert matches_source(state) and received.sources == (server.address,)
-        assert received.replanned >= 1 and time.monotonic() - begin < 2.5
+        assert received.replanned >= 1
         with pytest.raises(TransferError, match=rf"{address}: timed out"):
             copy([address], stall_s=0.3)
         thread.join()

@@ -23,6 +23,7 @@ from keepstep.wire.flight_recorder import (
     read,
     waited_ns,
 )
+from tests.support.work import lines_run
 
 
 @pytest.fixture
@@ -133,15 +134,11 @@ def test_wait_time_of_a_failed_call_ends_at_the_failure(recorder: FlightRecorder
     assert waited(recorder) == 0
 
 
-def test_recording_a_call_takes_microseconds(recorder: FlightRecorder) -> None:
-    """It typically takes 1-2 us. The bound leaves room for a slow machine."""
+def test_recording_a_call_runs_few_lines(recorder: FlightRecorder) -> None:
     group = recorder.add_group()
     assert group is not None
     group.begin(0, "k", "0-1", 2, 0)
-    began_s = time.process_time()
-    for _ in range(20_000):
-        group.ended(group.enter(CODES["allreduce"], 4))
-    assert time.process_time() - began_s < 20_000 * 20e-6
+    assert lines_run(lambda: group.ended(group.enter(CODES["allreduce"], 4))) < 50
 
 
 def test_calls_survive_sigkill_of_the_writer(tmp_path: Path) -> None:

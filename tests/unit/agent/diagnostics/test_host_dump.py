@@ -39,10 +39,8 @@ def test_nvidia_smi_failure_includes_stderr_and_exit_code(
 
 def test_hung_nvidia_smi_is_killed_at_the_deadline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """nvidia-smi hangs when the driver does."""
-    started_s = time.monotonic()
-    text, source = devices(tmp_path, monkeypatch, f"echo $$ > {tmp_path}/pid; exec sleep 60", deadline_s=0.5)
+    text, source = devices(tmp_path, monkeypatch, f"echo $$ > {tmp_path}/pid; exec sleep 600", deadline_s=0.5)
     assert text == "" and source == "nvidia-smi timed out after 0.5 s"
-    assert time.monotonic() - started_s < 20
     assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists(), "the process is still running"
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
-import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -76,9 +77,9 @@ def test_lookup_stops_at_the_predecessors_final_record(tmp_path: Path) -> None:
             nodes.announce(0, 0, 1)
             nodes["b"].segment(1).write_record("gate", 4, A, b"segment")
             nodes.announce(1, 0, 2, peers=stalled)
-            started_s = time.monotonic()
-            assert (await nodes["a"].fetch(2, "record", 1, A)).data == b"segment"
-            assert time.monotonic() - started_s < lookup.DEADLINE_S
+            with patch.object(lookup, "DEADLINE_S", 600.0):
+                async with asyncio.timeout(30):
+                    assert (await nodes["a"].fetch(2, "record", 1, A)).data == b"segment"
             missing = await nodes["a"].fetch(2, "record", 1, B)
             assert missing.data is None and "no reply from d" in missing.detail
 

@@ -13,6 +13,7 @@ from keepstep.core.events import AgentJoined, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.status import live_status
+from tests.support.work import work_done
 from tests.unit.core.harness import Job, of
 
 
@@ -201,7 +202,7 @@ def test_migrations_drains_and_backfill_jobs_each_have_a_line() -> None:
 def test_status_time_scales_linearly_with_nodes() -> None:
     """The controller builds the status every second, which blocks its event loop."""
 
-    def shown_s(nodes: int) -> float:
+    def work(nodes: int) -> int:
         def workers(first: int, count: int) -> list[dict[str, Any]]:
             return [
                 {"worker": n, "rank": n, "node": f"node{n // 8}", "slot": n % 8, "step": 1}
@@ -214,15 +215,16 @@ def test_status_time_scales_linearly_with_nodes() -> None:
         fields = dict.fromkeys(
             ("job", "state", "generation", "published", "restarts", "ledger_lost", "reason")
         )
-        started_s = time.process_time()
-        job_status = live_status(
-            {**fields, "exit_code": None, **facts}, IncidentIndex(), mode="run", started_s=0.0
-        )
-        spent_s = time.process_time() - started_s
+
+        def build() -> dict[str, Any]:
+            return live_status(
+                {**fields, "exit_code": None, **facts}, IncidentIndex(), mode="run", started_s=0.0
+            )
+
+        job_status = build()
         assert (
             job_status["nodes"][3]["ranks"] == list(range(24, 32)) and job_status["nodes"][-1]["spares"] == 8
         )
-        return spent_s
+        return work_done(build)
 
-    small_s, large_s = (min(shown_s(nodes) for _ in range(5)) for nodes in (256, 2048))
-    assert large_s < 24 * small_s, f"{small_s * 1e3:.2f} ms for 256 nodes, {large_s * 1e3:.2f} ms for 2,048"
+    assert work(256) < 10 * work(32)

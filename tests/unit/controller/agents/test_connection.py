@@ -22,7 +22,6 @@ from keepstep.wire.codec import encode
 from keepstep.wire.messages import AgentHello, Stop
 from tests.support.waiting import wait_until_async
 from tests.unit.controller.scripted import (
-    DEADLINE_S,
     END,
     HELLO,
     SPEC,
@@ -65,12 +64,13 @@ def test_actions_reach_the_agent_in_order_and_its_events_reach_the_machine(tmp_p
             await socket.send(encode(evt.WorkerExited(worker=4, status=-9, first_evidence_s=-1.5)))
             assert await receive(socket) == Stop(hard=False, exit_code=5, reason="over")
 
+    before_s = time.monotonic()
     run_scenario(tmp_path, machine, scenario)
     assert machine.received[0] == evt.AgentJoined(node="n", slots=3, workers=(), mirrors=())
     exited = machine.received[1]
     assert isinstance(exited, evt.WorkerExited) and (exited.worker, exited.status) == (4, -9)
     assert exited.first_evidence_s is not None
-    assert 1.5 <= time.monotonic() - exited.first_evidence_s < DEADLINE_S, (
+    assert before_s <= exited.first_evidence_s + 1.5 <= time.monotonic(), (
         "the age is converted to the controller's clock"
     )
 

@@ -73,14 +73,14 @@ def test_messages_between_heartbeats_arrive_intact_and_in_order(tmp_path: Path, 
 
 
 def test_time_spent_delivering_does_not_count_as_silence() -> None:
-    link = AgentLink("n")
+    link, delivered_s = AgentLink("n"), []
 
     async def blocked(link: AgentLink, event: evt.Event) -> None:
         await asyncio.sleep(0.05)
+        delivered_s.append(time.monotonic())
 
-    started_s = time.monotonic()
     asyncio.run(link.deliver(evt.Ticked(), blocked))
-    assert link.last_seen_s > started_s + 0.04
+    assert link.last_seen_s >= delivered_s[0]
 
 
 def test_message_queued_just_before_a_drop_is_still_sent(tmp_path: Path) -> None:

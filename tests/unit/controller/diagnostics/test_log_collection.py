@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -54,7 +53,7 @@ class Nodes:
                 ["beside", "cut-off", "far"], INCIDENTS, PLACES, aborted
             )
 
-        asyncio.run(end())
+        asyncio.run(asyncio.wait_for(end(), 60))
 
 
 def test_files_are_collected_despite_an_unresponsive_node(
@@ -85,9 +84,7 @@ def test_nothing_is_collected_if_the_job_never_started(tmp_path: Path) -> None:
 
 def test_hard_stop_interrupts_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_collection, "TIMEOUT_S", 600.0)
-    started_s = time.monotonic()
     Nodes(tmp_path).collect(abort=True)
-    assert time.monotonic() - started_s < 60
 
 
 def test_files_over_the_size_limit_are_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 
 import pytest
@@ -37,6 +36,7 @@ from keepstep.core.events import (
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.scheduling import placement
 from keepstep.core.state.nodes import natural_key
+from tests.support.work import lines_run
 from tests.unit.core.cluster import answer, cluster, place
 from tests.unit.core.harness import Job, of
 
@@ -356,9 +356,8 @@ def test_backup_nodes_for_two_thousand_nodes_are_chosen_quickly() -> None:
     nodes = {f"node{number}": 1 for number in range(2048)}
     racks = {name: f"rack{number // 16}" for number, name in enumerate(nodes)}
     job = cluster(nodes, world_size=2040, racks=racks)
-    began_s = time.process_time()
     first, second = placement.backup_nodes(job.machine.state)
-    assert time.process_time() - began_s < 1.0
+    assert lines_run(lambda: placement.backup_nodes(job.machine.state)) < 20_000
     for found in (first, second):
         assert len(found) == 2040 and max(Counter(found.values()).values()) <= 3
     assert all(len({racks[node], racks[first[node]], racks[second[node]]}) == 3 for node in first)

@@ -1,8 +1,10 @@
 """The cost of a decision must grow linearly with the job, not quadratically."""
 
+import itertools
 import random
-import time
+from types import SimpleNamespace
 
+from benchmarks.support import core_timing
 from benchmarks.support.core_timing import core_decisions
 from keepstep.core.actions import Probe
 from keepstep.core.events import AgentDisconnected, AgentJoined
@@ -10,11 +12,21 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import changed_ranks, ranks_of
 from keepstep.core.state.membership import Worker
 from keepstep.core.state.rank_index import RankIndex
+from tests.support.work import WorkCounter, lines_run
 
 
-def test_decision_time_grows_linearly_with_ranks():
-    small_s, large_s = (min(core_decisions(ranks, spares=32, decisions=12)) for ranks in (1024, 8192))
-    assert large_s < 24 * small_s, f"{small_s * 1e3:.2f} ms at 1,024 ranks, {large_s * 1e3:.2f} ms at 8,192"
+def test_decision_time_grows_linearly_with_ranks(monkeypatch):
+    counter = WorkCounter()
+    switches = itertools.cycle((counter.start, counter.stop))
+
+    def read_counter() -> int:
+        """Stand in for the clock, which the benchmark reads before and after each decision."""
+        next(switches)()
+        return counter.lines
+
+    monkeypatch.setattr(core_timing, "time", SimpleNamespace(perf_counter=read_counter))
+    small, large = (min(core_decisions(ranks, spares=32, decisions=3)) for ranks in (1024, 8192))
+    assert large < 12 * small
 
 
 def test_incremental_indexes_match_a_full_scan() -> None:
@@ -37,17 +49,14 @@ def test_incremental_indexes_match_a_full_scan() -> None:
 def test_mass_disconnect_time_grows_linearly_with_nodes() -> None:
     """If the controller's own network fails, thousands of connections close at once."""
 
-    def gone_s(nodes: int) -> float:
+    def work(nodes: int) -> int:
         machine = JobMachine(JobConfig(world_size=1, job="j"))
         for number in range(nodes):
             machine.step(AgentJoined(node=f"n{number}", slots=1, peer="10.0.0.1:1"), 100.0)
-        began_s = time.process_time()
-        for number in range(nodes):
-            machine.step(AgentDisconnected(node=f"n{number}", reason="cut"), 100.0)
-        return time.process_time() - began_s
+        events = [AgentDisconnected(node=f"n{number}", reason="cut") for number in range(nodes)]
+        return lines_run(lambda: [machine.step(event, 100.0) for event in events])
 
-    small_s, large_s = (min(gone_s(nodes) for _ in range(3)) for nodes in (256, 2048))
-    assert large_s < 24 * small_s, f"{small_s * 1e3:.0f} ms for 256 nodes, {large_s * 1e3:.0f} ms for 2,048"
+    assert work(512) < 12 * work(64)
 
 
 def test_probing_nodes_are_chosen_from_other_racks_of_a_large_job() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 
 from keepstep.core.actions import Log
 from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, StateDescribed, WorkerIdle
@@ -12,6 +11,7 @@ from keepstep.core.replicas.formatting import numbers, replica_line, size
 from keepstep.core.replicas.rules import past_replicas
 from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.types import StatePart
+from tests.support.work import lines_run
 from tests.unit.core.harness import Job, of
 
 GIGA = 10**9
@@ -151,9 +151,8 @@ def test_table_of_sixteen_thousand_ranks_is_built_quickly() -> None:
         made.fingerprint(hashed(rank, shard))
         made.describe(described(rank, shard))
     places = {rank: Holder(rank, f"node{rank // 8}") for rank in range(world)}
-    started_s = time.process_time()
+    assert lines_run(lambda: made.table(places)) < 1_000_000
     table = made.table(places)
-    assert time.process_time() - started_s < 1.0
     assert (table["shard_count"], table["least_copies"], table["least_nodes"]) == (shards, 128, 128)
 
 

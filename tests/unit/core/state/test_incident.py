@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import random
-import time
 from typing import Any
 
 from keepstep.core.state.incident import MemberTimes
+from tests.support.work import work_done
 
 COUNT = 4
 
@@ -38,14 +38,10 @@ def test_slowest_members_match_a_full_scan() -> None:
 
 
 def test_selection_time_is_linear_for_simultaneous_resumes() -> None:
-    def spent_s(count: int) -> float:
-        times, best_s = MemberTimes(), float("inf")
+    def work(count: int) -> int:
+        times = MemberTimes()
         for worker in range(count):
             times.resumed({worker: worker}, 1.0)
-        for _ in range(3):
-            began_s = time.process_time()
-            times.slowest(COUNT)
-            best_s = min(best_s, time.process_time() - began_s)
-        return best_s
+        return work_done(lambda: times.slowest(COUNT))
 
-    assert spent_s(16_000) < 30 * spent_s(1_600)  # 10 times the members; quadratic cost would be 100 times
+    assert work(4_000) < 20 * work(400)  # 10 times the members; quadratic cost would be 100 times

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 
 import pytest
@@ -19,6 +18,7 @@ from keepstep.tools.cost.formulas import (
 from keepstep.tools.cost.inputs import FailureRate, Inputs
 from keepstep.tools.cost.simulation import Deviations, simulate
 from keepstep.tools.cost.strategies import checkpoints, migration, strategies
+from tests.support.work import lines_run
 
 MEDIUM = Inputs(gpus=2_048, gpu_hour=3, mttf_h=14.42, spares=4)
 LARGE = Inputs(gpus=16_384, gpu_hour=3, mttf_h=1.8, spares=16, interval_h=0.5)
@@ -33,10 +33,9 @@ def test_closed_form_and_simulation_agree_within_2_percent(inputs: Inputs) -> No
         assert seen == pytest.approx(expected, rel=0.02), strategy.name
 
 
-def test_ten_thousand_failures_simulate_within_2_seconds() -> None:
-    began_s = time.process_time()
+def test_ten_thousand_failures_are_simulated_with_bounded_work() -> None:
     assert simulate(migration(MEDIUM), MEDIUM, failures=10_000).failures == 10_000
-    assert time.process_time() - began_s < 2
+    assert lines_run(lambda: simulate(migration(MEDIUM), MEDIUM, failures=10_000)) < 1_000_000
 
 
 def test_simulation_is_reproducible_by_seed() -> None:

@@ -14,7 +14,7 @@ from torch.utils.data import (
 )
 
 from keepstep.trainer.data.batches import clone
-from keepstep.trainer.data.loader_workers import LoaderWorkerDeath, install_sigchld_handler
+from keepstep.trainer.data.loader_workers import LoaderWorkerDeath, WatchedIterator, install_sigchld_handler
 from keepstep.trainer.data.map_style import Cursor
 from tests.unit.trainer.data.loaders import (
     LOADERS,
@@ -105,17 +105,26 @@ def test_killed_loader_worker_is_replaced_and_no_batch_differs(persistent):
         assert same(got, expected), at
 
 
-def test_sample_that_kills_its_worker_raises_promptly_after_three_retries():
+def test_sample_that_kills_its_worker_raises_promptly_after_three_retries(monkeypatch):
+    try_get_data, attempts = WatchedIterator._try_get_data, []
+
+    def without_polling(iterator):
+        """PyTorch alone notices a death only when this wait times out."""
+        attempts.append(1)
+        received, data = try_get_data(iterator, 60)
+        assert received
+        return received, data
+
+    monkeypatch.setattr(WatchedIterator, "_try_get_data", without_polling)
     cursor = Cursor(DataLoader(KillsWorker(), batch_size=4, num_workers=1), 1)
     deaths = []
     cursor._on_worker_death = deaths.append
     served = [cursor.next_batch()[:, 0].tolist(), cursor.next_batch()[:, 0].tolist()]
     assert served == [[0, 1, 2, 3], [4, 5, 6, 7]]  # sample 9 kills its worker, which affects only batch 2
-    start_s = time.monotonic()
     with pytest.raises(LoaderWorkerDeath, match="exited unexpectedly"):
         cursor.next_batch()
     assert sum("reloading from batch 2" in text for text in deaths) == 3
-    assert time.monotonic() - start_s < 4.5  # PyTorch's polling alone would take 5 s per attempt
+    assert attempts
 
 
 def test_worker_death_does_not_raise_in_user_code_after_a_plain_loader_ran():

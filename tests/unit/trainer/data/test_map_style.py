@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 
 import pytest
@@ -17,6 +16,7 @@ from keepstep.trainer.data.batches import TrackedBatch, clone
 from keepstep.trainer.data.map_style import Cursor
 from keepstep.trainer.data.samplers import set_sampler_rank, sharding_samplers
 from keepstep.trainer.state import generators, serialization
+from tests.support.work import lines_run
 from tests.unit.trainer.data.loaders import (
     LOADERS,
     SAMPLES,
@@ -114,14 +114,7 @@ def test_state_is_cheap_and_its_bytes_are_cached():
     first = cursor.state()
     cursor.next_batch()
     assert cursor.state()["origin"] is first["origin"]
-    best_s = min(_timed_s(cursor.state) for _ in range(200))
-    assert best_s < 50e-6
-
-
-def _timed_s(call):
-    start_s = time.perf_counter()
-    call()
-    return time.perf_counter() - start_s
+    assert lines_run(cursor.state) < 40
 
 
 def test_spare_warmed_up_as_another_rank_yields_the_failed_ranks_batches():

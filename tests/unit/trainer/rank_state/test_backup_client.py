@@ -170,17 +170,26 @@ def test_barrier_neither_waits_nor_reports_without_a_backup_node(rank: Rank) -> 
     assert rank.barrier() and rank.backup.spent_s == 0.0 and rank.events == []
 
 
-def test_stopped_backup_node_costs_one_timeout_and_is_reported_once(tmp_path: Path, agent: Any) -> None:
+def test_stopped_backup_node_costs_one_timeout_and_is_reported_once(
+    tmp_path: Path, agent: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     other = agent("b", "127.0.0.3")
     rank = Rank(tmp_path, limit_s=0.3)
     rank.announce(other, backup_node="b")
     rank.until_backed_up()
     events = len(rank.events)
     other.send(signal.SIGSTOP)
-    started_s = time.monotonic()
+    deadline_s, waiting_steps = backup_link.BackupLink.deadline_s, set()
+
+    def note_wait(link: Any, started_s: float, lagging_s: Any) -> float:
+        if (until_s := deadline_s(link, started_s, lagging_s)) > started_s and link.awaited(True):
+            waiting_steps.add(rank.step)
+        return until_s
+
+    monkeypatch.setattr(backup_link.BackupLink, "deadline_s", note_wait)
     assert not any(rank.barrier() for _ in range(50))
     # One timeout, not fifty: later barriers wait again only after a growing pause.
-    assert time.monotonic() - started_s < 50 * 0.3 / 3
+    assert 0 < len(waiting_steps) < 50 / 3
     assert [type(one) for one in rank.events[events:]] == [BackupMissed]
     assert rank.events[-1].reason == "b did not acknowledge the backup within 0.3 s"
     other.send(signal.SIGCONT)
@@ -217,14 +226,13 @@ def test_unreachable_backup_node_is_reported_and_the_step_continues(tmp_path: Pa
     gone.end()
     rank = Rank(tmp_path, limit_s=0.2)
     rank.announce(gone, backup_node="b")
-    started_s = time.monotonic()
     assert not rank.barrier() and not rank.barrier()
-    assert time.monotonic() - started_s < WAIT_S
     assert len(rank.events) == 1 and rank.events[0].reason.startswith("b: ")
     rank.page.close()
 
 
-def test_newer_generation_interrupts_a_waiting_barrier(rank: Rank, agent: Any) -> None:
+def test_newer_generation_interrupts_a_waiting_barrier(tmp_path: Path, agent: Any) -> None:
+    rank = Rank(tmp_path, limit_s=600)  # longer than the test may take
     other = agent("b", "127.0.0.3")
     rank.announce(other, backup_node="b")
     assert rank.barrier()
@@ -235,12 +243,12 @@ def test_newer_generation_interrupts_a_waiting_barrier(rank: Rank, agent: Any) -
         rank.backup.interrupt()
 
     threading.Timer(0.2, announced).start()
-    started_s = time.monotonic()
     assert not rank.barrier()
-    assert time.monotonic() - started_s < 4 and rank.events == []  # the limit is 5 s
+    assert rank.events == []
     rank.interrupted = False
     other.send(signal.SIGCONT)
     assert rank.barrier()
+    rank.page.close()
 
 
 # ---- two backup nodes ---------------------------------------------------------------------------

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
-
 import torch
 from torch import nn
 
 from keepstep.trainer.state.registry import Protected
+from tests.support.work import work_done
 
 
 def trained(parameters: int, name: str = "model") -> tuple[Protected, torch.optim.Optimizer]:
@@ -32,14 +31,10 @@ def test_ensure_supports_names_that_contain_a_slash() -> None:
 def test_ensure_time_is_linear_in_the_number_of_parameters() -> None:
     """Regression test: a quadratic implementation took 5 s for 2,000 parameters."""
 
-    def spent_s(parameters: int) -> float:
+    def work(parameters: int) -> int:
         (source, _), (target, optimizer) = trained(parameters), trained(parameters)
-        spec, spent = source.spec(), []
-        for _ in range(3):
-            optimizer.state.clear()
-            began_s = time.thread_time()
-            target.ensure(spec)
-            spent.append(time.thread_time() - began_s)
-        return min(spent)
+        spec = source.spec()
+        optimizer.state.clear()
+        return work_done(lambda: target.ensure(spec))
 
-    assert spent_s(4_000) < 10 * spent_s(1_000)
+    assert work(400) < 5 * work(100)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import functools
 import random
-import timeit
 
 import pytest
 import torch
@@ -15,6 +14,7 @@ from torch.optim.swa_utils import AveragedModel
 from keepstep.errors import UsageError
 from keepstep.trainer.state import fingerprint, serialization
 from keepstep.trainer.state.registry import Protected
+from tests.support.work import lines_run
 
 
 class Net(nn.Module):
@@ -327,7 +327,8 @@ def test_per_step_bookkeeping_is_cheap():
         protected.watch_mutations()
         protected.mutated_before_barrier()
 
-    assert min(timeit.repeat(each_step, number=10, repeat=10)) / 10 < 5e-3  # 0.3 ms when idle
+    each_step()
+    assert lines_run(each_step) < 10_000
 
 
 # ---- unsupported state --------------------------------------------------------------------------

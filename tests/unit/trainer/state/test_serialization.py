@@ -5,11 +5,8 @@ from __future__ import annotations
 import collections
 import math
 import os
-import pickle
 import random
 import struct
-import time
-from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -20,6 +17,7 @@ from hypothesis import strategies as st
 
 from keepstep.errors import WireError
 from keepstep.trainer.state.serialization import UnpackableError, from_bytes, pack, to_bytes, unpack
+from tests.support.work import lines_run
 
 
 def exactly(left: Any, right: Any) -> bool:
@@ -306,28 +304,13 @@ def test_malformed_bytes_raise_only_wire_error() -> None:
             pass
 
 
-def test_speed_is_comparable_to_pickle(capsys: pytest.CaptureFixture[str]) -> None:
+def test_generator_states_are_not_walked_number_by_number() -> None:
     record = {
         "torch": torch.get_rng_state(),
         "python": random.getstate(),
         "numpy": np.random.get_state(),
         "cursor": {"epoch": 1, "batch": 17, "seed": 3, "done": False, "lr": 1e-3, "name": os.sep},
     }
-    data, pickled = to_bytes(record), pickle.dumps(record)
-    benchmarks: dict[str, tuple[Callable[[], object], Callable[[], object]]] = {
-        "to_bytes": (lambda: to_bytes(record), lambda: pickle.dumps(record)),
-        "from_bytes": (lambda: from_bytes(data), lambda: pickle.loads(pickled)),  # noqa: S301  # trusted input
-    }
-    for name, actions in benchmarks.items():
-        best = [float("inf")] * 2
-        for _ in range(10):  # interleaved, because the speed of a shared machine varies
-            for which, action in enumerate(actions):
-                begin = time.perf_counter()
-                for _ in range(100):
-                    action()
-                best[which] = min(best[which], (time.perf_counter() - begin) / 100)
-        own, other = best[0] * 1e6, best[1] * 1e6
-        with capsys.disabled():
-            text = f"{name} of a typical record ({len(data)} bytes) {own:.1f} us, pickle {other:.1f} us"
-            print(f"\n  values: {text}", end="")
-        assert own < 1.5 * other  # typically about half of pickle's time
+    data = to_bytes(record)
+    from_bytes(data)
+    assert lines_run(lambda: (to_bytes(record), from_bytes(data))) < 800  # one state alone has 625 numbers

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import multiprocessing
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -27,6 +26,7 @@ from keepstep.trainer.parallel.rerank import Reranker
 from keepstep.trainer.state import fingerprint
 from keepstep.trainer.state.registry import Protected
 from keepstep.trainer.state.shard import _sharded_dims, _spec_of, describe, shard_identity
+from tests.support.work import lines_run
 
 WORLD = 4
 
@@ -226,18 +226,17 @@ def built_then_reranked(old, new):
         before = seen_by_torch(registry, model)
         model(torch.ones(2, 8)).sum().backward()  # fill the caches, as a warm-up does
         reranker = Reranker(list(registry), [model])
-        start_s = time.perf_counter()
-        reranker.apply(old, new)
-        return before, seen_by_torch(registry, model), time.perf_counter() - start_s
+        lines = lines_run(lambda: reranker.apply(old, new))
+        return before, seen_by_torch(registry, model), lines
 
 
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (3, 0)])
 def test_reranked_spare_equals_one_built_as_the_new_rank(old, new):
     expected = in_child(built_as, new)
-    before, after, took_s = in_child(built_then_reranked, old, new)
+    before, after, lines = in_child(built_then_reranked, old, new)
     assert before != expected and before == in_child(built_as, old)
     assert after == expected
-    assert took_s < 1  # 2 ms when idle
+    assert lines < 10_000
 
 
 def uneven():
