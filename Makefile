@@ -179,7 +179,7 @@ test-torch:
 	$(PYTHON) tests/torch_versions/make_venv.py $(TORCH_VENV) $(TORCH)
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= $(TORCH_VENV)/bin/python -m pytest \
 	  tests/torch_versions/check_recovery.py tests/unit/checkpoint \
-	  tests/unit/trainer/parallel/test_resets.py tests/unit/trainer/test_torch_compat.py
+	  tests/unit/model_aware/parallel/test_resets.py tests/unit/model_aware/test_torch_compat.py
 
 check: venv
 	$(RUN)/ruff check .

@@ -31,7 +31,7 @@ def train(width: int, layers: int, steps: int, result: Path) -> None:
 
     import keepstep
     from benchmarks.workloads.overhead_job import BATCH, INPUTS, OUTPUTS, build
-    from keepstep.trainer.replicas.checker import ReplicaChecker
+    from keepstep.model_aware.replicas.checker import ReplicaChecker
 
     gc.freeze()
     gc.enable()

@@ -23,10 +23,10 @@ import torch
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, start, table, write_results
-from keepstep.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
-from keepstep.transfer.buffers import view
-from keepstep.transfer.checksum import checksum
-from keepstep.transfer.protocol import CHUNK_BYTES
+from keepstep.worker.tensors.buffers import view
+from keepstep.worker.tensors.checksum import checksum
+from keepstep.worker.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
+from keepstep.worker.transfer.protocol import CHUNK_BYTES
 
 TOKEN = "benchmark"
 KEY = "state"

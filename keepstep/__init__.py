@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from keepstep.trainer.api import Run as Run
-    from keepstep.trainer.api import init as init
+    from keepstep.model_aware.api import Run as Run
+    from keepstep.model_aware.api import init as init
 
 __version__ = "0.3.0.dev0"
 __all__ = ["KeepstepError", "Run", "init"]
@@ -15,7 +15,7 @@ __all__ = ["KeepstepError", "Run", "init"]
 def __getattr__(name: str) -> Any:
     """Import the trainer, and therefore torch, on first use. The CLI never triggers this."""
     if name in ("Run", "init"):
-        from keepstep.trainer import entry
+        from keepstep.model_aware import entry
 
         return entry.load(name)
     if name == "KeepstepError":

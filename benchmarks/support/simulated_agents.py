@@ -28,7 +28,7 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
 
 from benchmarks.support.simulated_readings import diagnostics, sensors
 from keepstep.agent.control.client import ping_s
-from keepstep.agent.watchdog.health import REPEAT_EVERY_REPORTS
+from keepstep.agent.health import REPEAT_EVERY_REPORTS
 from keepstep.agent.watchdog.sampler import TIMINGS_EVERY_REPORTS
 from keepstep.agent.workers import limits
 from keepstep.core.actions import Announce, KillWorker, Probe, StandBy, StartWorker

@@ -70,11 +70,11 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
     import torch
     import torch.distributed as dist
 
-    from keepstep.trainer.recovery.device_transfer import chunk_checksum
-    from keepstep.trainer.state.fingerprint import digest
-    from keepstep.transfer import Manifest, StateServer, TensorSpec, receive
-    from keepstep.transfer.device_copy import DeviceCopy
-    from keepstep.transfer.staging import ReceiveBuffers, outgoing
+    from keepstep.model_aware.recovery.device_transfer import chunk_checksum
+    from keepstep.worker.tensors.fingerprint import digest
+    from keepstep.worker.transfer import Manifest, StateServer, TensorSpec, receive
+    from keepstep.worker.transfer.device_copy import DeviceCopy
+    from keepstep.worker.transfer.staging import ReceiveBuffers, outgoing
 
     torch.cuda.set_device(ROLES.index(role))
     store, never = dist.FileStore(str(folder / "store")), threading.Event()

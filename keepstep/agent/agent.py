@@ -13,33 +13,33 @@ import os
 import signal
 from typing import Any
 
+from keepstep.agent.adoption import Adoption
 from keepstep.agent.checkpoints import CheckpointService
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.control.client import ControllerConnection, ProtocolMismatchError
 from keepstep.agent.control.failover import RaftFollower
 from keepstep.agent.control.outbox import ResendBuffer
-from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.diagnostics.incident_dump import IncidentDiagnostics
 from keepstep.agent.draining import NodeDrainer
+from keepstep.agent.health import HealthFilter, watch_health
 from keepstep.agent.logs.console import ConsoleRouter
 from keepstep.agent.metrics import create_metrics_listener
 from keepstep.agent.network import serve_prober
 from keepstep.agent.peers.bandwidth import BandwidthService
 from keepstep.agent.peers.service import PeerService
-from keepstep.agent.peers.store import GenerationStore
+from keepstep.agent.rpc import RpcHandlers
+from keepstep.agent.store import GenerationStore
 from keepstep.agent.tasks import TaskSet
-from keepstep.agent.watchdog.health import HealthFilter, watch_health
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.watchdog.stalls import StallRequests
 from keepstep.agent.watchdog.suspects import SuspectReporter
+from keepstep.agent.worker_service import WorkerService
 from keepstep.agent.workers import cleanup, procfs
-from keepstep.agent.workers.adoption import Adoption
 from keepstep.agent.workers.backfill import BackfillRunner
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
-from keepstep.agent.workers.service import WorkerService
 from keepstep.core import actions as act
 from keepstep.core.actions import Announce, KillWorker, Probe, Release, StandBy, StartWorker
 from keepstep.core.detection.hangs import Suspicion

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from keepstep.agent.health import HealthWatch
 from keepstep.agent.metrics_listener import MetricsAddress
 from keepstep.agent.network import Prober
-from keepstep.agent.watchdog.health import HealthWatch
 from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.framing import MAX_FRAME_BYTES

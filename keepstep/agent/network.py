@@ -6,7 +6,7 @@ import base64
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from keepstep.agent.control.rpc import RpcHandlers
+from keepstep.agent.rpc import RpcHandlers
 
 EXCHANGE = "net.exchange"
 

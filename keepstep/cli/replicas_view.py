@@ -8,8 +8,8 @@ from typing import Any
 from rich import box
 
 from keepstep.client.views.console import Console, Table
-from keepstep.core.replicas.formatting import numbers, size
 from keepstep.core.replicas.table import PER_RANK
+from keepstep.core.text import numbers, size
 
 MAX_ROWS = 16
 

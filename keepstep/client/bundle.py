@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import quote
 
 from keepstep.agent.diagnostics import bundle
-from keepstep.agent.diagnostics.redact import Redactor
+from keepstep.agent.logs.redact import Redactor
 from keepstep.client.clocks import Corrector, with_corrected_times
 from keepstep.client.job import Job, RemoteJob, RequestFailed, fetch
 from keepstep.client.views.incident import format_incident

@@ -16,7 +16,7 @@ from typing import Any
 
 from keepstep.client.connect import connection_to, http_url
 from keepstep.config.addresses import parse_join
-from keepstep.core.replicas.rules import past_replicas
+from keepstep.core.job.protection.replica_rules import past_replicas
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run

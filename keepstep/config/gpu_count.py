@@ -9,7 +9,7 @@ import sys
 import threading
 from collections.abc import Callable
 
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.errors import UsageError
 
 DRIVER = "libcuda.so.1"

@@ -33,7 +33,7 @@ from keepstep.config.telemetry import Telemetry, resolve_metrics, resolve_teleme
 from keepstep.config.torchrun_flags import exported, ranks_filter
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.policy.rules import Policy
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.core.worker.settings import WorkerSettings
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT

@@ -9,8 +9,8 @@ from dataclasses import asdict
 from typing import Any
 
 from keepstep.client.views.incident import format_incident, format_outcome, span
-from keepstep.core.replicas.formatting import counted
 from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.text import counted
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
 from keepstep.dashboard.stats import RunStats, is_starting
 from keepstep.ledger.incidents import PHASES, phase_label

@@ -37,8 +37,8 @@ from keepstep.controller.preemption import PreemptionRunner
 from keepstep.controller.tuning import batching_loop, short_gc_pauses
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.policy.explain import value_thresholds
-from keepstep.core.replicas.formatting import counted
 from keepstep.core.state.job_config import JobConfig
+from keepstep.core.text import counted
 from keepstep.core.timeouts import RULES
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.launcher import failover

@@ -21,7 +21,7 @@ from keepstep.config.addresses import Endpoint, node_name, own_address
 from keepstep.config.node_rank import unique_name
 from keepstep.config.options import NodeOptions
 from keepstep.config.settings import STOP_SIGNALS
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_TEMPFAIL
 from keepstep.launcher.console import Terminal

@@ -1,6 +1,6 @@
 """Simulated planned migrations: requests, sources and targets.
 
-Mirrors the timing and failure modes of `keepstep.trainer.migration`, without transferring data.
+Mirrors the timing and failure modes of `keepstep.model_aware.recovery.migration_target`, without transferring data.
 """
 
 from __future__ import annotations

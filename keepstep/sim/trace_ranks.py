@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.config.script_check import check_script
-from keepstep.core.recovery.mirrors import mirror_helps
-from keepstep.core.replicas.rules import ABOUT, table_with_summary
+from keepstep.core.job.protection.mirrors import mirror_helps
+from keepstep.core.job.protection.replica_rules import ABOUT, table_with_summary
 from keepstep.core.replicas.table import Holder, ReplicaTable
 from keepstep.core.state.mirrors import Mirror
 from keepstep.errors import KeepstepError, UsageError

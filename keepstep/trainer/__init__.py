@@ -1,1 +1,1 @@
-"""Code that runs in the training process. It depends only on torch and the standard library."""
+"""The released import paths of `keepstep.model_aware`."""

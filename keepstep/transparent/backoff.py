@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from keepstep.errors import ProtectionError
-from keepstep.trainer.distributed.store import AgentStore
-from keepstep.trainer.runtime.session import Session
+from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.session.session import Session
 
 # The periods are powers of two, so that ranks with different ones still capture together.
 MIN_PERIOD_STEPS, MAX_PERIOD_STEPS, CAPTURES_PER_PERIOD = 8, 256, 3

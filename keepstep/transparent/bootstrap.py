@@ -19,10 +19,11 @@ from typing import Any
 
 from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
-from keepstep.trainer.runtime import rank_environment, script_runner, spare_start
-from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent import launch, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.worker.process import script_runner
+from keepstep.worker.process.patching import replace_function
+from keepstep.worker.session import rank_environment, spare_start
 
 _MAX_SHEBANG_BYTES = 256
 

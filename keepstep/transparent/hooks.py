@@ -23,10 +23,6 @@ import torch.distributed.distributed_c10d as c10d
 from torch.optim import Optimizer
 
 from keepstep.errors import ProtectionError
-from keepstep.trainer import torch_internals
-from keepstep.trainer.runtime.devices import gpu_of
-from keepstep.trainer.runtime.forked_exit import flush_open_files
-from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
@@ -34,6 +30,10 @@ from keepstep.transparent.collectives import foreign
 from keepstep.transparent.snapshot import autotuning, cuda_rules
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.warmup import Restored
+from keepstep.worker.process import torch_internals
+from keepstep.worker.process.devices import gpu_of
+from keepstep.worker.process.forked_exit import flush_open_files
+from keepstep.worker.process.patching import replace_function
 
 _BACKENDS = frozenset({"gloo", "nccl"})
 

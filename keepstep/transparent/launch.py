@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from keepstep.core.events import SelfCheckFailed
-from keepstep.core.recovery.protection import STARTUP
+from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import MODEL_AWARE, WARM_UP_BEGAN, WARM_UP_ENDED
-from keepstep.trainer.runtime import mode, output, rank_environment, spare_start
+from keepstep.worker.process import mode, output
+from keepstep.worker.session import rank_environment, spare_start
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from keepstep.trainer.rank_state.chunks import ChunkFiles
-from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.problems import RestoreError
 from keepstep.wire.chunks import CHUNK_BYTES, Chunk, pack_index
+from keepstep.worker.backup.chunks import ChunkFiles
+from keepstep.worker.session.session import Session
 
 _MAGIC = b"KST1"
 # A record is this prefix (magic, signature), the digests of the large pages, the head, and the large pages.

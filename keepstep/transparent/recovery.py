@@ -26,16 +26,16 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
-from keepstep.trainer.recovery.recovery import attempt, exchange_votes, open_fabric, rendezvous
-from keepstep.trainer.runtime.faults import Faults
-from keepstep.trainer.runtime.progress import Progress
-from keepstep.trainer.runtime.session import Released, Session
+from keepstep.model_aware.recovery.recovery import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.migration import MigrationSource
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.session import Released, Session
 
 
 class Receiver(Protocol):

@@ -16,9 +16,8 @@ from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
-from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.rank_state.fetch import fetch_newest_record, fetch_record, retry_lookup
-from keepstep.trainer.recovery.recovery import report_inexact, report_received
+from keepstep.model_aware.collectives.registry import Place
+from keepstep.model_aware.recovery.recovery import report_inexact, report_received
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
@@ -29,6 +28,7 @@ from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
 
 
 class Replacement:

@@ -11,8 +11,8 @@ from typing import Any
 
 from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerEvent
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.trainer.runtime.session import Session
+from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.session.session import Session
 
 EXIT_WAIT_S, _POLL_S = 5.0, 0.01
 

@@ -15,10 +15,11 @@ from typing import Any
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import RestoreFailed
 from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
-from keepstep.trainer.runtime import local_rank, rank_environment, spare_start
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
+from keepstep.worker.process import local_rank
+from keepstep.worker.session import rank_environment, spare_start
 
 # A file in the node's segment directory: this job's script fixes the device order before it needs its rank.
 _WAIT_AT_START = "spares-wait-at-start"

@@ -13,15 +13,6 @@ from keepstep.core.events import CensusTaken, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.recovery.joining import configure_nccl, rank_in, start_fresh, start_session
-from keepstep.trainer.runtime import output
-from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.trainer.runtime.devices import has_current_context, shown_gpu
-from keepstep.trainer.runtime.faults import Faults
-from keepstep.trainer.runtime.progress import Progress
-from keepstep.trainer.runtime.rank_environment import set_rank_environment
-from keepstep.transfer.device_budget import budget_of
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
@@ -42,6 +33,15 @@ from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process import output
+from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.devices import has_current_context, shown_gpu
+from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
+from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.rank_environment import set_rank_environment
+from keepstep.worker.tensors.device_budget import budget_of
 
 
 class Worker:

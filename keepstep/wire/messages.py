@@ -319,7 +319,7 @@ class AnnounceChange:
 class Ask:
     """An RPC from the controller to an agent.
 
-    `what` names a handler (`keepstep.agent.control.rpc`) and `about` holds its arguments. If `request` is 0,
+    `what` names a handler (`keepstep.agent.rpc`) and `about` holds its arguments. If `request` is 0,
     the handler runs but no reply is sent.
     """
 

@@ -42,7 +42,7 @@ _WORD_EXIT, _WORD_FINISHED = 14, 15
 _NO_EXIT = 0xFFFF_FFFF_FFFF_FFFF
 # The low half of the exit word, which the C library's `putw` can write during process exit.
 EXIT_STATUS_AT = 8 * _WORD_EXIT + (0 if sys.byteorder == "little" else 4)
-# Two words for the node-local commit barrier (keepstep.trainer.distributed.barriers).
+# Two words for the node-local commit barrier (keepstep.worker.groups.barriers).
 BARRIER_WORDS = (16, 17)
 _WORD_LOOP_EXIT = 23
 # Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import keepstep
-from keepstep.trainer.rank_state.recorder import Recorder, decode_record
+from keepstep.model_aware.state.recorder import Recorder, decode_record
 from tests.cuda.lane import Lane, command_line
 from tests.cuda.scripts import train
 from tests.cuda.stub import control

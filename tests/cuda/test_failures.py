@@ -15,8 +15,8 @@ import torch.distributed as dist
 from torch import nn
 
 import keepstep
-from keepstep.trainer.cuda.group import NcclGroup
-from keepstep.trainer.distributed import store
+from keepstep.worker.groups import store
+from keepstep.worker.groups.cuda_group import NcclGroup
 from tests.cuda.lane import Lane
 from tests.integration.jobs import FinishedJob
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed import batch_isend_irecv
 
 import keepstep
-from keepstep.trainer.cuda.group import NcclGroup
+from keepstep.worker.groups.cuda_group import NcclGroup
 from tests.cuda.lane import Lane
 
 pytestmark = pytest.mark.timeout(300)

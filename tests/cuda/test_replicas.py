@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from keepstep.trainer.replicas.checksums import checksums
+from keepstep.worker.tensors.checksums import checksums
 from tests.cuda.stub import control
 from tests.integration.jobs import SCRIPT
 

@@ -18,17 +18,17 @@ import torch.distributed as dist
 
 from keepstep.core.scheduling import precopy
 from keepstep.core.timeouts import Workload
-from keepstep.trainer.migration import source
-from keepstep.trainer.migration.source import MigrationKeys, MigrationSource
-from keepstep.trainer.recovery.device_transfer import chunk_checksum
-from keepstep.trainer.recovery.manifests import state_checksums
-from keepstep.trainer.state import serialization
-from keepstep.trainer.state.fingerprint import digests
-from keepstep.trainer.state.registry import Protected
-from keepstep.transfer import TransferCancelledError, device_copy, fetch_manifest, receive
-from keepstep.transfer.device_copy import DeviceCopy
-from keepstep.transfer.nccl_link import NcclLink
-from keepstep.transfer.staging import ReceiveBuffers
+from keepstep.model_aware.recovery import migration_source
+from keepstep.model_aware.recovery.device_transfer import chunk_checksum
+from keepstep.model_aware.recovery.manifests import state_checksums
+from keepstep.model_aware.recovery.migration_source import MigrationKeys, MigrationSource
+from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.fingerprint import digests
+from keepstep.worker.transfer import TransferCancelledError, device_copy, fetch_manifest, receive
+from keepstep.worker.transfer.device_copy import DeviceCopy
+from keepstep.worker.transfer.nccl_link import NcclLink
+from keepstep.worker.transfer.staging import ReceiveBuffers
 from tests.cuda.lane import TRAIN, Lane
 from tests.cuda.stub import control
 
@@ -87,7 +87,7 @@ def test_migration_skips_a_precopy_that_cannot_fit(lane: Lane) -> None:
 
 
 def train_with_time_for_a_precopy() -> None:
-    source.COPY_WAIT_S = 10.0
+    migration_source.COPY_WAIT_S = 10.0
     _train()
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from keepstep.trainer.state import serialization
+from keepstep.worker.tensors import serialization
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
 

@@ -16,8 +16,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-from keepstep.trainer import forkserver
-from keepstep.trainer.runtime.forked_exit import keep_inherited, run_and_exit
+from keepstep.worker import forkserver
+from keepstep.worker.process.forked_exit import keep_inherited, run_and_exit
 
 MAX_REQUEST_BYTES = 1 << 20
 

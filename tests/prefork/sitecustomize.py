@@ -16,8 +16,8 @@ import os
 import sys
 
 THRESHOLD = 10_000
-FORK_SERVER = "keepstep.trainer.forkserver"
-DOCTOR_PROBE = "keepstep.trainer.torch_compat"  # the probe that `keepstep doctor` runs
+FORK_SERVER = "keepstep.worker.forkserver"
+DOCTOR_PROBE = "keepstep.model_aware.torch_compat"  # the probe that `keepstep doctor` runs
 FORK_SERVERS = {FORK_SERVER, "tests.prefork.workers", "tests.prefork.commands"}
 
 

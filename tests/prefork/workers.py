@@ -14,7 +14,7 @@ import signal
 import socket
 import sys
 
-from keepstep.trainer import forkserver
+from keepstep.worker import forkserver
 from tests.prefork.forking import accept_clients, fork_commands
 from tests.support.namespaces import enter_network
 

@@ -12,11 +12,11 @@ from random import Random
 import pytest
 
 from keepstep.core.events import SignalSeen
+from keepstep.core.job import decisions as recovery
 from keepstep.core.job import startup
 from keepstep.core.job.machine import JobMachine
 from keepstep.core.policy.engine import PolicyEngine
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy
-from keepstep.core.recovery import rules as recovery
 from keepstep.core.state.migrations import POLICY
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.invariants import Violation

@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from keepstep.core.types import Attempt, Lineage
-from keepstep.redundancy.mirror import Mirror
-from keepstep.redundancy.rebuild import reachable, rebuild
-from keepstep.redundancy.shard import Codec, Shard, local
-from keepstep.trainer.state.serialization import from_bytes, to_bytes
+from keepstep.worker.mirror.mirror import Mirror
+from keepstep.worker.mirror.rebuild import reachable, rebuild
+from keepstep.worker.mirror.shard import Codec, Shard, local
+from keepstep.worker.tensors.serialization import from_bytes, to_bytes
 
 CODEC = Codec(to_bytes, from_bytes)
 

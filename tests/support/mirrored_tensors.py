@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Iterator
 
 from keepstep.core.types import Attempt, Lineage
-from keepstep.redundancy.mirror import Mirror
-from keepstep.redundancy.shard import Shard
-from keepstep.trainer.mirroring.codec import CODEC
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.mirroring.stash import Stash, stash_tensors, stashed_lineage
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.mirror import Mirror
+from keepstep.worker.mirror.shard import Shard
 from tests.support.mirrors import MirrorNodes, mirror_nodes
 from tests.support.tensor_ranks import SMALL, Job, Rank, Script
 

@@ -6,9 +6,9 @@ import json
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.redundancy.client import MirrorClient
 from keepstep.wire.dial import dial
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
+from keepstep.worker.mirror.client import MirrorClient
 
 TOKEN = "mirror-token"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from keepstep.trainer.distributed.gloo import HOLD_S
+from keepstep.worker.groups.gloo import HOLD_S
 from tests.transparent.harness import Call, Job, Kill, run_protected
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]

@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.peers.service import PeerService
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.core.failover.election import Follower, FollowerState
 from keepstep.core.failover.messages import (
     AppendEntries,

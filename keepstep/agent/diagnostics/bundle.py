@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.logs.files import tail
+from keepstep.agent.workers.log_files import tail
 
 MAX_FILE_BYTES = 2 << 20
 MAX_NODE_BYTES = 24 << 20  # before compression

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.diagnostics import bundle, host_dump, stacks
 from keepstep.agent.diagnostics.flight_recorder import (
     FlightRecorders,
@@ -27,18 +26,19 @@ from keepstep.agent.diagnostics.flight_recorder import (
     for_comparison,
     monotonic_offset_s,
 )
-from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.diagnostics.worker_dump import (
     DEADLINE_S,
     WorkerDiagnostics,
     describe_status,
     tail_of_lines,
 )
-from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import query_from, read_batch
+from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.workers.counters import phase_name
+from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker, WorkerPool
 from keepstep.core.actions import Announce

@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 import keepstep
-from keepstep.agent.logs.files import tail
 from keepstep.agent.workers import procfs
+from keepstep.agent.workers.log_files import tail
 from keepstep.agent.workers.pool import Worker
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL

@@ -17,10 +17,10 @@ from typing import Any
 
 from keepstep.agent.diagnostics import host_dump, stacks
 from keepstep.agent.diagnostics.flight_recorder import FlightRecorders, detailed_groups, monotonic_offset_s
-from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.agent.logs.files import STREAMS, log_path, tail
+from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
+from keepstep.agent.workers.log_files import STREAMS, log_path, tail
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.events import WorkerExited
 from keepstep.wire.shared_memory import WorkerSegment

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from keepstep.agent.config import AgentConfig, ConsoleLine
-from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.tasks import tick
+from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.pool import Worker
 from keepstep.core.actions import Announce

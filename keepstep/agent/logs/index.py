@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.tasks import tick
+from keepstep.agent.workers.log_files import STREAMS, log_path
 from keepstep.core.types import Generation
 
 POLL_INTERVAL_S = 0.2

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from keepstep.agent.logs.console import readable
-from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.index import TimeIndex, roles_path, times_path
+from keepstep.agent.workers.log_files import STREAMS, log_path
 
 MAX_LINE_BYTES = 64 << 10
 MAX_BATCH_LINES = 5_000

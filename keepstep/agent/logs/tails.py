@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.agent.diagnostics.redact import Redactor
-from keepstep.agent.logs.files import STREAMS, log_path
 from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
+from keepstep.agent.logs.redact import Redactor
+from keepstep.agent.workers.log_files import STREAMS, log_path
 
 MAX_WORKERS = 32  # the most recent ones
 MAX_LINES = 200  # per stream

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from keepstep.agent.mirrors.blocks import IdleBlocks, block_sizes, new_block, total_bytes
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 from keepstep.errors import KeepstepError
 from keepstep.inputs.host_memory import HostMemory, read_host_memory
 from keepstep.wire.mirrors import MAX_ENTRIES, MirrorEntry

@@ -1,1 +1,1 @@
-"""Services for other nodes: the rendezvous store, per-rank state backups and probes."""
+"""Services for other nodes: state backups, mirrors, replay logs and probes."""

@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.agent.control.rpc import RpcHandlers
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.errors import UsageError
 from keepstep.wire.address import format_address, parse_address
 from keepstep.wire.bulk import BulkConnection

@@ -1,7 +1,7 @@
 """Checks that this node can reach other nodes, whose network may differ from the controller's.
 
 The agent probes its backup node and reports nothing while the probes succeed.
-`keepstep.core.detection.partition` acts on the reports.
+`keepstep.core.job.failures.partition` acts on the reports.
 """
 
 from __future__ import annotations

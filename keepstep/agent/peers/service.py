@@ -14,16 +14,16 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.mirrors.service import MirrorService
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.client import probe
 from keepstep.agent.peers.lookup import StateLookup
+from keepstep.agent.peers.mirrors import MirrorService
 from keepstep.agent.peers.probe import probe_backup_node
 from keepstep.agent.peers.rank_state import LocalRecords
 from keepstep.agent.peers.replay_logs import ReplayLogs
 from keepstep.agent.peers.server import PeerHandler, PeerListener, Send
 from keepstep.agent.peers.sessions import AgentHandler, BackupHandler, StoreHandler
-from keepstep.agent.peers.store import GenerationStore
+from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce, Probe

@@ -7,7 +7,7 @@ from typing import Any
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.server import Send
-from keepstep.agent.peers.store import GenerationStore, StoreSession
+from keepstep.agent.store import GenerationStore, StoreSession
 from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent, pack_ack, unpack_record

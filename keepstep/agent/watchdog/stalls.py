@@ -9,8 +9,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.diagnostics import stacks
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.membership import Membership
@@ -24,7 +24,7 @@ _WAITS = frozenset({"wait", "wait_idle", "reduce", "_await_members"})
 _LIMITED_WAITS = frozenset({"_wait_at_most", "monitored_barrier"})
 # PyTorch's functions below which a thread waits in C++. DDP does so at the end of the backward pass.
 _NATIVE_WAITS = ("torch/distributed/distributed_c10d.py", "torch/nn/parallel/distributed.py")
-_SCRIPT_RUNNER = "keepstep/trainer/runtime/script_runner.py"
+_SCRIPT_RUNNER = "keepstep/worker/process/script_runner.py"
 _BACKWARD = "_engine_run_backward"
 _COMMIT_POINT = frozenset({"before_update", "after_update"})
 _COMMIT_WAITS = frozenset({"wait_idle", "barrier"})

@@ -1,1 +1,1 @@
-"""Start, serve, adopt and clean up the worker processes of a node."""
+"""Start, serve and clean up the worker processes of a node."""

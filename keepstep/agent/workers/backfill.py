@@ -22,9 +22,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.environment import backfill_environment
+from keepstep.agent.workers.guardian import Guardian
 from keepstep.agent.workers.process import KILL_DEADLINE_S, Process
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded

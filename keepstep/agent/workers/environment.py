@@ -70,7 +70,7 @@ def starter_command_line(spec: JobSpec, placement: WorkerPlacement) -> list[str]
     if placement.bootstrap:
         module = "keepstep.transparent.bootstrap"
     elif placement.rank is None:
-        module = "keepstep.trainer.runtime.spare_start"
+        module = "keepstep.worker.session.spare_start"
     else:
         return None
     return [sys.executable, "-u", "-c", _STARTER.format(module), *command_line(spec)]

@@ -1,6 +1,6 @@
 """The client of the fork server, which starts workers in about 0.1 s because torch is already imported.
 
-The server (`keepstep.trainer.forkserver`) exits when this connection closes, including when the agent dies.
+The server (`keepstep.worker.forkserver`) exits when this connection closes, including when the agent dies.
 Forked workers keep running.
 """
 
@@ -33,7 +33,7 @@ class ForkServer:
         with child_socket:
             number = child_socket.fileno()
             self._process = subprocess.Popen(
-                [sys.executable, "-u", "-m", "keepstep.trainer.forkserver", str(number), modules],
+                [sys.executable, "-u", "-m", "keepstep.worker.forkserver", str(number), modules],
                 env=environment,
                 pass_fds=[number],
                 stdin=subprocess.DEVNULL,

@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.logs.files import open_logs
-from keepstep.agent.watchdog.oom import OomWatch
 from keepstep.agent.workers import limits
 from keepstep.agent.workers.counters import phase_name, published_of, step_of
 from keepstep.agent.workers.environment import (
@@ -26,7 +24,9 @@ from keepstep.agent.workers.environment import (
     worker_environment,
 )
 from keepstep.agent.workers.forkserver import Preloader
+from keepstep.agent.workers.log_files import open_logs
 from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.oom import OomWatch
 from keepstep.agent.workers.process import Process
 from keepstep.agent.workers.server import Link
 from keepstep.agent.workers.state_file import SavedWorker

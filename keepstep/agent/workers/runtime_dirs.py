@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import cleanup
+from keepstep.agent.workers.guardian import Guardian
 
 
 class RuntimeDirs:

@@ -16,8 +16,8 @@ import struct
 from pathlib import Path
 from typing import Any, Protocol
 
-from keepstep.agent.peers.store import GenerationStore, StoreSession
-from keepstep.agent.watchdog.liveness import detect_fatal_signal
+from keepstep.agent.store import GenerationStore, StoreSession
+from keepstep.agent.workers.liveness import detect_fatal_signal
 from keepstep.errors import WireError
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import MAX_FRAME_BYTES, frame, read_frame

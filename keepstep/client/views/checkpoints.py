@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 
 
 def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:

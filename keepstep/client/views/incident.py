@@ -12,8 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.process_status import describe_status
-from keepstep.core.replicas.formatting import counted, size
 from keepstep.core.state.incident import RECOVERED, RECOVERY_FAILED, RESTORE_FAILURES
+from keepstep.core.text import counted, size
 from keepstep.escaping import for_terminal
 from keepstep.ledger.incidents import PHASES, phase_label, resumed_inexactly
 

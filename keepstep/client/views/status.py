@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.client.views.checkpoints import checkpoint_lines
 from keepstep.client.views.incident import format_outcome, span
-from keepstep.core.replicas.formatting import counted, name_ranks
+from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import PHASES, phase_label
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.config.parsers import MAX_RANKS
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.errors import UsageError
 from keepstep.platforms.slurm.allocation import Step
 

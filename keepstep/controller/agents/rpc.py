@@ -1,4 +1,4 @@
-"""Sends one request to many agents (see `keepstep.agent.control.rpc`) and gathers their answers.
+"""Sends one request to many agents (see `keepstep.agent.rpc`) and gathers their answers.
 
 An incident may involve thousands of agents, so the request is encoded once and there is no per-agent task or
 timer.

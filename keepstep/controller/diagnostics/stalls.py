@@ -23,8 +23,8 @@ from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stac
 from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
-from keepstep.core.detection.step_mismatch import diagnose_deadlock
 from keepstep.core.events import Event, NodeProgressed, Progressed, ScriptFailed
+from keepstep.core.job.step_mismatch import diagnose_deadlock
 from keepstep.core.state.launch import TRANSPARENT
 
 log = logging.getLogger("keepstep.controller")

@@ -1,1 +1,1 @@
-"""The controller's decisions about checkpoints: when to save, what to resume from, and the save before a stop."""
+"""The checkpoint types and barrier values that the controller, agents and workers share."""

@@ -1,1 +1,1 @@
-"""Failure detection: hangs, missing heartbeats, lost nodes, partitions and stragglers."""
+"""Detect hangs, deadlocks, missing heartbeats and stragglers."""

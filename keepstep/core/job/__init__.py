@@ -1,1 +1,1 @@
-"""The controller's state machine and the lifecycle of a job."""
+"""The controller's state machine, and all rules that change `JobState`. Start with `machine.py`."""

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from keepstep.core.actions import Announce, AnnounceTo, SetProtected
-from keepstep.core.recovery.mirrors import decision_pending, update_mirrors
+from keepstep.core.job.protection import placement
+from keepstep.core.job.protection.mirrors import decision_pending, update_mirrors
 from keepstep.core.replicas.comparison import ComparisonState
 from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.scheduling import placement
 from keepstep.core.state.generations import changed_ranks, generation_to_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage

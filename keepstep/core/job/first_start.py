@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from keepstep.core.job.protection.self_checks import why_no_mode
 from keepstep.core.process_status import describe_status, exit_code_of
-from keepstep.core.recovery.protection import why_no_mode
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker

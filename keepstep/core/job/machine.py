@@ -1,6 +1,6 @@
 """The controller's state machine.
 
-`step(event, now_s)` applies the event and then runs the rules in `keepstep.core.recovery`. The caller
+`step(event, now_s)` applies the event and then runs the rules in `keepstep.core.job.decisions`. The caller
 executes the returned actions in order and sends `Ticked` at `next_deadline_s`. Time is in seconds on the
 caller's clock and must not decrease.
 """
@@ -11,21 +11,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from keepstep.core.actions import Action, Persist, ReturnMachine
-from keepstep.core.checkpoints.last_save import stop_requested
-from keepstep.core.checkpoints.resuming import check_mode
-from keepstep.core.checkpoints.rules import handle_checkpoint_event
-from keepstep.core.checkpoints.signals import stop_if_all_signalled
-from keepstep.core.detection.agents import agent_joined, expire_absent_nodes, node_lost
 from keepstep.core.detection.hangs import BLOCKED_IN_KERNEL, STOPPED
-from keepstep.core.detection.node_failure import (
-    agent_disconnected,
-    heartbeat_late,
-    heartbeat_missed,
-    heartbeat_resumed,
-    probe_answered,
-    watch_nodes,
-)
-from keepstep.core.detection.partition import partition_probe_answered, reachability_changed
 from keepstep.core.events import (
     AgentDisconnected,
     AgentJoined,
@@ -79,6 +65,23 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.batching import as_batch
+from keepstep.core.job.checkpoint_rules import handle_checkpoint_event
+from keepstep.core.job.checkpointing.last_save import stop_requested
+from keepstep.core.job.checkpointing.signals import stop_if_all_signalled
+from keepstep.core.job.decisions import advance, next_deadline_s
+from keepstep.core.job.divergence import handle_replica_event
+from keepstep.core.job.failures.agents import agent_joined, expire_absent_nodes, node_lost
+from keepstep.core.job.failures.node_failure import (
+    agent_disconnected,
+    heartbeat_late,
+    heartbeat_missed,
+    heartbeat_resumed,
+    probe_answered,
+    watch_nodes,
+)
+from keepstep.core.job.failures.partition import partition_probe_answered, reachability_changed
+from keepstep.core.job.failures.policy_actions import evaluate_deferred_signals, signal_seen
+from keepstep.core.job.failures.worker_loss import member_lost, process_lost, waits_for_last_copy
 from keepstep.core.job.modes import mode_chosen, transparent_mode_unavailable
 from keepstep.core.job.observe_mode import observe_suspect
 from keepstep.core.job.progress import (
@@ -89,34 +92,36 @@ from keepstep.core.job.progress import (
     recovery_planned,
     resumed,
 )
+from keepstep.core.job.protection.backups import backup_missed, backup_regained
+from keepstep.core.job.protection.mirrors import mirror_changed, update_mirrors
+from keepstep.core.job.protection.replica_rules import log_replicas, replicas, state_described
+from keepstep.core.job.protection.self_checks import (
+    STARTUP,
+    fingerprint_taken,
+    self_check_failed,
+    self_check_passed,
+)
+from keepstep.core.job.protection.verification import census_taken, drill_finished
 from keepstep.core.job.requests import Request, handle_request, rejection_reason
 from keepstep.core.job.restore import rebuild
-from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
-from keepstep.core.job.snapshot import snapshot
-from keepstep.core.policy.actions import evaluate_deferred_signals, signal_seen
-from keepstep.core.process_status import describe_status
-from keepstep.core.recovery.backups import backup_missed, backup_regained
-from keepstep.core.recovery.mirrors import mirror_changed, update_mirrors
-from keepstep.core.recovery.protection import STARTUP, fingerprint_taken, self_check_failed, self_check_passed
-from keepstep.core.recovery.restoring import awaits_replacement, restore_failed
-from keepstep.core.recovery.rules import advance, next_deadline_s
-from keepstep.core.recovery.verification import census_taken, drill_finished
-from keepstep.core.recovery.worker_loss import member_lost, process_lost, waits_for_last_copy
-from keepstep.core.replicas.divergence import handle_replica_event
-from keepstep.core.replicas.rules import log_replicas, replicas, state_described
-from keepstep.core.scheduling.backfill import backfill_ended
-from keepstep.core.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
-from keepstep.core.scheduling.preemption import (
+from keepstep.core.job.restoring import awaits_replacement, restore_failed
+from keepstep.core.job.resuming import check_mode
+from keepstep.core.job.scheduling.backfill import backfill_ended
+from keepstep.core.job.scheduling.migration import leave_announced, source_ready, source_stopped, target_ready
+from keepstep.core.job.scheduling.preemption import (
     advance_preemptions,
     handle_preemption_event,
     machines_to_return,
 )
-from keepstep.core.scheduling.spare_checks import (
+from keepstep.core.job.scheduling.spare_checks import (
     enforce_memory_limit,
     link_measured,
     spare_checked,
     state_size_learned,
 )
+from keepstep.core.job.shutdown import begin_finish, script_ended, script_failed, usage_rejected
+from keepstep.core.job.snapshot import snapshot
+from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.core.events import WorkerSuspected
+from keepstep.core.job.protection.placement import choose_replacements
 from keepstep.core.process_status import exit_code_of
-from keepstep.core.scheduling.placement import choose_replacements
 from keepstep.core.state.generations import vacant_ranks
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_state import JobState

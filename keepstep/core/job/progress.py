@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from keepstep.core.events import FailureReported, NodeRecoveryPlanned
+from keepstep.core.job.failures.worker_loss import report_wait_s
+from keepstep.core.job.protection.replica_rules import log_replicas
+from keepstep.core.job.scheduling.migration import force_switch, retire_donors
 from keepstep.core.job.startup import restart_all_ranks
-from keepstep.core.recovery.waiting import refill_later
-from keepstep.core.recovery.worker_loss import report_wait_s
-from keepstep.core.replicas.rules import log_replicas
-from keepstep.core.scheduling.migration import force_switch, retire_donors
+from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.incident import Incident
 from keepstep.core.state.job_state import FailureReport, JobState
 

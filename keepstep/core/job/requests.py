@@ -9,8 +9,8 @@ from keepstep.core.events import (
     MigrationRequested,
     UndrainRequested,
 )
-from keepstep.core.scheduling.backfill import backfill_added, backfill_rejection, backfill_removed
-from keepstep.core.scheduling.migration import (
+from keepstep.core.job.scheduling.backfill import backfill_added, backfill_rejection, backfill_removed
+from keepstep.core.job.scheduling.migration import (
     drain_rejection,
     drain_requested,
     migration_rejection,

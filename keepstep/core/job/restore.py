@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from keepstep.core.actions import EndJob, Persist
-from keepstep.core.checkpoints.rules import restore_checkpoint_note
-from keepstep.core.policy.actions import lift_quarantine, restore_decision
+from keepstep.core.job.checkpoint_rules import restore_checkpoint_note
+from keepstep.core.job.failures.policy_actions import lift_quarantine, restore_decision
+from keepstep.core.job.scheduling.migration import clear_drain
 from keepstep.core.replicas.table import ReplicaTable
-from keepstep.core.scheduling.migration import clear_drain
 from keepstep.core.state.backfill import backfill_from_body
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.state.incident import incident_from_body

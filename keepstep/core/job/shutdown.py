@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.core.checkpoints.saving import is_committing
-from keepstep.core.detection.step_mismatch import diagnose_truncation
 from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
+from keepstep.core.job.checkpointing.saving import is_committing
+from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.observe_mode import observe_hardware
 from keepstep.core.job.progress import advance_published
+from keepstep.core.job.protection.restart_budget import may_restart_all
+from keepstep.core.job.protection.self_checks import count_lost_steps
+from keepstep.core.job.restoring import is_warming_up
+from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks
+from keepstep.core.job.step_mismatch import diagnose_truncation
 from keepstep.core.process_status import describe_status, exit_code_of
-from keepstep.core.recovery.protection import count_lost_steps
-from keepstep.core.recovery.restart_budget import may_restart_all
-from keepstep.core.recovery.restoring import is_warming_up
-from keepstep.core.recovery.worker_loss import member_lost
-from keepstep.core.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.state.incident import SCRIPT_ERROR
 from keepstep.core.state.job_state import JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage

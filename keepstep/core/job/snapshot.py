@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
-from keepstep.core.checkpoints.rules import checkpoint_status
-from keepstep.core.recovery.backups import ranks_without_backup
-from keepstep.core.recovery.protection import protection
-from keepstep.core.scheduling.spare_checks import passed_all_checks
+from keepstep.core.job.checkpoint_rules import checkpoint_status
+from keepstep.core.job.protection.backups import ranks_without_backup
+from keepstep.core.job.protection.self_checks import protection
+from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage

@@ -5,13 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import islice
 
-from keepstep.core.checkpoints.resuming import (
-    candidates_are_known,
-    checkpoint_to_load,
-    generation_started,
-    prepare_rollback,
-)
 from keepstep.core.job.broadcast import start_generation
+from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
 from keepstep.core.job.first_start import (
     assign_ranks,
     before_init,
@@ -20,11 +15,16 @@ from keepstep.core.job.first_start import (
     runs_unprotected,
     supervise,
 )
-from keepstep.core.policy.fallback import reuse_quarantined_slots
-from keepstep.core.recovery.restart_budget import may_restart_all, needs_explicit_limit
-from keepstep.core.recovery.waiting import wait_for
-from keepstep.core.scheduling.backfill import describe_evictions, reclaim_all
-from keepstep.core.scheduling.placement import store_node
+from keepstep.core.job.protection.placement import store_node
+from keepstep.core.job.protection.restart_budget import may_restart_all, needs_explicit_limit
+from keepstep.core.job.resuming import (
+    candidates_are_known,
+    checkpoint_to_load,
+    generation_started,
+    prepare_rollback,
+)
+from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_all
+from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT, MODEL_AWARE

@@ -1,1 +1,1 @@
-"""Track which ranks hold equal state, and respond when they diverge."""
+"""Track which ranks hold equal state, and compare their checksums."""

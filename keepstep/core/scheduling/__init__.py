@@ -1,1 +1,1 @@
-"""Assign ranks to workers: spare placement, migration, backfill jobs and preemption."""
+"""Decisions about schedulers and migrations that need no job state."""

@@ -1,4 +1,4 @@
-"""State of backfill jobs. The rules are in `keepstep.core.scheduling.backfill`."""
+"""State of backfill jobs. The rules are in `keepstep.core.job.scheduling.backfill`."""
 
 from __future__ import annotations
 

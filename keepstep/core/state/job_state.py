@@ -1,6 +1,6 @@
 """The controller's mutable state, with basic operations that update it and queue actions.
 
-Events are applied in `keepstep.core.job` and decisions are made in `keepstep.core.recovery`.
+Events are applied in `keepstep.core.job` and decisions are made in `keepstep.core.job.decisions`.
 """
 
 from __future__ import annotations

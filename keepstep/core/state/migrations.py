@@ -1,4 +1,4 @@
-"""State of live migrations. The rules are in `keepstep.core.scheduling.migration`."""
+"""State of live migrations. The rules are in `keepstep.core.job.scheduling.migration`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controller's record of mirrors. The rules that use it are in `keepstep.core.recovery.mirrors`."""
+"""The controller's record of mirrors. The rules that use it are in `keepstep.core.job.protection.mirrors`."""
 
 from __future__ import annotations
 

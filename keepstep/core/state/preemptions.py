@@ -1,4 +1,4 @@
-"""State of preempted machines. The rules are in `keepstep.core.scheduling.preemption`."""
+"""State of preempted machines. The rules are in `keepstep.core.job.scheduling.preemption`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Restart counts. The rules that use them are in `keepstep.core.recovery.restart_budget`."""
+"""Restart counts. The rules that use them are in `keepstep.core.job.protection.restart_budget`."""
 
 from __future__ import annotations
 

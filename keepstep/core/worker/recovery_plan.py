@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from keepstep.core.replicas.formatting import numbers
+from keepstep.core.text import numbers
 from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
 
 

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.scheduling.migration import LEAVING_REASON
+from keepstep.core.job.scheduling.migration import LEAVING_REASON
 from keepstep.core.state.nodes import Link
 from keepstep.platforms.kubernetes.api import JobsApi
 from keepstep.platforms.kubernetes.manifests import nodes_job

@@ -11,7 +11,7 @@ from typing import Any
 
 from keepstep.client.connect import NotReachable, check_agent_reachable, connection_to, probe_controller
 from keepstep.config.addresses import Endpoint
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 from keepstep.errors import UsageError
 from keepstep.tools.doctor.host import Check, Outcome
 from keepstep.wire.tls import TlsFiles

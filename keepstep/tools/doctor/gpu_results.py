@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.client.step_reports import Reports
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 from keepstep.tools.doctor.host import Check
 
 RANKS_FOR_ORDER = 3  # a sum of two terms is the same in either order

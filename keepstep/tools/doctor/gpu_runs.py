@@ -11,13 +11,13 @@ from pathlib import Path
 
 from keepstep.client.job import find_run, request
 from keepstep.config.gpu_count import visible_gpus
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.errors import KeepstepError, UsageError, in_short
 from keepstep.tools.doctor import gpu_results
 from keepstep.tools.doctor.host import Check
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
-WORKLOAD = "keepstep.trainer.doctor_workload"
+WORKLOAD = "keepstep.model_aware.doctor_workload"
 MIN_RANKS = 2
 TIMEOUT_S = 300.0  # for each wait; longer than the workers' own abort and communicator timeouts
 POLL_S = 0.2

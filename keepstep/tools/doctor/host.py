@@ -27,7 +27,7 @@ from typing import Any, Literal
 from keepstep import __version__
 from keepstep.agent.workers import pidfd
 from keepstep.agent.workers.process import EXIT_POLL_S
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 
 Outcome = Literal["ok", "warning", "failed"]
 

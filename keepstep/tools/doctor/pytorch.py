@@ -1,6 +1,6 @@
 """Check the PyTorch internals that Keepstep depends on, in a subprocess.
 
-The CLI never imports PyTorch, so `keepstep.trainer.torch_compat` runs the checks and prints JSON.
+The CLI never imports PyTorch, so `keepstep.model_aware.torch_compat` runs the checks and prints JSON.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from keepstep.tools.doctor.host import Check
 
-MODULE = "keepstep.trainer.torch_compat"
+MODULE = "keepstep.model_aware.torch_compat"
 
 
 class TorchProbe:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.client.views.incident import span
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.escaping import for_html, for_markdown
 
 RULES = "docs/reference/guarantee.md"

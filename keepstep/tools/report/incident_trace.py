@@ -16,7 +16,7 @@ from statistics import median_high
 from typing import Any
 
 from keepstep.client.views.incident import format_outcome, member_parts
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 from keepstep.errors import UsageError
 
 PROCESS = 1  # the incident is one process in the viewer; its main thread has the same ID

@@ -15,13 +15,13 @@ from torch.distributed.tensor import DTensor
 from torch.nn import Parameter
 
 from keepstep.checkpoint.manifest import DamagedError
-from keepstep.trainer.replicas.checksums import as_bytes
-from keepstep.transfer import Manifest, TensorSpec
 from keepstep.transparent.checkpointing.models import Path
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD
 from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.worker.tensors.checksums import as_bytes
+from keepstep.worker.transfer import Manifest, TensorSpec
 
 
 @dataclass(slots=True)

@@ -18,14 +18,14 @@ from keepstep.checkpoint.manifest import CheckpointError, DamagedError
 from keepstep.checkpoint.pieces import Piece, locate
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.types import Lineage
-from keepstep.redundancy.client import Entry, MirrorError, MirrorReader
-from keepstep.redundancy.rebuild import RebuildError, reachable, rebuild_copy
-from keepstep.redundancy.shard import Shard
-from keepstep.trainer.mirroring.codec import CODEC
-from keepstep.trainer.runtime.session import Session
-from keepstep.transfer.buffers import memory_of
 from keepstep.transparent.checkpointing.models import Models, optimizer_paths
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.rebuild import RebuildError, reachable, rebuild_copy
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.session import Session
+from keepstep.worker.tensors.buffers import memory_of
 
 MIRROR = "mirror"  # the key of the copy's description in a header's contents, and the prefix of its tensors
 

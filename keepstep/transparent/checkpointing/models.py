@@ -14,13 +14,13 @@ from torch.distributed.fsdp import FSDPModule
 from torch.optim import Optimizer
 
 from keepstep.checkpoint.names import module_paths
-from keepstep.trainer.parallel.legacy_fsdp import parameter_groups
-from keepstep.trainer.parallel.wrappers import find_wrappers, with_wrappers
 from keepstep.transparent import cpython
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.snapshot.modules import namespace_of
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.tensors.optimizers import parameters_of, updated_by
+from keepstep.worker.tensors.legacy_fsdp import parameter_groups
+from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 
 Path = tuple[str, ...]
 

@@ -12,9 +12,7 @@ from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
-from keepstep.redundancy.rebuild import RebuildError
-from keepstep.trainer.distributed.registry import Place
-from keepstep.trainer.state import serialization
+from keepstep.model_aware.collectives.registry import Place
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.checkpointing import identity
@@ -29,6 +27,8 @@ from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.tensors import serialization
 
 
 def reject_other_mode(session: TransparentSession, rank: int) -> NoReturn:

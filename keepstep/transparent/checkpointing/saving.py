@@ -18,9 +18,6 @@ from keepstep.checkpoint.pieces import Piece, stage
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.replicas.comparison import list_names
 from keepstep.inputs.host_memory import has_room_for_copies
-from keepstep.trainer.rank_state.fetch import fetch_record
-from keepstep.trainer.runtime import stop_signal
-from keepstep.trainer.state import serialization
 from keepstep.transparent import launch
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
@@ -35,6 +32,9 @@ from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.tensors.holdings import Offering
 from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.process import stop_signal
+from keepstep.worker.session.fetch import fetch_record
+from keepstep.worker.tensors import serialization
 
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
 

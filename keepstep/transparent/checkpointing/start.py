@@ -22,13 +22,13 @@ from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import CheckpointRejected
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_STRANDED
-from keepstep.trainer.runtime import spare_start
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
 from keepstep.transparent.checkpointing.header import Header
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.sandbox.history import agent_start_ns
+from keepstep.worker.session import spare_start
 
 _MAX_REASON_CHARS = 1500
 _MAX_PROGRESS_BYTES = 1 << 20

@@ -8,12 +8,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
-from keepstep.trainer.distributed.store import AgentStore
-from keepstep.trainer.runtime.timeouts import timeout_s
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Log
+from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.session.timeouts import timeout_s
 
 SIGNATURES_PER_KEY = 50_000  # a value in the store has a size limit
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
-from keepstep.trainer.cuda.nccl import NcclFabric, poll_interval_s
-from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
-from keepstep.trainer.distributed.p2p import ThreadedWork
-from keepstep.transfer.pinned import tolerate_graph_capture
+from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
+from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
+from keepstep.worker.groups.p2p import ThreadedWork
+from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 OnEnd = Callable[[Exception | None], None]
 

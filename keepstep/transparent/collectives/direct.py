@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from keepstep.trainer.cuda.nccl import POLL_S
-from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.distributed.work import completed_future
+from keepstep.model_aware.collectives.work import completed_future
 from keepstep.transparent.collectives.link import Link
+from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.nccl import POLL_S
 
 
 class DirectWork(dist.Work):

@@ -22,11 +22,6 @@ from torch import Tensor
 
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_PEER_LOST
-from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.runtime import error_classifier
-from keepstep.transfer.device_budget import budget_of
-from keepstep.transfer.tensor_checksum import as_bytes
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import was_received
 from keepstep.transparent.collectives.buckets import BucketResult
@@ -36,6 +31,11 @@ from keepstep.transparent.collectives.link import Link
 from keepstep.transparent.collectives.log import Entry, Finished, Log
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.problems import Problem
+from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process import error_classifier
+from keepstep.worker.tensors.device_budget import budget_of
+from keepstep.worker.tensors.tensor_checksum import as_bytes
 
 # Beyond this, a replay only runs entries at the same time that originally did, and needs no more memory.
 REPLAY_WINDOW_BYTES, REPLAY_WINDOW_ENTRIES = 64 << 20, 64

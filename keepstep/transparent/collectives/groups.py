@@ -15,11 +15,11 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.trainer.distributed import c10d_compat
-from keepstep.trainer.distributed.forwarding import BACKEND_NAME, ForwardingGroup
-from keepstep.trainer.distributed.gloo import OPERATION_TIMEOUT
-from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent.collectives import channels
+from keepstep.worker.groups import c10d_compat
+from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.worker.groups.gloo import OPERATION_TIMEOUT
+from keepstep.worker.process.patching import replace_function
 
 RawCall = tuple[str, tuple[Any, ...], dict[str, Any]]
 

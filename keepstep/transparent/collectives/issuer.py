@@ -14,16 +14,8 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
 from keepstep.errors import UsageError
-from keepstep.trainer.cuda.group import NcclGroup, first_tensor
-from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.cuda.work import DeviceWork
-from keepstep.trainer.distributed import fake_collectives
-from keepstep.trainer.distributed.barriers import BARRIER_TAG
-from keepstep.trainer.distributed.process_group import IN_LOADER_WORKER
-from keepstep.trainer.distributed.work import BatchWork, DoneWork
-from keepstep.trainer.runtime import error_classifier
-from keepstep.trainer.runtime.devices import has_current_context
-from keepstep.trainer.runtime.session import Session
+from keepstep.model_aware.collectives.process_group import IN_LOADER_WORKER
+from keepstep.model_aware.collectives.work import BatchWork, DoneWork
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import Agreement
 from keepstep.transparent.collectives.calls import MESSAGES, Call, is_replayable, tensors_in
@@ -37,6 +29,14 @@ from keepstep.transparent.collectives.routing import Router
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
+from keepstep.worker.groups import fake_collectives
+from keepstep.worker.groups.barriers import BARRIER_TAG
+from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
+from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process import error_classifier
+from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.session.session import Session
 
 POLL_S = 0.05  # a failure does not notify the log's condition
 _UNSET_TIMEOUT = torch.distributed.BarrierOptions().timeout

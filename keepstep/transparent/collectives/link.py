@@ -15,19 +15,19 @@ import torch.distributed as dist
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError
-from keepstep.trainer.cuda.group import NcclGroup
-from keepstep.trainer.cuda.nccl import NcclFabric
-from keepstep.trainer.distributed.barriers import NetworkBarrier
-from keepstep.trainer.distributed.gloo import BACKEND, GlooFabric
-from keepstep.trainer.distributed.p2p import ThreadedWork
-from keepstep.trainer.distributed.store import AgentStore, StoreAborted
-from keepstep.trainer.distributed.work import POLL_INTERVAL
-from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.model_aware.collectives.work import POLL_INTERVAL
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import Call
 from keepstep.transparent.collectives.groups import GroupSpec
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
+from keepstep.worker.groups.barriers import NetworkBarrier
+from keepstep.worker.groups.cuda_group import NcclGroup
+from keepstep.worker.groups.gloo import BACKEND, GlooFabric
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.p2p import ThreadedWork
+from keepstep.worker.groups.store import AgentStore, StoreAborted
+from keepstep.worker.session.session import Session
+from keepstep.worker.session.timeouts import timeout_s
 
 LINK_ERRORS = (RuntimeError, OSError, ProtectionError)
 _CPU = torch.device("cpu")

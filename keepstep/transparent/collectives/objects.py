@@ -13,8 +13,8 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 
-from keepstep.trainer.runtime.patching import replace_function
 from keepstep.transparent.collectives.groups import LoggedGroup
+from keepstep.worker.process.patching import replace_function
 
 # The byte after the objects. A warm-up that has no recorded result leaves it at zero.
 _UNKNOWN, _VALID, _RETRY = 0, 1, 2

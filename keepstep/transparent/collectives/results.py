@@ -24,10 +24,10 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 import keepstep
-from keepstep.trainer.runtime.error_origin import at_script_line
-from keepstep.trainer.state.tensor_bytes import host_bytes
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
+from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.tensors.tensor_bytes import host_bytes
 
 SMALL_BYTES = 4 << 10  # flags, counts and sizes, which bulk data must not displace
 ALLOWANCE_BYTES = 32 << 20  # once for small results, and once for bulk data

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.transfer.device_budget import budget_of
 from keepstep.transparent.collectives.calls import MESSAGES, Call
 from keepstep.transparent.collectives.log import Log
+from keepstep.worker.tensors.device_budget import budget_of
 
 MAX_LOGGED_BYTES = 1 << 20  # of a collective other than one of DDP's buckets
 MAX_SEGMENT_BYTES = 16 << 20  # of all those in a segment

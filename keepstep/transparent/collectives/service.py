@@ -19,13 +19,7 @@ from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
-from keepstep.trainer.cuda.nccl import NcclFabric, poll_interval_s
-from keepstep.trainer.distributed.gloo import wait_until_idle
-from keepstep.trainer.distributed.store import AgentStore
-from keepstep.trainer.distributed.work import BatchWork, DoneWork
-from keepstep.trainer.runtime.devices import has_current_context
-from keepstep.trainer.runtime.session import Session
-from keepstep.transfer.pinned import tolerate_graph_capture
+from keepstep.model_aware.collectives.work import BatchWork, DoneWork
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
 from keepstep.transparent.collectives.alignment import (
@@ -54,6 +48,12 @@ from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import RECORD_CHECK, Problem
 from keepstep.transparent.snapshot import Rule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
+from keepstep.worker.groups.gloo import wait_until_idle
+from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
+from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.process.devices import has_current_context
+from keepstep.worker.session.session import Session
+from keepstep.worker.transfer.pinned import tolerate_graph_capture
 
 WATCH_INTERVAL_S = 0.25
 JOIN_S = 5.0

@@ -10,8 +10,8 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.core.timeouts import MAX_TIMEOUT_S
-from keepstep.trainer.distributed.store import AgentStore
 from keepstep.transparent.collectives.results import Results
+from keepstep.worker.groups.store import AgentStore
 
 _PREFIX = "script/"
 

@@ -12,9 +12,10 @@ import sys
 import threading
 from pathlib import Path
 
-from keepstep.trainer.runtime import local_rank, output, rank_environment, script_runner
 from keepstep.transparent import bootstrap, launch, sandbox
 from keepstep.transparent.drill.outcome import Outcome, Reporter, of_error
+from keepstep.worker.process import local_rank, output, script_runner
+from keepstep.worker.session import rank_environment
 
 
 def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:

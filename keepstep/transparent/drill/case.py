@@ -16,13 +16,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from keepstep.errors import KeepstepError
-from keepstep.transfer import Manifest, TensorSpec, TransferError, fetch_manifest, notify_source, receive
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import log
 from keepstep.transparent.drill.tape import Call
 from keepstep.transparent.records import Record, RecordCodec
 from keepstep.wire import codec
 from keepstep.wire.messages import Welcome
+from keepstep.worker.transfer import (
+    Manifest,
+    TensorSpec,
+    TransferError,
+    fetch_manifest,
+    notify_source,
+    receive,
+)
 
 NEEDS, START, SEGMENTS = "drill/needs", "drill/start", "drill/segments"
 MAX_PAUSE_S = 60.0  # of the rank, while `START` is copied

@@ -12,14 +12,14 @@ import json
 from collections.abc import Sequence
 
 from keepstep.errors import ProtectionError
-from keepstep.trainer.runtime.session import Session
-from keepstep.transfer import Manifest
-from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.records import Record
 from keepstep.transparent.tensors import pages
 from keepstep.transparent.tensors.holdings import HELD
 from keepstep.transparent.tensors.slots import Flag
 from keepstep.transparent.tensors.source import MAX_SOURCES
+from keepstep.worker.session.session import Session
+from keepstep.worker.transfer import Manifest
+from keepstep.worker.transfer.pinned import Buffer
 
 
 class SharedConstants:

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from typing import cast
 
 from keepstep.core.types import Lineage
-from keepstep.redundancy.client import Entry, MirrorError, MirrorReader
-from keepstep.redundancy.rebuild import reachable
-from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.state import serialization
-from keepstep.transfer import Manifest, TensorSpec
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.case import NoCaseError
 from keepstep.transparent.mirroring.sources import MirrorSource
+from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
+from keepstep.worker.mirror.rebuild import reachable
+from keepstep.worker.session.session import Session
+from keepstep.worker.tensors import serialization
+from keepstep.worker.transfer import Manifest, TensorSpec
 
 _MARK = "mirror"  # in place of the manifest's lineage
 

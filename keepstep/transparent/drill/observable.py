@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 
 import torch
 
-from keepstep.trainer.state.tensors import dtype_named
 from keepstep.transparent.snapshot import Difference, Image, compare
 from keepstep.transparent.snapshot.comparison import Pair, alike, difference_at, pairs
 from keepstep.transparent.snapshot.nodes import BOXES, Node, is_inline, links
@@ -24,6 +23,7 @@ from keepstep.transparent.snapshot.pools import Content, loads, page_data
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import slot_of_region
 from keepstep.transparent.tensors.rebuild import MIRRORED
+from keepstep.worker.tensors.tensors import dtype_named
 
 #: The `Difference.kind` of other values in a tensor or an array.
 VALUES = "values"

@@ -17,11 +17,6 @@ from torch.optim import Optimizer
 
 from keepstep.core.events.verification import DrillOutcome
 from keepstep.errors import KeepstepError
-from keepstep.redundancy.rebuild import RebuildError
-from keepstep.trainer.recovery.joining import configure_nccl
-from keepstep.trainer.runtime import priority
-from keepstep.trainer.runtime.agent_client import Identity
-from keepstep.transfer import StateServer, TransferError
 from keepstep.transparent import loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
@@ -37,6 +32,11 @@ from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.wire.tls import TlsFiles
+from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.process import priority
+from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.session.joining import configure_nccl
+from keepstep.worker.transfer import StateServer, TransferError
 
 MAX_LOGGED = 200
 _DIRECTORY_EVENTS = frozenset({"os.listdir", "os.scandir", "os.remove", "os.rename", "os.rmdir"})

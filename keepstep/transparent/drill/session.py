@@ -7,10 +7,10 @@ import os
 import tempfile
 from typing import Any, cast
 
-from keepstep.trainer.runtime.agent_client import AgentClient, Identity
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.messages import Welcome
 from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.worker.process.agent_client import AgentClient, Identity
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -8,10 +8,6 @@ import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.state_server import start_state_server
-from keepstep.transfer import Manifest, StateServer
-from keepstep.transfer.pinned import Buffer
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.tape import Recorder
@@ -19,6 +15,10 @@ from keepstep.transparent.drill.traits import traits_of
 from keepstep.transparent.records import Record, RecordCodec, Route
 from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.session.session import Session
+from keepstep.worker.session.state_server import start_state_server
+from keepstep.worker.transfer import Manifest, StateServer
+from keepstep.worker.transfer.pinned import Buffer
 
 # A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.
 FIRST_STALL_S, MAX_STALL_S = 2.0, 16.0

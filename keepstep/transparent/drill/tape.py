@@ -13,11 +13,11 @@ from typing import NoReturn
 import torch
 from torch import Tensor
 
-from keepstep.trainer.replicas.checksums import as_bytes, checksums
-from keepstep.transfer.buffers import memory_of
 from keepstep.transparent.collectives.issuer import Tap
 from keepstep.transparent.collectives.scratch import copy_all
 from keepstep.transparent.drill.room import mebibytes
+from keepstep.worker.tensors.buffers import memory_of
+from keepstep.worker.tensors.checksums import as_bytes, checksums
 
 _PICKLE_STARTS = (b"\x80\x02", b"\x80\x03", b"\x80\x04", b"\x80\x05")
 _STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
-from keepstep.trainer.data.loader_workers import stop_workers
+from keepstep.model_aware.loaders.loader_workers import stop_workers
 from keepstep.transparent.loaders.worker import run_worker
 
 _JOIN_S = 10.0

@@ -6,16 +6,16 @@ import contextlib
 
 from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
-from keepstep.redundancy.client import MirrorError
-from keepstep.redundancy.rebuild import Rebuilt
-from keepstep.redundancy.shard import Shard
-from keepstep.trainer.mirroring.assignment import MirrorAssignment
-from keepstep.trainer.mirroring.lookup import MirrorLookup
-from keepstep.trainer.runtime.session import Session
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.mirroring.sources import restorable
 from keepstep.transparent.mirroring.stash import stash_rank, stash_tensors
 from keepstep.transparent.tensors import TensorState, zero
+from keepstep.worker.mirror.client import MirrorError
+from keepstep.worker.mirror.rebuild import Rebuilt
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.mirror_assignment import MirrorAssignment
+from keepstep.worker.session.mirror_lookup import MirrorLookup
+from keepstep.worker.session.session import Session
 
 ARGUMENTS = "optimizer.step() is called with arguments, which a replacement could not pass again"
 _NODES_PER_STEP = 2  # a new assignment ends the wait for the old mirror

@@ -15,17 +15,17 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.errors import ProtectionError
-from keepstep.redundancy.client import MirrorError, MirrorReader
-from keepstep.redundancy.rebuild import RebuildError
-from keepstep.trainer.mirroring.lookup import MirrorLookup
-from keepstep.trainer.rank_state.fetch import retry_lookup
-from keepstep.trainer.recovery.recovery import TransferResult, report_assumed
-from keepstep.trainer.runtime.faults import Faults
-from keepstep.trainer.runtime.session import Session
+from keepstep.model_aware.recovery.recovery import TransferResult, report_assumed
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
 from keepstep.transparent.tensors import TensorState
+from keepstep.worker.mirror.client import MirrorError, MirrorReader
+from keepstep.worker.mirror.rebuild import RebuildError
+from keepstep.worker.session.faults import Faults
+from keepstep.worker.session.fetch import retry_lookup
+from keepstep.worker.session.mirror_lookup import MirrorLookup
+from keepstep.worker.session.session import Session
 
 STASHED_TENSORS = "parameters and optimizer state, where a custom kernel writes to them between two updates"
 

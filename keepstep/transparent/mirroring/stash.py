@@ -14,17 +14,17 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
-from keepstep.redundancy.client import MirrorError, MirrorReader, MirrorWriter
-from keepstep.redundancy.fingerprints import digest_of
-from keepstep.redundancy.shard import Shard
-from keepstep.trainer.mirroring.codec import CODEC
-from keepstep.trainer.runtime.session import Session
-from keepstep.trainer.runtime.timeouts import timeout_s
-from keepstep.trainer.state import serialization
-from keepstep.transfer import Manifest, TensorSpec
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState, memory
 from keepstep.transparent.tensors.holdings import Offering
+from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.fingerprints import digest_of
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.session import Session
+from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.tensors import serialization
+from keepstep.worker.transfer import Manifest, TensorSpec
 
 _PREFIX = "stash/"
 _INDEX = f"{_PREFIX}index"  # written last

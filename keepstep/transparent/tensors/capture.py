@@ -8,7 +8,6 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from keepstep.trainer.state.shard import shard_identity
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings, memory, pages
 from keepstep.transparent.tensors.division import Division, slot_of_region
@@ -19,6 +18,7 @@ from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of,
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
 from keepstep.transparent.tensors.slots import Entry
+from keepstep.worker.tensors.shard import shard_identity
 
 
 @dataclass(slots=True)

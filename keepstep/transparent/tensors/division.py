@@ -12,10 +12,10 @@ from collections.abc import Mapping, Sequence
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from keepstep.trainer.state.value_format import Segment
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage, local_of
 from keepstep.transparent.tensors.optimizers import family_of, parameters_of
+from keepstep.worker.tensors.value_format import Segment
 
 
 def mirrored_optimizers(alive: Mapping[int, Optimizer]) -> dict[str, Optimizer]:

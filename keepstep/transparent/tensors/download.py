@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch import Tensor
 
 from keepstep.core.replicas.comparison import list_names
-from keepstep.trainer.runtime.timeouts import timeout_s
-from keepstep.trainer.state import serialization
-from keepstep.transfer import Manifest, TransferError, fetch_manifest, notify_source, receive
-from keepstep.transfer.pinned import Buffer, DeviceBuffer
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.source import DIFFERED, VERIFY, verification_key
 from keepstep.wire.tls import TlsFiles
+from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.tensors import serialization
+from keepstep.worker.transfer import Manifest, TransferError, fetch_manifest, notify_source, receive
+from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer
 
 if TYPE_CHECKING:
-    from keepstep.trainer.runtime.session import Session
+    from keepstep.worker.session.session import Session
 
 VERIFY_TIMEOUT_S = 600.0  # the source may have more to do in a segment, such as an evaluation
 

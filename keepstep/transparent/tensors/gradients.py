@@ -23,11 +23,11 @@ from torch.distributed.tensor import DTensor
 from torch.utils import _foreach_utils
 from torch.utils._pytree import tree_leaves
 
-from keepstep.trainer.replicas.checksums import as_bytes
-from keepstep.trainer.state.tensors import dtype_named, in_memory_order
 from keepstep.transparent.tensors import memory, retention
 from keepstep.transparent.tensors.layout import distribute, has_storage, local_of, placement_of
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.worker.tensors.checksums import as_bytes
+from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
 
 _METADATA = frozenset(
     """

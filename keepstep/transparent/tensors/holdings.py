@@ -10,8 +10,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from keepstep.trainer.rank_state import rng
-from keepstep.trainer.state import serialization
 from keepstep.transparent.tensors import interception
 from keepstep.transparent.tensors.gradients import Gradients
 from keepstep.transparent.tensors.layout import Layout, Values
@@ -19,6 +17,7 @@ from keepstep.transparent.tensors.memory import DeviceOrder
 from keepstep.transparent.tensors.retention import Retention
 from keepstep.transparent.tensors.slots import Slots
 from keepstep.transparent.tensors.trees import Encoder, UnsupportedValueError
+from keepstep.worker.tensors import rng, serialization
 
 # Prefixes of the names of pieces that are not regions as the update left them.
 GRADIENT, HELD, OVERWRITTEN = "gradient:", "content:", "overwritten:"

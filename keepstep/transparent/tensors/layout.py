@@ -15,12 +15,12 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.optim import Optimizer
 
-from keepstep.trainer.state.tensors import versions
-from keepstep.trainer.state.value_format import Segment
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.memory import Geometry, Reading, Selection, allocate, fits, view_of
 from keepstep.transparent.tensors.optimizers import family_of, wrapped_names
 from keepstep.transparent.tensors.trees import Copier, tensors_in
+from keepstep.worker.tensors.tensors import versions
+from keepstep.worker.tensors.value_format import Segment
 
 
 class Role(enum.Enum):

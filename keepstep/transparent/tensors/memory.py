@@ -20,11 +20,11 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from keepstep.inputs.host_memory import room_for_copies_bytes
-from keepstep.trainer.replicas.checksums import checksums
-from keepstep.trainer.state.tensor_bytes import device_bytes
-from keepstep.trainer.state.tensors import dtype_named
-from keepstep.trainer.state.value_format import Segment
-from keepstep.transfer.device_budget import budget_of
+from keepstep.worker.tensors.checksums import checksums
+from keepstep.worker.tensors.device_budget import budget_of
+from keepstep.worker.tensors.tensor_bytes import device_bytes
+from keepstep.worker.tensors.tensors import dtype_named
+from keepstep.worker.tensors.value_format import Segment
 
 CHUNK_BYTES = 2 << 20  # the unit of checksums
 SAMPLE_BYTES = 24

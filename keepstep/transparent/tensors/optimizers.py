@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from keepstep.trainer.parallel.wrappers import track_ddp_wrappers, with_wrappers
+from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
 _MAX_NESTED = 4096  # a longer container is searched for inner optimizers only if it starts with one
 _SETTLE_STEPS = 2  # what is retained for a replacement may refer to a discarded optimizer for a step

@@ -17,8 +17,8 @@ from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.layout import Layout, Region
 
 if TYPE_CHECKING:
-    from keepstep.trainer.distributed.store import AgentStore
-    from keepstep.trainer.runtime.session import Session
+    from keepstep.worker.groups.store import AgentStore
+    from keepstep.worker.session.session import Session
 
 _CONTRIBUTE_INTERVAL = 4  # steps until the next attempt, if a failure has interrupted one
 _COMPARE_STEP, _COMPARE_INTERVAL = 3, 7  # odd, so that optimizers that step in turn are all covered

@@ -12,8 +12,6 @@ from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
-from keepstep.trainer.rank_state import rng
-from keepstep.transfer import Manifest
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
@@ -23,6 +21,8 @@ from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values, ha
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.slots import Entry, Slots
 from keepstep.transparent.tensors.trees import Merger
+from keepstep.worker.tensors import rng
+from keepstep.worker.transfer import Manifest
 
 
 @dataclass(slots=True)

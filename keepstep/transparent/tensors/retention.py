@@ -14,11 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from keepstep.trainer.replicas.checksums import as_bytes
-from keepstep.trainer.state.tensors import in_memory_order
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage
 from keepstep.transparent.tensors.memory import Reading
+from keepstep.worker.tensors.checksums import as_bytes
+from keepstep.worker.tensors.tensors import in_memory_order
 
 ALWAYS_COPIED_BYTES = 4 << 20  # copying this much at every step costs under a millisecond
 _PROBE_BYTES = 512 << 10  # compared in full at each step, in rotation

@@ -15,12 +15,12 @@ from dataclasses import dataclass
 
 from torch import Tensor, UntypedStorage
 
-from keepstep.trainer.state.tensors import version
-from keepstep.trainer.state.value_format import Segment
 from keepstep.transparent.snapshot.page_guards import PageGuards, Span
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.pages import PAGE_BYTES, Row
+from keepstep.worker.tensors.tensors import version
+from keepstep.worker.tensors.value_format import Segment
 
 INLINE_BYTES = 64 << 20  # of storages that a replacement could not get otherwise
 SPARE_INLINE_BYTES = 4 << 20  # of those that it probably could

@@ -14,16 +14,16 @@ from torch import Tensor
 
 from keepstep.core.worker.events import ServeState
 from keepstep.errors import ProtectionError
-from keepstep.trainer.runtime.state_server import start_state_server
-from keepstep.trainer.state import serialization
-from keepstep.transfer import Manifest, StateServer, TensorSpec
-from keepstep.transfer.pinned import Buffer
-from keepstep.transfer.staging import outgoing
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.holdings import Holdings, Offering
+from keepstep.worker.session.state_server import start_state_server
+from keepstep.worker.tensors import serialization
+from keepstep.worker.transfer import Manifest, StateServer, TensorSpec
+from keepstep.worker.transfer.pinned import Buffer
+from keepstep.worker.transfer.staging import outgoing
 
 if TYPE_CHECKING:
-    from keepstep.trainer.runtime.session import Session
+    from keepstep.worker.session.session import Session
 
 MAX_SOURCES = 3  # that a target tries in turn
 VERIFY, DIFFERED = "verify", "differed"  # notes from a target, with the step count as their number

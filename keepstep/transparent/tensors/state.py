@@ -19,11 +19,7 @@ from torch.optim import Optimizer
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
-from keepstep.trainer.rank_state import rng
-from keepstep.trainer.recovery.recovery import TransferResult, report_inexact
-from keepstep.trainer.runtime.timeouts import timeout_s
-from keepstep.transfer import Manifest, TransferCancelledError, TransferError
-from keepstep.transfer.pinned import Buffer
+from keepstep.model_aware.recovery.recovery import TransferResult, report_inexact
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import interception, memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
@@ -38,11 +34,15 @@ from keepstep.transparent.tensors.restore import Copied, Restore, advance_genera
 from keepstep.transparent.tensors.slots import Flag
 from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.session.timeouts import timeout_s
+from keepstep.worker.tensors import rng
+from keepstep.worker.transfer import Manifest, TransferCancelledError, TransferError
+from keepstep.worker.transfer.pinned import Buffer
 
 if TYPE_CHECKING:
-    from keepstep.trainer.distributed.store import AgentStore
-    from keepstep.trainer.runtime.faults import Faults
-    from keepstep.trainer.runtime.session import Session
+    from keepstep.worker.groups.store import AgentStore
+    from keepstep.worker.session.faults import Faults
+    from keepstep.worker.session.session import Session
 
 P = ParamSpec("P")
 

@@ -1,7 +1,7 @@
 """Copy the Python values of an optimizer, encode what an update changed, and apply that in a replacement.
 
 A copy shares its tensors with the optimizer. The encoding is made of tuples that start with a tag, and it holds
-only values that `keepstep.trainer.state.serialization` supports.
+only values that `keepstep.worker.tensors.serialization` supports.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from keepstep.trainer.state import generators, serialization
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.pages import is_interned
+from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
 _SHAREABLE = (str, bytes, torch.device, torch.Size)  # atoms whose identity shows in a pickle

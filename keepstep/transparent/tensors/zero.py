@@ -13,7 +13,7 @@ from typing import Any
 
 from torch.optim import Optimizer
 
-from keepstep.trainer.parallel.zero import inner_optimizer
+from keepstep.worker.tensors.zero import inner_optimizer
 
 _postponed: set[int] = set()  # ids of the optimizers whose broadcast waits for `broadcast`
 

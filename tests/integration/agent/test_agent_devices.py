@@ -15,12 +15,12 @@ pytestmark = pytest.mark.integration
 
 SHOW = """
 import os
-from keepstep.trainer.runtime.rank_environment import set_rank_environment
+from keepstep.worker.session.rank_environment import set_rank_environment
 set_rank_environment(0)
 print(os.environ["LOCAL_RANK"], os.environ["CUDA_VISIBLE_DEVICES"])
 """
 OPEN_DRIVER = """
-from keepstep.trainer.runtime import local_rank
+from keepstep.worker.process import local_rank
 local_rank.cuda_driver_is_initialized = lambda: True
 """
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from keepstep.agent.guardian import Guardian
 from keepstep.agent.workers import cleanup, procfs
+from keepstep.agent.workers.guardian import Guardian
 from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillEnded
 from keepstep.wire.messages import Stop

@@ -19,7 +19,7 @@ PNG = b"\x89PNG\r\n\x1a\n"
 LIMIT_S = 400
 # Markers that identify a job's processes: a variable that torchrun and Keepstep set for workers, and the
 # module of the --preload fork server, which runs in its own session.
-WORKER, FORK_SERVER = "LOCAL_RANK", "keepstep.trainer.forkserver"
+WORKER, FORK_SERVER = "LOCAL_RANK", "keepstep.worker.forkserver"
 
 
 @pytest.mark.integration

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from keepstep.cli.replicas_view import show
-from keepstep.core.replicas.formatting import size
+from keepstep.core.text import size
 from tests.integration.jobs import SCRIPT, environment, keepstep, run_job
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]

@@ -8,7 +8,7 @@ from tests.integration import jobs
 
 SCRIPT = """
 import torch, keepstep
-from keepstep.trainer.runtime.timeouts import timeout_s
+from keepstep.worker.session.timeouts import timeout_s
 
 run = keepstep.init()
 model = torch.nn.Linear(10, 10, bias=False)

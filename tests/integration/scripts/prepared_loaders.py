@@ -13,11 +13,10 @@ from accelerate.data_loader import prepare_data_loader
 from torch.utils.data import DataLoader
 
 import keepstep
-from keepstep.trainer.data.base import DataCursor
-from keepstep.trainer.data.factory import make_cursor
-from keepstep.trainer.data.samplers import set_sampler_rank, sharding_samplers
-from keepstep.trainer.rank_state import rng
-from keepstep.trainer.state import serialization
+from keepstep.model_aware.loaders.base import DataCursor
+from keepstep.model_aware.loaders.factory import make_cursor
+from keepstep.model_aware.loaders.samplers import set_sampler_rank, sharding_samplers
+from keepstep.worker.tensors import rng, serialization
 
 TABLE = datasets.Dataset.from_dict({"id": range(45)})
 STREAM = TABLE.to_iterable_dataset()

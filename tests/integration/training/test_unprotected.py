@@ -61,7 +61,7 @@ import sys
 import torch
 import torch.distributed as dist
 import keepstep
-import keepstep.trainer.api  # import once, before forking
+import keepstep.model_aware.api  # import once, before forking
 
 children = []
 for _ in range(5):

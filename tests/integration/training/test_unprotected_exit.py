@@ -9,7 +9,7 @@ from tests.integration.training.test_unprotected import run_plain
 
 SCRIPT = """
 import os, signal, sys, torch, keepstep
-import keepstep.trainer.api
+import keepstep.model_aware.api
 
 def train():
     keepstep.init()

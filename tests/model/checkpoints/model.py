@@ -19,7 +19,7 @@ from keepstep.core import events as evt
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import BarrierPassed, CollectiveFailed, SafePointReached
 from keepstep.core.worker.phase import WorkerPhase as P
-from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
+from keepstep.worker.session.checkpoint_control import CheckpointControl
 from tests.model.checkpoints.controller import SAVE_DUE, Controllers
 from tests.model.checkpoints.session import BlockedError, Session
 from tests.model.checkpoints.world import Part, Saver, SaveState, SaveWorld, copy_of

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.core.job.machine import JobMachine
-from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
+from keepstep.worker.session.checkpoint_control import CheckpointControl
 from tests.model.world import Content, State, World
 
 

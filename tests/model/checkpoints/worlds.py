@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from keepstep.core.checkpoints.barrier import Request
-from keepstep.trainer.runtime.checkpoint_control import CheckpointControl
+from keepstep.worker.session.checkpoint_control import CheckpointControl
 from tests.model.checkpoints.model import SaveModel
 from tests.model.checkpoints.world import SaveWorld
 from tests.model.suite import Mutant, Suite

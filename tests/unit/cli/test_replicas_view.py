@@ -1,7 +1,7 @@
 """`keepstep replicas` shows which ranks their mirrors cover."""
 
 from keepstep.cli.replicas_view import show
-from tests.unit.core.recovery.test_mirrors import assigned, covered, report
+from tests.unit.core.job.protection.test_mirrors import assigned, covered, report
 
 
 def test_mirror_table_lists_uncovered_ranks_first_with_the_reason(capsys, monkeypatch):

@@ -29,7 +29,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.store import Ledger
 from tests.unit.core.harness import training
-from tests.unit.core.scheduling.test_migration import prepare, ready, vote
+from tests.unit.core.job.scheduling.test_migration import prepare, ready, vote
 
 ERASE_LINE, SHOW_CURSOR = b"\x1b[2K", b"\x1b[?25h"  # standard since the VT220
 

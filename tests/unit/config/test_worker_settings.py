@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from keepstep.agent.config import AgentConfig
-from keepstep.agent.workers.service import WorkerService
+from keepstep.agent.worker_service import WorkerService
 from keepstep.config.options import resolve_run_options
 from keepstep.core.worker.settings import WORKER_DEFAULTS, WorkerSettings
 from keepstep.launcher.head import _spec

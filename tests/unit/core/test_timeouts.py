@@ -16,10 +16,10 @@ from keepstep.core.events import Progressed
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.timeouts import RULES, StepTimer, Workload
 from keepstep.errors import UsageError
-from keepstep.trainer.runtime import timeouts
 from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.worker.session import timeouts
 from tests.unit.core.harness import of, training
-from tests.unit.core.scheduling.test_migration import prepare, ready
+from tests.unit.core.job.scheduling.test_migration import prepare, ready
 
 GB = 10**9
 LARGE = Workload(step_s=30.0, state_bytes=40 * GB, startup_s=360.0)

@@ -20,10 +20,10 @@ import torch
 
 from keepstep.config.addresses import Endpoint
 from keepstep.core.events import StopRequested
+from keepstep.model_aware import torch_compat
 from keepstep.tools.doctor import host, pytorch
 from keepstep.tools.doctor.cluster import Controller, network_checks
 from keepstep.tools.doctor.host import Check
-from keepstep.trainer import torch_compat
 from keepstep.wire.auth import read_token
 from tests.unit.controller import scripted
 
@@ -199,7 +199,7 @@ def test_read_only_token_skips_network_measurement_with_warning(
 
 PATCH = """
 import sys
-if "keepstep.trainer.torch_compat" in sys.orig_argv:
+if "keepstep.model_aware.torch_compat" in sys.orig_argv:
     {what}
 """
 # On a busy machine, importing PyTorch can exceed the command's time limit, so raise it.

@@ -15,7 +15,7 @@ from keepstep.core.events import StateReceived
 from keepstep.ledger.store import Ledger
 from keepstep.tools.report.incident_trace import trace
 from tests.unit.core.harness import Job, report_plan, training
-from tests.unit.core.scheduling.test_migration import prepare, ready, vote
+from tests.unit.core.job.scheduling.test_migration import prepare, ready, vote
 
 
 def killed() -> Job:

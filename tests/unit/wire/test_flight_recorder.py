@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import WireError
-from keepstep.trainer.distributed import fake_collectives
 from keepstep.wire import flight_recorder
 from keepstep.wire.flight_recorder import (
     CODES,

@@ -26,16 +26,16 @@ from keepstep.core.events import FailureReported, NodeProgressed, WorkerExited, 
 from keepstep.core.job.validation import validate_report
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
-from keepstep.transfer import StateServer
-from keepstep.transfer import server as transfer_server
-from keepstep.transfer.protocol import REQUEST
 from keepstep.wire.backup_frames import _HEAD, _RANGE, RecordSent, pack_record, unpack_record
 from keepstep.wire.bulk import BulkConnection
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import frame
 from keepstep.wire.messages import AgentHello, Hello, StoreRequest
 from keepstep.wire.registry import MESSAGE_TYPES, TAGS
-from tests.unit.transfer.helpers import KEY, make_state, manifest_of, serving
+from keepstep.worker.transfer import StateServer
+from keepstep.worker.transfer import server as transfer_server
+from keepstep.worker.transfer.protocol import REQUEST
+from tests.unit.worker.transfer.helpers import KEY, make_state, manifest_of, serving
 
 EXAMPLES = int(os.environ.get("KEEPSTEP_FUZZ", "10000"))
 TIMEOUT_S = 0 if EXAMPLES > 10_000 else 300

@@ -16,18 +16,18 @@ import pytest
 
 import keepstep
 from keepstep.agent.peers import bandwidth
-from keepstep.agent.peers.store import GenerationStore
+from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers import cleanup, state_file
 from keepstep.agent.workers.membership import Membership
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
-from keepstep.transfer import StateServer, TransferError, fetch_manifest
 from keepstep.wire import auth
 from keepstep.wire.codec import decode, encode
 from keepstep.wire.framing import read_frame, write_frame
 from keepstep.wire.handshake import CallerHandshake, ListenerHandshake
 from keepstep.wire.messages import PROTOCOL_VERSION, Fenced, Hello, JobSpec, PeerHello
-from tests.unit.transfer.helpers import KEY, offer
+from keepstep.worker.transfer import StateServer, TransferError, fetch_manifest
+from tests.unit.worker.transfer.helpers import KEY, offer
 
 TOKEN, WRONG_TOKEN = "a" * 64, "b" * 64  # hexadecimal, like the secret of a bandwidth measurement
 HELLO = PeerHello(version=PROTOCOL_VERSION, node="x", to="127.0.0.1:1", role="agent")

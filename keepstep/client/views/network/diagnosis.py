@@ -14,7 +14,7 @@ from keepstep.client.views.network.formatting import name_list, percent
 from keepstep.client.views.network.state import state_line
 from keepstep.client.views.network.suspects import details, headline
 from keepstep.client.views.network.svg import fabric_svg
-from keepstep.core.replicas.formatting import counted
+from keepstep.core.text import counted
 from keepstep.escaping import for_terminal
 
 MAX_FINDINGS = 20

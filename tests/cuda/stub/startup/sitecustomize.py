@@ -18,7 +18,7 @@ class Loader(importlib.machinery.SourceFileLoader):
 class Finder:
     @staticmethod
     def find_spec(name, path=None, target=None):
-        is_patched = name in ("torch", "keepstep.trainer.runtime.local_rank")
+        is_patched = name in ("torch", "keepstep.worker.process.local_rank")
         spec = importlib.machinery.PathFinder.find_spec(name, path) if is_patched else None
         if spec is not None:
             spec.loader = Loader(name, spec.origin)

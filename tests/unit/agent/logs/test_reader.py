@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.agent.diagnostics.redact import Redactor
 from keepstep.agent.logs import index, reader
 from keepstep.agent.logs.index import LogIndexer
 from keepstep.agent.logs.reader import Line, Query, read_batch
+from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
 from keepstep.core.types import Generation
 from tests.support.disks import tiny_disk

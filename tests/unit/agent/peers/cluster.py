@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.service import PeerService
-from keepstep.agent.peers.store import GenerationStore
+from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers.membership import Membership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation

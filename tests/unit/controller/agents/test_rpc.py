@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.agent.control.rpc import RpcHandlers
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.controller.agents.connection import AgentLink
 from keepstep.controller.agents.rpc import ask_all
 from keepstep.wire.codec import decode

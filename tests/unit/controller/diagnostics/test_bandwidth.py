@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from keepstep.agent.control.rpc import RpcHandlers
 from keepstep.agent.peers.bandwidth import BandwidthService
+from keepstep.agent.rpc import RpcHandlers
 from keepstep.controller.diagnostics.bandwidth import measure_clocks, measure_link, measure_network
 from keepstep.wire.framing import frame
 from keepstep.wire.handshake import BANNER_BYTES, MAGIC

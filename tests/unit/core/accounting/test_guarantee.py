@@ -32,9 +32,9 @@ from keepstep.core.events import (
 )
 from keepstep.core.state.migrations import POLICY
 from tests.unit.core import transparent_job
-from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, report_failure, report_plan, training
-from tests.unit.core.scheduling.test_migration import prepare, ready, vote
+from tests.unit.core.job.failures.test_node_failure import cluster
+from tests.unit.core.job.scheduling.test_migration import prepare, ready, vote
 
 DAY_S = 86_400.0
 BEGAN_S = datetime(2026, 3, 1, tzinfo=UTC).timestamp()

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 from keepstep.core.actions import Announce, KillWorker
 from keepstep.core.events import WorkerIdle, WorkerSuspected
-from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import of, training
+from tests.unit.core.job.failures.test_node_failure import cluster
 
 
 def suspicion(worker: int, state: str = "S") -> WorkerSuspected:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from keepstep.core.actions import Announce, AnnounceTo, KillWorker, Persist
 from keepstep.core.events import AgentJoined, AgentLost, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobMachine
-from tests.unit.core.detection.test_node_failure import cluster, two_and_a_spare_node
 from tests.unit.core.harness import Job, of, started
+from tests.unit.core.job.failures.test_node_failure import cluster, two_and_a_spare_node
 
 
 def test_lost_backup_node_is_replaced_immediately() -> None:

@@ -17,7 +17,7 @@ from keepstep.core.events import (
     WorkerIdle,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.recovery.protection import STARTUP
+from keepstep.core.job.protection.self_checks import STARTUP
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.exit_codes import EXIT_USAGE
 from tests.unit.core.harness import Job, of

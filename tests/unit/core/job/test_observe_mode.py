@@ -11,8 +11,8 @@ from keepstep.core.events import (
     WorkerExited,
 )
 from keepstep.exit_codes import EXIT_PEER_LOST
-from tests.unit.core.detection.test_node_failure import answer, report_failure, two_and_a_spare_node
 from tests.unit.core.harness import of
+from tests.unit.core.job.failures.test_node_failure import answer, report_failure, two_and_a_spare_node
 
 
 def test_lost_spare_node_is_recorded_once() -> None:

@@ -23,8 +23,8 @@ from keepstep.core.events import (
     WorkerSuspected,
 )
 from keepstep.core.job.machine import JobConfig, JobMachine
-from tests.unit.core.detection.test_node_failure import cluster
 from tests.unit.core.harness import Job, of, report_plan, started, training
+from tests.unit.core.job.failures.test_node_failure import cluster
 
 
 def successor(job: Job, *living: int, **shift: float) -> Job:

@@ -14,11 +14,11 @@ import torch.distributed as dist
 
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.trainer.distributed.gloo import GlooFabric
-from keepstep.trainer.distributed.registry import GroupRegistry
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.groups import LoggedGroup
-from tests.unit.trainer.store_server import StoreServer
+from keepstep.worker.groups.gloo import GlooFabric
+from tests.unit.worker.store_server import StoreServer
 
 DEADLINE_S = 30.0
 

@@ -13,8 +13,8 @@ import torch
 
 from keepstep.core.actions import StartDrill
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.transfer import Manifest, StateServer, TensorSpec
 from keepstep.transparent.drill import case, launcher, outcome, room, source
+from keepstep.worker.transfer import Manifest, StateServer, TensorSpec
 
 MIB = 1 << 20
 TOKEN = "token"

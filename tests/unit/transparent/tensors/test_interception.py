@@ -10,8 +10,8 @@ from torch import nn
 
 from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
-from keepstep.trainer.recovery import spare_check
 from keepstep.transparent.tensors import NoReplica, interception, memory, retention
+from keepstep.worker.session import spare_check
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, Job, Script, assert_recovers
 

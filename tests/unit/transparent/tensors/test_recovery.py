@@ -8,9 +8,9 @@ import weakref
 import pytest
 import torch
 
-from keepstep.trainer.state import serialization
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import slots
+from keepstep.worker.tensors import serialization
 from tests.support import tensor_scripts as scripts
 from tests.support.tensor_ranks import LARGE, SMALL, Job, Script, assert_recovers
 

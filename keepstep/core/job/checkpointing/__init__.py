@@ -1,0 +1,1 @@
+"""Decide when to save a checkpoint, including the last one before a stop."""

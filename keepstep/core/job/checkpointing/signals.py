@@ -1,0 +1,63 @@
+"""Tell a stop of the whole job from the loss of a few ranks, when signals reach workers or nodes directly.
+
+A scheduler signals all nodes at about the same time, and not always the controller. So a signal waits briefly. If
+every rank gets one, the job saves and stops. Otherwise it takes its usual effect.
+"""
+
+from __future__ import annotations
+
+from keepstep.core.actions import DeliverSignal
+from keepstep.core.events import NodeSignalled, SignalDeferred, StopRequested
+from keepstep.core.job.checkpointing.last_save import stop_requested
+from keepstep.core.state.job_state import JobState
+
+
+def signal_deferred(state: JobState, event: SignalDeferred, now_s: float) -> None:
+    state.checkpoints.signalled.setdefault(event.worker, now_s + state.config.signal_gather_s)
+    stop_if_all_signalled(state, now_s)
+
+
+def node_signalled(state: JobState, event: NodeSignalled, now_s: float) -> None:
+    checkpoints = state.checkpoints
+    checkpoints.signal = event.signal
+    if not event.draining:
+        checkpoints.signalled_nodes[event.node] = now_s + state.config.signal_gather_s
+    if state.has_members(event.node) and not state.spares():  # its ranks may be lost for good
+        checkpoints.next_s, checkpoints.urgent = now_s, True
+    stop_if_all_signalled(state, now_s)
+
+
+def stop_if_all_signalled(state: JobState, now_s: float) -> None:
+    """Stop the job if no rank will be left, unless all can migrate in time."""
+    checkpoints, leaving, workers = state.checkpoints, state.moves.leaving, state.members.workers
+    if state.config.checkpoints is None or state.restarting or state.finishing or state.stopping:
+        return
+    living = draining = 0
+    for number in state.member_ranks:
+        worker = workers[number]
+        if not worker.active:
+            continue
+        living += 1
+        if worker.node in leaving and worker.node not in checkpoints.signalled_nodes:
+            draining += 1
+        elif number not in checkpoints.signalled and worker.node not in checkpoints.signalled_nodes:
+            return
+    if living and not (draining == living and len(state.reserves()) >= living):
+        stop_requested(state, StopRequested(signal=checkpoints.signal), now_s)
+
+
+def expire_signals(state: JobState, now_s: float) -> None:
+    """Let the signals take effect that turned out to concern only some ranks."""
+    checkpoints = state.checkpoints
+    for node in [node for node, until_s in checkpoints.signalled_nodes.items() if now_s >= until_s]:
+        del checkpoints.signalled_nodes[node]
+    for number in [number for number, until_s in checkpoints.signalled.items() if now_s >= until_s]:
+        del checkpoints.signalled[number]
+        worker = state.members.workers.get(number)
+        # Otherwise its agent delivers the signal, after the last save or when the node leaves.
+        if worker and worker.alive and checkpoints.last is None and worker.node not in state.moves.leaving:
+            state.actions.append(DeliverSignal(worker=number))
+
+
+def signal_deadlines(state: JobState) -> list[float | None]:
+    return [min(state.checkpoints.signalled.values(), default=None)]

@@ -1,0 +1,400 @@
+"""The controller's top-level decisions, based on `JobState` and the current time.
+
+`advance` runs after every event. In order of priority it handles shutdown, startup, vacant ranks, failure
+reports and spares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from keepstep.core.job.broadcast import broadcast_changes, broadcast_due_s, start_generation
+from keepstep.core.job.checkpoint_rules import advance_checkpoints, checkpoint_deadlines
+from keepstep.core.job.checkpointing.last_save import give_up
+from keepstep.core.job.failures.node_failure import may_explain_report, watch_deadlines
+from keepstep.core.job.failures.policy_fallback import reuse_quarantined_slots
+from keepstep.core.job.observe_mode import observe
+from keepstep.core.job.protection.copies import rebuilds_without_survivor
+from keepstep.core.job.protection.mirrors import update_mirrors
+from keepstep.core.job.protection.placement import choose_replacements, colocated_members, store_node
+from keepstep.core.job.protection.protection_status import publish_protection
+from keepstep.core.job.protection.required_protection import enforce_protection
+from keepstep.core.job.protection.restart_budget import (
+    count_worker_start,
+    may_restart_all,
+    may_start_worker,
+    renew_budget,
+)
+from keepstep.core.job.protection.self_checks import (
+    LOOP,
+    SCRIPT,
+    count_lost_steps,
+    end_unprotected,
+    explain_loss,
+    failed_check,
+    never_protected,
+    unprotected,
+)
+from keepstep.core.job.protection.verification import advance_drills, drill_deadlines
+from keepstep.core.job.restoring import is_warming_up, successors_in_place
+from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
+from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
+from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
+from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
+from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
+from keepstep.core.job.startup import advance_startup, restart_all_ranks
+from keepstep.core.job.waiting import wait_for, waiting_deadlines
+from keepstep.core.state.generations import changed_ranks, replacement_generation, vacant_ranks
+from keepstep.core.state.incident import WARM_UP
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import WorkerStage
+from keepstep.core.types import Generation
+
+MAX_LISTED_NODES = 3
+
+
+def advance(state: JobState, now_s: float) -> None:
+    """Queue all actions that are due. Calling it again with the same state and time adds nothing."""
+    if state.over is not None:
+        return
+    advance_checkpoints(state, now_s)
+    if state.over is None:
+        _advance(state, now_s)
+        advance_checkpoints(state, now_s)  # for a generation that has just started or ended
+    broadcast_changes(state, now_s)
+    enforce_protection(state, now_s)
+    publish_protection(state)
+
+
+def _advance(state: JobState, now_s: float) -> None:
+    if state.stopping is not None or state.ending is not None:
+        advance_shutdown(state, now_s)
+        if state.over is None and state.stopping is None and state.ending is None:  # it restarts instead
+            advance_startup(state, now_s)
+    elif state.finishing or all_exited_cleanly(state):
+        advance_finish(state, now_s)
+    elif state.checkpoints.last is not None:
+        pass  # nothing is recovered or started during the job's last save
+    elif state.config.observe and not state.restarting:
+        if state.failure_report is not None or state.gone():
+            observe(state, now_s, held=may_explain_report(state, now_s))
+        else:
+            advance_checks(state, now_s)
+            _refill(state, now_s)
+    elif state.restarting:
+        advance_startup(state, now_s)
+    elif gone := state.gone():
+        if state.gather_until_s is None or now_s >= state.gather_until_s:
+            _replace(state, gone, now_s)
+    elif state.failure_report is not None:
+        if now_s >= state.failure_report.until_s and not may_explain_report(state, now_s):
+            _handle_failure_report(state, now_s)
+    else:
+        advance_checks(state, now_s)
+        advance_migrations(state, now_s)
+        _refill(state, now_s)
+        advance_drills(state, now_s)
+        advance_backfill(state, now_s)
+
+
+def next_deadline_s(state: JobState, now_s: float) -> float | None:
+    """Return when `advance` must run if no event arrives first, or None if there is no deadline."""
+    deadlines: list[float | None]
+    if state.over is not None:
+        return None
+    if state.stopping is not None or state.ending is not None:
+        deadlines = [end.until_s for end in (state.stopping, state.ending) if end is not None]
+    elif state.finishing or all_exited_cleanly(state):
+        deadlines = [state.status_until_s, state.release_at_s]
+    elif state.checkpoints.last is not None:
+        deadlines = []
+    elif state.config.observe and not state.restarting:
+        deadlines = [state.gather_until_s]
+        if state.failure_report is not None:
+            deadlines.append(None if may_explain_report(state, now_s) else state.failure_report.until_s)
+        elif not state.gone():
+            deadlines += _spare_deadlines(state)
+    elif state.restarting:
+        deadlines = [state.idle_until_s, *waiting_deadlines(state)]
+    elif state.gone():
+        deadlines = [state.gather_until_s]
+        if state.gather_until_s is None:
+            deadlines = [
+                *waiting_deadlines(state),
+                state.failure_report.until_s if state.failure_report else None,
+            ]
+    elif state.failure_report is not None:
+        deadlines = [None if may_explain_report(state, now_s) else state.failure_report.until_s]
+    else:
+        deadlines = [*_spare_deadlines(state), *migration_deadlines(state), *drill_deadlines(state, now_s)]
+    deadlines += watch_deadlines(state, now_s) if state.suspected else []
+    deadlines += [*preemption_deadlines(state, now_s), state.members.launch.protect_by_s]
+    deadlines += checkpoint_deadlines(state)
+    due = [mark for mark in (*deadlines, state.absent_until_s, broadcast_due_s(state)) if mark is not None]
+    return max(now_s, min(due)) if due else None
+
+
+def _spare_deadlines(state: JobState) -> list[float | None]:
+    """Return the deadlines for replenishing and testing spares."""
+    return [state.refill_at_s if state.incident is None else None, *check_deadlines(state)]
+
+
+# ---- vacant ranks -------------------------------------------------------------------------------
+
+
+def _replace(state: JobState, gone: Sequence[int], now_s: float) -> None:
+    newest = state.newest
+    assert newest is not None
+    state.gather_until_s = None
+    exited = [number for number in gone if state.members.workers[number].status == 0]
+    if left := [number for number in exited if not is_warming_up(state, number)]:
+        _handle_early_exits(state, left, gone, now_s)
+        return
+    state.failure_report = None  # the death explains it
+    if state.absent and not _has_survivor(state):
+        return  # after a power cut the other nodes return without their ranks too, and nothing can be replaced
+    if why := never_protected(state, gone):
+        end_unprotected(state, why, now_s)
+        return
+    if not state.setup_over:
+        reason = state.incident.reason if state.incident else "a worker was lost"
+        _restart_setup(state, reason, now_s)
+        return
+    if why := unprotected(state, gone) or state.unrestorable:
+        _give_up(state, why, now_s)
+        return
+    if (
+        len(gone) == len(state.member_ranks)
+        and not state.moves.targets()
+        and not _can_rebuild_all(state, now_s)
+    ):
+        # No worker is left to give a replacement the state or the results of the setup collectives.
+        assert state.incident is not None
+        state.incident.steps_lost = max(state.incident.steps_lost, state.published)
+        # A controller that finds no rank alive was started to resume the job, which is no crash loop.
+        relaunched = state.published_before is not None and state.config.checkpoints is not None
+        _restart(
+            state, "rollback", f"{state.incident.reason}: no live copy is left", now_s, counted=not relaunched
+        )
+        return
+    failed = [number for number in gone if number not in state.in_place]
+    colocated = colocated_members(state, failed) if state.config.replace_unit == "node" else []
+    gone = [*gone, *colocated]
+    vacant = vacant_ranks(newest, gone, state.moves.retired)
+    chosen = _choose_workers(state, vacant, now_s)
+    if chosen is None:
+        return
+    leaving = frozenset(gone)
+    store = store_node(
+        state,
+        lambda worker: (
+            worker not in leaving
+            and (worker in chosen or worker in state.member_ranks or worker in newest.donors)
+        ),
+    )
+    generation = replacement_generation(newest, gone, chosen, store, tuple(state.moves.retired))
+    if state.transparent and vacant and state.incident is not None:
+        state.incident.evidence[WARM_UP] = True
+    start_generation(state, generation, _explain(state, newest, generation), now_s)
+    for number in colocated:
+        state.kill(number, f"all ranks of {state.members.workers[number].node} were moved together")
+    if state.transparent and vacant:
+        state.log(
+            f"warming up for {_name_ranks(vacant)}, by running the script's setup; the other ranks wait"
+        )
+
+
+def _has_survivor(state: JobState) -> bool:
+    """Return whether a member is alive on a node that has rejoined this controller."""
+    workers = state.members.workers
+    return any(workers[n].active and workers[n].node not in state.absent for n in state.member_ranks)
+
+
+def _can_rebuild_all(state: JobState, now_s: float) -> bool:
+    """Return whether every rank can be rebuilt from its mirror, within the restart budget."""
+    update_mirrors(state, now_s)  # some may have been lost with the ranks
+    renew_budget(state, now_s)
+    return rebuilds_without_survivor(state)
+
+
+def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> list[int] | None:
+    """Return an idle worker for each vacant rank, or else None after arranging for more."""
+    in_place = successors_in_place(state, vacant) if state.in_place else {}
+    reserved = {worker.number for worker in in_place.values()}
+    others = [rank for rank in vacant if rank not in in_place]
+    spares = [one for one in state.spares() if one.number not in reserved] if reserved else state.spares()
+    if len(spares) < len(others):
+        _acquire_workers(state, others, len(others) - len(spares), now_s, reserved)
+        return None
+    if starting := [rank for rank, worker in in_place.items() if worker.stage is not WorkerStage.IDLE]:
+        wait_for(state, f"{_name_ranks(starting)} to restart in place", now_s, times_out=True)
+        return None
+    chosen = iter(choose_replacements(state, others, spares))
+    return [in_place[rank].number if rank in in_place else next(chosen) for rank in vacant]
+
+
+def _name_ranks(ranks: Sequence[int]) -> str:
+    return ("rank " if len(ranks) == 1 else "ranks ") + ", ".join(map(str, ranks))
+
+
+def _give_up(state: JobState, why: str, now_s: float) -> None:
+    """Handle a failure that cannot be repaired as torchrun would: end the job, or restart all ranks."""
+    restarts = state.transparent or state.checkpoints.saved_step > 0
+    if restarts and state.incident is not None and may_restart_all(state, now_s):
+        count_lost_steps(state)
+        _restart(state, "rollback", f"{state.incident.reason}; {explain_loss(state, why)}", now_s)
+    else:
+        end_unprotected(state, why, now_s)
+
+
+def _give_up_without_spare(state: JobState, why: str, now_s: float) -> None:
+    """Like `_give_up`, but with checkpoints the survivors save the last step and the job ends."""
+    if state.config.checkpoints is None or state.incident is None:
+        _give_up(state, why, now_s)
+    else:
+        give_up(state, state.last_exit_code or 1, f"{state.incident.reason}; {why}", now_s)
+
+
+def _restart_setup(state: JobState, reason: str, now_s: float) -> None:
+    """Restart a job that has no protected step to continue from."""
+    count_lost_steps(state)
+    if failed_check(state, LOOP):
+        _restart(state, "rollback", f"{reason}, while training unprotected", now_s)
+    else:
+        reason = f"{reason}, before step {state.setup_steps} was published"
+        _restart(state, "restarted_in_setup", reason, now_s)
+
+
+def _restart(state: JobState, resolution: str, reason: str, now_s: float, *, counted: bool = True) -> None:
+    """Restart all ranks, unless the restart budget is exhausted."""
+    restart_all_ranks(state, resolution, reason, now_s, counted=counted)
+    if state.over is None:
+        advance_startup(state, now_s)
+
+
+def _explain(state: JobState, before: Generation, after: Generation) -> str:
+    why = {victim.rank: victim.reason for victim in state.incident.victims} if state.incident else {}
+    parts = []
+    for rank in changed_ranks(before.ranks, after.ranks):
+        old, new = before.ranks[rank], after.ranks[rank]
+        living = state.members.workers[old].active
+        fate = "moves with its node" if living else "restarts" if old in state.in_place else "is gone"
+        default = f"rank {rank}: worker {old} {fate}"
+        parts.append(f"{why.get(rank, default)}; worker {new} takes over")
+    return "; ".join(parts) or "a migration source was lost; the ranks keep their workers"
+
+
+def _handle_early_exits(state: JobState, left: Sequence[int], gone: Sequence[int], now_s: float) -> None:
+    """Handle workers that exited with status 0. The script chose to stop, so they are not replaced."""
+    names = ", ".join(state.name(number) for number in left)
+    others_failed = state.failure_report is not None and now_s >= state.failure_report.until_s
+    if state.transparent and len(gone) > len(left) and state.incident is not None:
+        state.end(state.last_exit_code, f"{state.incident.reason}, after {names} had ended", now_s)
+    elif others_failed or len(gone) > len(left):
+        first = min(left, key=lambda number: state.members.workers[number].step)
+        reason = (
+            f"rank {state.rank_of(first)} left the loop at step {state.members.workers[first].step}, "
+            f"but other ranks continued ({names} exited early with status 0)"
+        )
+        state.end(1, reason, now_s)
+
+
+def _acquire_workers(
+    state: JobState, vacant: Sequence[int], missing: int, now_s: float, reserved: Collection[int]
+) -> None:
+    """Obtain workers when there are too few idle spares: evict backfill jobs, use free slots, or wait."""
+    ranks = _name_ranks(vacant)
+    leaving = reclaim(state, missing, f"its spare is needed for {ranks}", now_s)
+    missing -= len(leaving)
+    if not missing:
+        wait_for(state, f"{describe_evictions(leaving)}, for {ranks}", now_s, times_out=True)
+        return
+    wanted = missing - sum(worker.number not in reserved for worker in state.members.starting())
+    reuse_quarantined_slots(state, wanted, f"for {ranks}")
+    restarts, limit = state.restarts, state.config.max_restarts
+    renew_budget(state, now_s)
+    free = state.free_slots()
+    if state.fill.by_slot:
+        free = sorted(free, key=state.fill.by_slot.__contains__)  # avoid evictions
+    for node, slot in state.healthiest_first(free)[: max(0, wanted)]:
+        if not may_start_worker(state):
+            break
+        if state.start_failures >= state.config.start_failure_limit:
+            break
+        count_worker_start(state, now_s)
+        reclaim_slot(state, node, slot, f"its slot is needed for {ranks}", now_s)
+        state.start_worker(node, slot, f"no spare for {ranks} (restart {restarts.counted} of {limit})")
+    starting = [worker.number for worker in state.members.starting() if worker.number not in reserved]
+    if len(starting) >= missing:
+        what = f"worker {', '.join(map(str, starting))} to start, for {ranks}"
+    elif state.transparent and state.start_failures >= state.config.start_failure_limit:
+        _give_up_without_spare(state, f"the last {state.start_failures} workers died while starting", now_s)
+        return
+    elif state.transparent and not state.config.spares and not may_start_worker(state):
+        _give_up_without_spare(
+            state, f"there is no spare, and the restart limit is reached (max restarts {limit})", now_s
+        )
+        return
+    elif not may_start_worker(state):
+        what = f"a spare for {ranks}: the restart limit is reached (max restarts {limit})"
+    elif state.start_failures >= state.config.start_failure_limit:
+        what = f"a spare for {ranks}: the last {state.start_failures} workers died while starting"
+    elif machine := request_machine(state, f"there is neither a spare nor a free slot for {ranks}", now_s):
+        what = f"{machine}, for {ranks}"
+    else:
+        what = f"a free slot for {ranks} (add a node with keepstep agent --join)"
+    wait_for(state, what, now_s, times_out=True)
+
+
+# ---- failure reports and spares ------------------------------------------------------------------
+
+
+def _handle_failure_report(state: JobState, now_s: float) -> None:
+    """Handle a failure report that no death explains by reconnecting the same workers."""
+    failure_report, newest = state.failure_report, state.newest
+    assert failure_report is not None and newest is not None
+    reason = (
+        f"{state.name(failure_report.worker)} reports: {failure_report.reason}; no worker is known to have "
+        f"died{_describe_unreachable(state)}"
+    )
+    state.open_incident("complaint", reason, now_s, failure_report.failed_s, None)
+    state.same_map_streak += 1
+    if not state.setup_over:
+        _restart_setup(state, reason, now_s)
+    elif why := failed_check(state, SCRIPT):
+        _give_up(state, why, now_s)
+    elif state.same_map_streak > state.config.same_map_limit:
+        state.end(
+            1,
+            f"{reason}; {state.same_map_streak - 1} consecutive generations failed to resume training",
+            now_s,
+        )
+    else:
+        store = store_node(state, frozenset(newest.members).__contains__)
+        generation = replacement_generation(newest, (), (), store, tuple(state.moves.retired))
+        start_generation(state, generation, f"{reason}; reconnecting the same workers", now_s)
+
+
+def _describe_unreachable(state: JobState) -> str:
+    """Describe the nodes on which a death would go unnoticed, because their agents are unreachable."""
+    nodes = [node.name for node in state.suspects() if state.has_members(node.name)]
+    more = "" if len(nodes) <= MAX_LISTED_NODES else f" and {len(nodes) - MAX_LISTED_NODES} more"
+    return f", but the agent of {', '.join(nodes[:MAX_LISTED_NODES])}{more} is unreachable" if nodes else ""
+
+
+def _refill(state: JobState, now_s: float) -> None:
+    """Start spares up to the configured number, once training has resumed."""
+    config = state.config
+    if state.refill_at_s is None or now_s < state.refill_at_s or state.incident is not None:
+        return
+    state.refill_at_s = None
+    if config.transparent and not state.members.launch.mode and not state.setup_over:
+        return  # whether they need the sandbox is not known yet; see `modes.mode_chosen`
+    if state.start_failures >= config.start_failure_limit:
+        state.log(
+            f"the last {state.start_failures} spares died while starting: no more will be started", "warning"
+        )
+        return
+    missing = config.world_size + config.spares - state.members.active_count()
+    for node, slot in state.healthiest_first(state.free_slots())[: max(0, missing)]:
+        state.start_worker(node, slot, f"new spare on slot {slot} of {node}")

@@ -1,0 +1,1 @@
+"""Respond to lost workers, agents and nodes, and to the health policy's decisions."""

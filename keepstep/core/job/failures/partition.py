@@ -1,0 +1,78 @@
+"""Detect a node that can reach the controller but not the other nodes.
+
+Its agent reports this repeatedly. Between two reports, other nodes probe it and each other, and it is
+declared lost if it alone is isolated. If the network splits into larger parts, no part is declared lost.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from keepstep.core.actions import DropAgent, Probe
+from keepstep.core.events import ProbeAnswered, ReachabilityChanged
+from keepstep.core.job.failures.node_failure import (
+    PROGRESS_EVIDENCE_STEPS,
+    SILENT,
+    declare_lost,
+    is_dispensable,
+)
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.nodes import Link, NodeState, PartitionCheck
+
+MAX_PROBERS = 8
+MAX_CONCURRENT_CHECKS = 8  # concurrent checks; thousands of agents report if the whole network fails
+VALID_S = 2.0
+
+
+def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: float) -> None:
+    """Handle an agent's report that it has lost or regained contact with other nodes."""
+    node, calls = state.nodes.get(event.node), state.peer_directory.partition_checks
+    if node is None or state.ending is not None or state.stopping is not None or state.finishing:
+        return
+    for name in [name for name, call in calls.items() if now_s > call.began_s + VALID_S]:
+        del calls[name]
+    call = calls.get(node.name)
+    if event.answered:
+        calls.pop(node.name, None)
+        if node.link is Link.LOST and node.isolated:
+            state.log(f"node {node.name} can reach other nodes again and will rejoin")
+            state.actions.append(DropAgent(node=node.name, reason="it can reach other nodes again"))
+    elif node.link is not Link.CONNECTED:
+        pass  # handled by `node_failure`
+    elif call is None:
+        _start_check(state, node, now_s)
+    elif _is_isolated(state, call) and is_dispensable(state, node):
+        node.since_s, node.isolated = call.began_s, True
+        probers = ", ".join(sorted(call.missing))
+        declare_lost(
+            state, node, f"its agent is connected, but {probers} cannot reach it at {node.peer}", now_s
+        )
+
+
+def partition_probe_answered(state: JobState, event: ProbeAnswered) -> None:
+    """Record a probe result in the partition checks that it belongs to."""
+    for name, call in state.peer_directory.partition_checks.items():
+        if event.node == name and event.outcome == SILENT:
+            call.missing.add(event.by)
+        elif (event.by, event.node) == call.asked[:2] and event.outcome != SILENT:
+            call.others_connected = True
+
+
+def _is_isolated(state: JobState, call: PartitionCheck) -> bool:
+    still_training = state.published >= call.published + PROGRESS_EVIDENCE_STEPS
+    return call.others_connected and call.missing.issuperset(call.asked) and not still_training
+
+
+def _start_check(state: JobState, node: NodeState, now_s: float) -> None:
+    connected_nodes, calls = state.peer_directory.connected_nodes, state.peer_directory.partition_checks
+    if len(calls) >= MAX_CONCURRENT_CHECKS:
+        return
+    spread = islice(connected_nodes.values(), 0, None, -(-len(connected_nodes) // MAX_PROBERS))
+    others = [other for other in spread if other is not node and other.peer]
+    if len(others) < 2:
+        return  # with two nodes, the faulty side cannot be identified
+    asked = tuple(other.name for other in others)
+    calls[node.name] = PartitionCheck(asked=asked, began_s=now_s, published=state.published)
+    timeout_s = state.config.probe_timeout_s
+    for by, probed in (*((name, node) for name in asked), (asked[0], others[1])):
+        state.actions.append(Probe(node=probed.name, peer=probed.peer, by=by, timeout_s=timeout_s))

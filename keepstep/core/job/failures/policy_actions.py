@@ -1,0 +1,252 @@
+"""Persist the health policy's decisions and apply them to the job.
+
+Migrations and drains are handled by `scheduling.migration`. A rank that is to be rebuilt is treated as lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
+from keepstep.core.job.failures.worker_loss import member_lost
+from keepstep.core.job.protection.copies import survives_without_workers
+from keepstep.core.job.protection.placement import vacancies
+from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.job.scheduling.migration import (
+    drain_rejection,
+    drain_requested,
+    migration_rejection,
+    migration_requested,
+)
+from keepstep.core.job.waiting import refill_later
+from keepstep.core.network import signals as network
+from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
+from keepstep.core.policy.rules import PolicyAction
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import WorkerStage
+from keepstep.core.state.migrations import POLICY
+
+NOTE = "policy"
+
+
+def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
+    """Evaluate a signal. During setup, when ranks cannot migrate, defer the newest signal of each kind."""
+    if event.node not in state.members.slots or _is_ending(state):
+        return
+    if state.restarting or not state.setup_over:
+        key = (event.source, event.kind, event.code, event.node, event.slot, event.device)
+        insert_bounded(state.policy.deferred, key, event)
+        return
+    _evaluate(state, event, now_s)
+
+
+def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
+    """Evaluate the signals that were deferred during setup."""
+    if not state.policy.deferred or state.restarting or not state.setup_over or _is_ending(state):
+        return
+    waiting, state.policy.deferred = state.policy.deferred, {}
+    for event in waiting.values():
+        if event.node in state.members.slots:
+            _evaluate(state, event, now_s)
+
+
+def restore_decision(state: JobState, body: Mapping[str, Any]) -> None:
+    """Restore a decision from an earlier controller's ledger entry."""
+    state.policy.restored.append(body)
+    if body["dry_run"]:
+        return
+    place = (str(body["node"]), body["slot"])
+    if body["keep_out"]:
+        _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
+    for node, slot in body["innocent"]:
+        lift_quarantine(state, [(str(node), int(slot))])
+
+
+def _is_ending(state: JobState) -> bool:
+    return bool(state.finishing or state.stopping or state.ending or state.over)
+
+
+def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
+    engine = state.policy
+    decision = engine.judge(event, _affected_ranks(state, event), now_s)
+    if decision is None:
+        return
+    if _leaves_bad_link(decision):
+        if event.node in state.moves.draining:
+            return  # the signal repeats until the link is repaired
+        if not decision.ranks and not state.has_members(event.node):
+            # A drain would discard its spares for good. Placement avoids them while the finding lasts.
+            reason = f"{decision.reason}; it runs no ranks, and its spares are used last"
+            decision = replace(decision, action=PolicyAction.ALERT, reason=reason)
+    dry = engine.policy.dry_run or state.config.observe
+    if not dry and not decision.refused:
+        decision = replace(decision, refused=_rejection(state, decision))
+    engine.settle(decision, now_s)
+    refused = decision.refused
+    out = decision.rule.quarantine if not refused and decision.action is not PolicyAction.ALERT else "none"
+    if decision.action is PolicyAction.QUARANTINE and not refused and out == "none":
+        out = "slot" if event.slot is not None else "node"
+    exonerated = [] if dry else [place for place in engine.exonerated if place[1] is not None]
+    engine.exonerated.clear()
+    slots = state.members.slots.get(event.node, 0)
+    body = {
+        "about": NOTE,
+        **decision.body(),
+        "keep_out": "" if out == "none" else out,
+        "slots": slots,
+        "innocent": [list(place) for place in exonerated],
+        "dry_run": dry,
+        "at_s": now_s,
+    }
+    state.persist("note", body)
+    insert_bounded(engine.verdicts, (event.node, event.slot), body)
+    _log_decision(state, decision, dry)
+    lift_quarantine(state, [(node, slot) for node, slot in exonerated if slot is not None])
+    if not dry and not refused:
+        if out != "none":
+            _quarantine(state, _slots(state, (event.node, event.slot), out, slots))
+            _kill_quarantined_spares(state, now_s)
+        _execute(state, decision, now_s)
+
+
+def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:
+    ranks = decision.ranks
+    subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
+    if decision.action is PolicyAction.DRAIN:
+        subject = f" {decision.signal.node}"
+    what = f"{decision.action.value}{subject}"
+    if decision.refused:
+        state.log(f"policy: cannot {what}: {decision.refused}; {decision.reason}", "warning")
+    elif dry:
+        state.log(f"policy (dry run): would {what}; {decision.reason}", "warning")
+    elif decision.action is not PolicyAction.IGNORE:
+        state.log(f"policy: {what}; {decision.reason}", "warning")
+
+
+def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
+    newest, workers = state.newest, state.members.workers
+    assert newest is not None
+    here = []
+    for rank, number in enumerate(newest.ranks):
+        worker = workers.get(number)
+        if worker is not None and worker.active and worker.node == event.node:
+            here.append((rank, worker.slot))
+    return AffectedRanks(
+        ranks=tuple(rank for rank, slot in here if event.slot in (None, slot)),
+        node_ranks=tuple(rank for rank, _ in here),
+        moving=tuple(state.moves.by_rank),
+    )
+
+
+def _rejection(state: JobState, decision: Decision) -> str:
+    """Return why the decision cannot be executed now, or ""."""
+    match decision.action:
+        case PolicyAction.MIGRATE:
+            refusals = (migration_rejection(state, rank, "") for rank in decision.ranks)
+            return next((why for why in refusals if why is not None), "")
+        case PolicyAction.DRAIN if _leaves_bad_link(decision):
+            return _no_better_network(state, decision)
+        case PolicyAction.DRAIN:
+            return drain_rejection(state, decision.signal.node) or ""
+        case PolicyAction.REBUILD:
+            return _rebuild_rejection(state, decision)
+    return ""
+
+
+def _leaves_bad_link(decision: Decision) -> bool:
+    signal = decision.signal
+    own_link = signal.source == network.SOURCE and signal.kind in (network.UPLINK_LOSS, network.UPLINK_DELAY)
+    return own_link and decision.action is PolicyAction.DRAIN
+
+
+def _no_better_network(state: JobState, decision: Decision) -> str:
+    """Return why the ranks would gain nothing from leaving their node, or "".
+
+    Losses are estimates, so a place counts as better only if it loses less than half as much.
+    """
+    node = decision.signal.node
+    limit = state.impaired.get(node, 0.0) / 2
+    places = [other for other in vacancies(state) if other != node]
+    better = sum(other not in state.impaired or state.impaired[other] < limit for other in places)
+    # Drains that were decided a moment ago have not claimed their targets yet.
+    waiting = sum(move.target is None for move in state.moves.by_rank.values())
+    if better >= len(decision.ranks) + waiting or (state.config.can_preempt and better == len(places)):
+        return ""
+    return "too few spares and free slots have a better network"
+
+
+def _rebuild_rejection(state: JobState, decision: Decision) -> str:
+    """Return why the ranks cannot be rebuilt, or "". Their machine may hold the only copy of their state."""
+    assert state.newest is not None
+    lost = _lost(state, decision)
+    if (why := unprotected(state, [state.newest.ranks[rank] for rank in lost])) is not None:
+        return f"protection is off ({why}), so killing it would end the job"
+    excluded_node = decision.signal.node if decision.rule.quarantine == "node" else ""
+    room = sum(spare.node != excluded_node for spare in state.reserves())
+    room += sum(node != excluded_node for node, _ in state.free_slots())
+    if room < len(lost) + len(state.gone()):
+        return "there is neither a spare nor a free slot to rebuild it on"
+    killed = {state.newest.ranks[rank] for rank in lost}
+    for rank in lost:
+        if rank in state.shards and not survives_without_workers(state, rank, killed):
+            return f"rank {rank} has no live replica to rebuild from, and no complete mirror"
+    return ""
+
+
+def _lost(state: JobState, decision: Decision) -> list[int]:
+    """Return the ranks that a rebuild kills, which are those on the signal's own slot or node."""
+    where = _affected_ranks(state, decision.signal)
+    return [rank for rank in decision.ranks if rank in where.ranks]
+
+
+def _execute(state: JobState, decision: Decision, now_s: float) -> None:
+    node, reason = decision.signal.node, decision.reason
+    lost = _lost(state, decision) if decision.action is PolicyAction.REBUILD else []
+    whole = decision.action is PolicyAction.DRAIN or (
+        decision.action in (PolicyAction.REBUILD, PolicyAction.MIGRATE) and decision.rule.quarantine == "node"
+    )
+    if whole and drain_rejection(state, node) is None:
+        drain_requested(state, DrainRequested(node=node, reason=reason, by=POLICY), now_s)
+    if decision.action is PolicyAction.MIGRATE and not whole:
+        for rank in decision.ranks:
+            migration_requested(state, MigrationRequested(rank=rank, reason=reason, by=POLICY), now_s)
+    for rank in lost:
+        assert state.newest is not None
+        worker = state.members.workers[state.newest.ranks[rank]]
+        member_lost(state, worker, "hardware", f"was declared lost: {reason}", now_s, None, reason)
+        if state.over is None:
+            state.kill(worker.number, reason)
+
+
+# ---- quarantined slots ---------------------------------------------------------------------------
+
+
+def _slots(state: JobState, place: Place, out: str, slots: int) -> list[tuple[str, int]]:
+    node, slot = place
+    if out == "slot" and slot is not None:
+        return [(node, slot)]
+    return [(node, one) for one in range(slots)]
+
+
+def _quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
+    new = [place for place in places if place not in state.members.quarantined]
+    state.members.quarantined.update(new)
+    state.policy_quarantined.update(new)
+
+
+def lift_quarantine(state: JobState, places: Iterable[tuple[str, int]]) -> None:
+    """Lift the policy's quarantine of these slots."""
+    lifted = [place for place in places if place in state.policy_quarantined]
+    state.members.quarantined.difference_update(lifted)
+    state.policy_quarantined.difference_update(lifted)
+
+
+def _kill_quarantined_spares(state: JobState, now_s: float) -> None:
+    """Kill the spares on slots that the policy has quarantined, and schedule replacements."""
+    for worker in state.members.active():
+        quarantined = (worker.node, worker.slot) in state.policy_quarantined
+        if quarantined and worker.stage in (WorkerStage.STARTING, WorkerStage.IDLE):
+            state.kill(worker.number, f"slot {worker.slot} of {worker.node} is quarantined by the policy")
+            refill_later(state, now_s)

@@ -1,0 +1,231 @@
+"""Handle a worker that has exited or was declared lost. Replacements are chosen in `recovery.rules`.
+
+A stopped worker that holds the only copy of a shard is not killed. It may be continued, for example after a
+user has inspected the job or a machine was suspended, and waiting only costs time.
+"""
+
+from __future__ import annotations
+
+import signal
+
+from keepstep.core.detection.hangs import STOPPED
+from keepstep.core.events import WorkerSuspected
+from keepstep.core.job.first_start import before_init, runs_unprotected
+from keepstep.core.job.observe_mode import victim_of
+from keepstep.core.job.protection.copies import has_state, survives_without_workers
+from keepstep.core.job.restoring import exited_to_restart, is_warming_up, replacement_warmup_failed
+from keepstep.core.job.scheduling.spare_checks import (
+    exited_after_failed_test,
+    exited_during_warmup,
+    hot_spare_warmup_failed,
+    rank_was_read,
+)
+from keepstep.core.job.waiting import refill_later
+from keepstep.core.process_status import exit_code_of
+from keepstep.core.state.incident import Victim
+from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RANK_READ, EXIT_RESTART_IN_PLACE, EXIT_USAGE
+
+# Signals that a process causes itself.
+_CRASHES = (signal.SIGSEGV, signal.SIGABRT, signal.SIGILL, signal.SIGFPE)
+
+
+def process_lost(
+    state: JobState,
+    worker: Worker,
+    status: int | None,
+    text: str,
+    now_s: float,
+    cause: str,
+    first_evidence_s: float | None = None,
+    *,
+    gone: bool = True,
+) -> None:
+    """Handle a worker's exit according to its role. Its slot stays occupied until `gone` is True."""
+    before, refusal = worker.stage, state.announced_exits.pop(worker.number, None)
+    worker.stage, worker.status = WorkerStage.EXITED if gone else WorkerStage.ENDING, status
+    if state.stopping is not None or state.ending is not None or state.finishing:
+        return
+    if before in (WorkerStage.ENDING, WorkerStage.RUNNING) and not state.is_member(worker.number):
+        if not state.restarting:
+            refill_later(state, now_s)
+    elif before is WorkerStage.ENDING:
+        pass  # already declared lost, so its rank is being handled
+    elif state.is_member(worker.number):
+        if (
+            status is not None
+            and (status >= 0 or -status in _CRASHES)
+            and is_warming_up(state, worker.number)
+        ):
+            replacement_warmup_failed(state, worker, text, now_s)
+        elif refusal is not None and status is not None and status >= 0:
+            _script_exited(state, worker, status, refusal, now_s)
+        elif status == EXIT_PEER_LOST and state.config.observe:
+            _exited_after_peer_loss(state, worker, now_s)
+        elif state.transparent and (status == EXIT_RESTART_IN_PLACE or worker.number in state.in_place):
+            exited_to_restart(state, worker, now_s)
+        elif status != 0:
+            member_lost(state, worker, cause, text, now_s, first_evidence_s)
+        elif not worker.finished and not state.transparent:
+            state.log(f"{state.name(worker.number)} exited early with status 0", "warning")
+    else:
+        _spare_lost(state, worker, before, status, text, now_s)
+
+
+def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, now_s: float) -> None:
+    """Handle a deliberate exit. A non-zero status ends the job; status 0 does if the other ranks exit too."""
+    name = state.name(worker.number)
+    if status:
+        reason = f"the script exited with code {status} in {name} at step {worker.step}"
+        until_s = now_s + state.config.exit_wait_s
+        state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="script")
+    elif refusal:
+        state.end(EXIT_USAGE, refusal, now_s, by="usage")
+    elif state.failure_report is not None:
+        state.failure_report.until_s = now_s + state.config.report_grace_s
+
+
+def report_wait_s(state: JobState) -> float:
+    """Return how long to wait for a death or an announced exit that would explain a failure report."""
+    return state.config.exit_wait_s if state.announced_exits else state.config.report_grace_s
+
+
+def _exited_after_peer_loss(state: JobState, worker: Worker, now_s: float) -> None:
+    """Handle a worker that exited because its collectives failed, which means another worker is the cause."""
+    state.log(f"{state.name(worker.number)} exited because its collectives failed", "warning")
+    if state.failure_report is None:
+        until_s = now_s + report_wait_s(state)
+        reason = "it exited because its collectives failed"
+        state.failure_report = FailureReport(
+            worker=worker.number, reason=reason, failed_s=now_s, seen_s=now_s, until_s=until_s
+        )
+
+
+def _spare_lost(
+    state: JobState, worker: Worker, before: WorkerStage, status: int | None, text: str, now_s: float
+) -> None:
+    who = f"worker {worker.number} (slot {worker.slot} of {worker.node})"
+    log = f"logs/worker-{worker.number}.stderr in the run directory"
+    if before is WorkerStage.STARTING and exited_after_failed_test(worker):
+        state.log(f"spare {who} failed its self-test and exited: see {log}", "warning")
+        refill_later(state, now_s)
+        return
+    if before is WorkerStage.IDLE and status == EXIT_RANK_READ:
+        rank_was_read(state)
+        refill_later(state, now_s)
+        return
+    if status == 0 and before_init(state):
+        state.members.launch.exited_without_init = True
+    if runs_unprotected(state) or (state.transparent and worker.number in state.members.launch.ranks):
+        return  # see `first_start.supervise`
+    if before is WorkerStage.STARTING:
+        state.start_failures += 1
+        code = exit_code_of(status)
+        first = not state.generations
+        if first and status == 0:
+            reason = (
+                f"{who} exited without calling keepstep.init(): call it in place of dist.init_process_group"
+            )
+            state.end(EXIT_USAGE, reason, now_s, by="usage")
+        elif first and status is not None and status > 0:
+            state.end(
+                code,
+                f"{who} {text} before it reached keepstep.init() (in place of dist.init_process_group): see {log}",
+                now_s,
+                by="script",
+            )
+        elif state.restarting and state.start_failures >= state.config.start_failure_limit:
+            reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"
+            state.end(code or 1, reason, now_s)
+    elif exited_during_warmup(worker) and not state.transparent:
+        hot_spare_warmup_failed(state)
+    if state.over is None:
+        what = "while starting" if before is WorkerStage.STARTING else "while idle"
+        hint = f": see {log}" if state.transparent and before is WorkerStage.STARTING else ""
+        state.log(f"spare worker {worker.number} {text} {what}; no rank is affected{hint}", "warning")
+        refill_later(state, now_s)
+
+
+def member_lost(
+    state: JobState,
+    worker: Worker,
+    cause: str,
+    text: str,
+    now_s: float,
+    first_evidence_s: float | None,
+    kind: str | None = None,
+) -> None:
+    """Open or extend the incident for a rank that lost its worker. `recovery.rules` picks the replacement.
+
+    `kind` identifies a failure that the script may have caused, to notice if it repeats. A death's `text` does too.
+    """
+    newest = state.newest
+    assert newest is not None
+    # A replacement that was lost before its state arrived has no step yet, so use the published one.
+    worker.step = max(worker.step, state.published)
+    rank = newest.rank_of(worker.number)
+    assert rank is not None
+    reason = f"{state.name(worker.number)} {text} at step {worker.step} (generation {newest.number})"
+    if first_evidence_s is None and state.failure_report is not None:
+        first_evidence_s = state.failure_report.failed_s
+    lost_s = now_s if first_evidence_s is None else min(first_evidence_s, now_s)
+    victim = victim_of(state, worker, cause, reason, lost_s)
+    state.log(reason, "error")
+    state.open_incident(cause, reason, now_s, first_evidence_s, victim)
+    state.last_exit_code = exit_code_of(worker.status) or 1
+    if state.gather_until_s is None:
+        state.gather_until_s = now_s + state.config.gather_s
+    if kind or cause in ("death", "hardware"):
+        _count_repeated_failure(state, victim, kind or text, now_s)
+
+
+def _count_repeated_failure(state: JobState, victim: Victim, kind: str, now_s: float) -> None:
+    """Give up if the same failure keeps recurring at the same step, which indicates a script bug."""
+    key = (victim.rank, victim.step, kind)
+    state.same_failures[key] += 1
+    if (count := state.same_failures[key]) < state.config.same_failure_limit:
+        return
+    why = f"the same failure occurred {count} times at this step, so the script is the likely cause"
+    if not state.transparent:
+        state.end(state.last_exit_code, f"{victim.reason}: {why}", now_s)
+        return
+    assert state.incident is not None
+    first = next(other for other in state.incident.victims if other.rank == victim.rank)
+    # The script explains it only if it also happened to the worker that Keepstep had not restored.
+    if is_warming_up(state, victim.worker) or (first.cause, first.status) != (victim.cause, victim.status):
+        log = f"logs/worker-{victim.worker}.stderr in the run directory"
+        why = f"rank {victim.rank} could not be replaced: {victim.reason} (see {log})"
+    state.unrestorable = why
+
+
+def waits_for_last_copy(state: JobState, event: WorkerSuspected, now_s: float) -> bool:
+    """Return whether to spare a stopped worker that holds a shard's last copy, for up to `spare_timeout_s`.
+
+    Its agent repeats the report, so the decision is made again periodically.
+    """
+    if event.evidence.get("state") != STOPPED or not _holds_the_last_copy(state, event.worker):
+        state.awaited.discard(event.worker)
+        return False
+    since_s = event.first_evidence_s
+    limit_s = state.config.spare_timeout_s
+    if since_s is not None and now_s - since_s >= limit_s:
+        return False
+    if event.worker not in state.awaited:
+        state.awaited.add(event.worker)
+        worker = state.members.workers[event.worker]
+        process = f" (kill -CONT {worker.pid} on {worker.node})" if worker.pid else f" (on {worker.node})"
+        state.log(
+            f"{state.name(event.worker)} is stopped and holds the only copy of its state: waiting for "
+            f"it to continue{process}, for at most {limit_s:.0f} s",
+            "warning",
+        )
+    return True
+
+
+def _holds_the_last_copy(state: JobState, number: int) -> bool:
+    """Return whether this shard is known to have no other copy. Those of other stopped workers do not count."""
+    rank = state.rank_of(number)
+    if rank is None or rank not in state.shards or not has_state(state, number):
+        return False
+    return not survives_without_workers(state, rank, {number, *state.awaited})

@@ -1,0 +1,1 @@
+"""Decide where each rank's copies are kept, and whether a failure would be recovered."""

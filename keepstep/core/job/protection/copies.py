@@ -1,0 +1,94 @@
+"""Find the copies from which a rank could be restored: its replicas, its migration source and its mirror."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from keepstep.core.job.protection.restart_budget import may_start_workers
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker
+
+
+def has_state(state: JobState, number: int) -> bool:
+    """Return whether a member holds its rank's state. A replacement does once it has received it."""
+    incident = state.incident
+    if incident is None or number in state.resumed or number not in incident.replacements.values():
+        return True
+    return any(worker == number for _, worker in incident.received)
+
+
+def live_holders(state: JobState, rank: int) -> Iterator[Worker]:
+    """Yield the live members that hold the shard of `rank`, including its own worker."""
+    newest, shard = state.newest, state.shards.get(rank)
+    if newest is None:
+        return
+    ranks = [rank] if shard is None else state.ranks_with_shard(shard)
+    donors = [donor for donor, held in newest.donors.items() if held in ranks and state.is_member(donor)]
+    for numbers in (map(newest.ranks.__getitem__, ranks), donors):
+        for number in numbers:
+            worker = state.members.workers.get(number)
+            if worker is not None and worker.active and has_state(state, number):
+                yield worker
+
+
+def mirror_nodes(state: JobState, rank: int) -> set[str]:
+    """Return the nodes that are needed to rebuild the shard of `rank` from mirrors, or none if that is impossible.
+
+    Without a live holder, each rank of the shard needs its own mirror.
+    """
+    shard, found = state.shards.get(rank), set()
+    for one in [rank] if shard is None else state.ranks_with_shard(shard):
+        mirror = state.mirrors.by_rank.get(one)
+        if mirror is None or mirror.covered_on not in state.peer_directory.connected_nodes:
+            return set()
+        found.add(mirror.covered_on)
+    return found
+
+
+def rebuilds_without_survivor(state: JobState) -> bool:
+    """Return whether the agents can restore a job that has lost every worker, within the restart budget.
+
+    They hold the mirrors, and the tensors that ranks have stashed before a restart in place.
+    """
+    mirrors, world_size, incident = state.mirrors, state.config.world_size, state.incident
+    restarted = set(() if incident is None else incident.restarted_in_place)
+    stashed = {state.shards.get(rank, rank) for rank in restarted}
+    # In mid-recovery the reports lag behind, so the vote decides about these ranks.
+    uncovered = mirrors.uncovered.difference(() if incident is None else incident.replacements)
+    for rank in range(world_size):
+        if state.shards.get(rank, rank) not in stashed and (
+            rank in uncovered or rank not in mirrors.assigned()
+        ):
+            return False
+    free_starts = sum(successor is None for old, successor in state.in_place.items() if state.is_member(old))
+    available = len(state.reserves()) + len(state.members.starting()) + free_starts
+    return may_start_workers(state, world_size - available)
+
+
+def survives_without_workers(state: JobState, rank: int, lost: Collection[int]) -> bool:
+    """Return whether the state of `rank` could be restored if these workers were killed."""
+    if any(worker.number not in lost for worker in live_holders(state, rank)):
+        return True
+    if not mirror_nodes(state, rank):
+        return False
+    workers = state.members.workers
+    survivors = (number for number in state.member_ranks if number not in lost and workers[number].active)
+    return any(has_state(state, number) for number in survivors) or rebuilds_without_survivor(state)
+
+
+def survives_without_nodes(state: JobState, rank: int, lost: Collection[str]) -> bool:
+    """Return whether a connected node other than these is known to hold the state of `rank`."""
+    connected = state.peer_directory.connected_nodes
+    if any(worker.node in connected and worker.node not in lost for worker in live_holders(state, rank)):
+        return True
+    nodes = mirror_nodes(state, rank)
+    return bool(nodes) and nodes.isdisjoint(lost)
+
+
+def holds_last_copy(state: JobState, node: str) -> bool:
+    """Return whether some rank's state is known to exist only on this node."""
+    ranks = (state.rank_of(worker.number) for worker in state.members.of_node(node))
+    return any(
+        rank is not None and rank in state.shards and not survives_without_nodes(state, rank, (node,))
+        for rank in ranks
+    )

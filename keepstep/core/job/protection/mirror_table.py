@@ -1,0 +1,53 @@
+"""Summarize a job's mirrors for `keepstep replicas` and the log."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from keepstep.core.state.mirrors import Mirror
+from keepstep.core.text import counted, size
+
+
+def mirror_summary(
+    mirrors: Mapping[int, Mirror], nodes: Mapping[int, str], redundancy: str | None
+) -> dict[str, Any]:
+    """Return coverage and cost as JSON data. `nodes` maps ranks to the nodes that run them."""
+    assigned = {rank: mirror for rank, mirror in sorted(mirrors.items()) if mirror.node}
+    memory: Counter[str] = Counter()
+    for mirror in assigned.values():
+        memory[mirror.node] += mirror.memory_bytes
+    return {
+        "redundancy": redundancy,
+        "mirrored_ranks": list(assigned),
+        "uncovered_ranks": sorted(rank for rank, mirror in mirrors.items() if not mirror.covered_on),
+        "local_ranks": [rank for rank, mirror in assigned.items() if mirror.node == nodes.get(rank)],
+        "nodes": len(memory),
+        "memory_bytes": memory.total(),
+        "node_memory_bytes": max(memory.values(), default=0),
+        "step_bytes": max((mirror.step_bytes for mirror in assigned.values()), default=0),
+        "interval": max((mirror.interval for mirror in assigned.values()), default=0),
+    }
+
+
+def coverage(mirror: Mirror | None) -> str:
+    """Return "none" if a rank needs no mirror, else "covered", "building", "unreachable" or "unavailable"."""
+    if mirror is None:
+        return "none"
+    if mirror.covered_on:
+        return "covered"
+    if not mirror.node:
+        return "unavailable"
+    return "unreachable" if mirror.failure == "unreachable" else "building"
+
+
+def cost_line(summary: Mapping[str, Any]) -> str:
+    """Describe the memory and traffic of the mirrors."""
+    interval = summary["interval"]
+    content = "a full snapshot" if interval == 1 else f"the gradients and 1/{interval} of the state"
+    return (
+        f"mirrors: {counted(len(summary['mirrored_ranks']), 'rank')} on {counted(summary['nodes'], 'node')}, "
+        f"up to {size(summary['node_memory_bytes'])} of host memory per node; "
+        f"up to {size(summary['step_bytes'])} per rank and step" + (f" ({content})" if interval else "")
+    )

@@ -1,0 +1,57 @@
+"""Keep workers informed of whether any rank's failure would be repaired, for `run.is_protected`."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from keepstep.core.actions import SetProtected
+from keepstep.core.job.protection.mirrors import decision_pending
+from keepstep.core.job.protection.restart_budget import may_start_worker
+from keepstep.core.state.job_state import JobState
+
+
+def publish_protection(state: JobState) -> None:
+    """Notify every node when the status changes. Workers assume protection until told otherwise."""
+    if state.over is not None or state.finishing or state.ending or state.stopping:
+        return
+    protected = state.restarting or _is_protected(state)
+    if protected != (state.broadcast.protected is not False):
+        state.broadcast.protected = protected
+        state.actions.append(SetProtected(protected=protected))
+
+
+def _is_protected(state: JobState) -> bool:
+    if state.divergence:
+        return False
+    if any(failing and worker in state.member_ranks for worker, failing in state.self_checks.items()):
+        return False
+    return every_shard_has_copy(state, complete=True) and can_get_replacement(state)
+
+
+def every_shard_has_copy(state: JobState, *, complete: bool) -> bool:
+    """Return whether each rank has a replica or a mirror, which must cover it if `complete`.
+
+    It is True until all ranks have described their state. This runs after every event, so it does not scan them.
+    """
+    broadcast, mirrors = state.broadcast, state.mirrors
+    if len(state.shards) < state.config.world_size:
+        broadcast.unreplicated = None
+        return True
+    if broadcast.unreplicated is None:
+        copies = Counter(state.shards.values())
+        broadcast.unreplicated = frozenset(rank for rank, shard in state.shards.items() if copies[shard] == 1)
+    if not broadcast.unreplicated or decision_pending(state):
+        return True
+    if not mirrors.assigned():
+        return False
+    if complete:
+        return broadcast.unreplicated.isdisjoint(mirrors.uncovered)
+    return (
+        len(mirrors.assigned()) == len(mirrors.by_rank) or broadcast.unreplicated <= mirrors.assigned().keys()
+    )
+
+
+def can_get_replacement(state: JobState) -> bool:
+    """Return whether a failed rank would get a spare or a new worker."""
+    config = state.config
+    return config.spares > 0 or may_start_worker(state) or state.members.active_count() > config.world_size

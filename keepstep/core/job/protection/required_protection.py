@@ -1,0 +1,39 @@
+"""`--require-protection`: end a job that is not protected. `JobState.end` covers one that never was."""
+
+from __future__ import annotations
+
+from keepstep.core.job.protection.protection_status import can_get_replacement, every_shard_has_copy
+from keepstep.core.job.protection.self_checks import protection
+from keepstep.core.state.job_state import JobState
+from keepstep.exit_codes import EXIT_UNPROTECTED
+
+
+def enforce_protection(state: JobState, now_s: float) -> None:
+    """End the job if protection is required and a failure would not be repaired."""
+    launch = state.members.launch
+    if not state.config.require_protection or state.over or state.ending or state.stopping:
+        launch.protect_by_s = None
+        return
+    if state.setup_over or not state.members.active_count():
+        launch.protect_by_s = None
+    elif launch.protect_by_s is None:
+        launch.protect_by_s = now_s + state.config.setup_timeout_s
+    if why := _why_unprotected(state, now_s):
+        reason = f"--require-protection is set, and the job is not protected: {why}"
+        state.end(EXIT_UNPROTECTED, reason, now_s, by="usage")
+
+
+def _why_unprotected(state: JobState, now_s: float) -> str:
+    launch, found = state.members.launch, protection(state)
+    if launch.protect_by_s is not None and now_s >= launch.protect_by_s:
+        waited = f"within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
+        return f"{found.reason or 'no protected step was committed'} {waited}"
+    if state.restarting:
+        return launch.obstacle
+    if not found.on:
+        return found.reason
+    if not every_shard_has_copy(state, complete=False):  # a mirror that is being rebuilt does not end the job
+        return "some rank's state has no replica on another rank, and no mirror"
+    if state.incident is None and not state.finishing and not can_get_replacement(state):
+        return "there is no spare, and the restart limit is reached"
+    return ""

@@ -1,0 +1,195 @@
+"""Decide whether a failure would be recovered. A failed self-check disables protection but never stops
+training.
+
+A rank whose state record cannot be saved could not be recovered bit-exactly, so its death ends the job as it
+would without Keepstep. The other ranks stay protected. If replicas differ, no copy can be trusted and the
+whole job is unprotected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from keepstep.core.events import FingerprintTaken, SelfCheckFailed, SelfCheckPassed
+from keepstep.core.job.protection.replica_rules import fingerprint_seen
+from keepstep.core.state.incident import RECOVERY_FAILED
+from keepstep.core.state.job_state import JobState
+
+TORCH = "torch"  # fails if the worker's PyTorch lacks a required feature
+STARTUP = "start-up"  # fails if the hooks of transparent mode cannot be installed
+# These two checks turn protection off for every rank, whichever rank fails them.
+LOOP = "training loop"  # updates are made without a commit barrier
+SCRIPT = "script"  # the script did something that a recovery could not repeat
+
+_CONSEQUENCES = {LOOP: "a failure would restart the script", SCRIPT: "a failure would end the job"}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Protection:
+    """The protection status. If `on` is False, `ranks` lists the unprotected ranks, and empty means all.
+
+    While `starting`, the script is still expected to choose a mode, so `on` being False is no fault.
+    With `tries_recovery`, a failure is given to a spare although protection is off.
+    """
+
+    on: bool
+    starting: bool = False
+    reason: str = ""
+    ranks: tuple[int, ...] = ()
+    tries_recovery: bool = False
+
+
+def protection(state: JobState) -> Protection:
+    """Return the protection status of the newest generation."""
+    if state.config.observe:
+        return Protection(on=False, reason="observe mode: failures are recorded but not recovered")
+    launch = state.members.launch
+    if launch.obstacle or (launch.ranks and not launch.init_called and not state.generations):
+        return Protection(on=False, starting=launch.notice_at_s is not None, reason=why_no_mode(state))
+    if state.divergence:
+        return Protection(on=False, reason=state.divergence)
+    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+        return Protection(on=False, reason=why)
+    newest = None if state.restarting else state.newest
+    failing = {
+        state.member_ranks[worker]: reason
+        for worker, reasons in state.self_checks.items()
+        for reason in list(reasons.values())[:1]
+        if newest is not None and worker in state.member_ranks
+    }
+    if not failing and (why := state.verification.why_unrestorable()):
+        return Protection(on=False, reason=why, tries_recovery=True)
+    if not failing:
+        return Protection(on=True)
+    first = min(failing)
+    more = f", and {len(failing) - 1} more ranks" if len(failing) > 1 else ""
+    return Protection(on=False, reason=f"rank {first}: {failing[first]}{more}", ranks=tuple(sorted(failing)))
+
+
+def why_no_mode(state: JobState) -> str:
+    """Return why a job whose workers have not chosen a mode is unprotected."""
+    config = state.config
+    if obstacle := state.members.launch.obstacle:
+        return obstacle
+    if config.transparent:
+        return "the script has called neither init_process_group nor keepstep.init()"
+    because = f", and {config.not_transparent_because}" if config.not_transparent_because else ""
+    return f"the script has not called keepstep.init(){because}"
+
+
+def failed_check(state: JobState, check: str) -> str | None:
+    """Return why `check` fails on some member of the newest generation, or None."""
+    for worker, failing in state.self_checks.items():
+        if check in failing and state.is_member(worker):
+            return failing[check]
+    return None
+
+
+def count_lost_steps(state: JobState) -> None:
+    """Charge the open incident with all updates so far: the job restarts or ends."""
+    if state.incident is not None:
+        workers = state.members.workers
+        steps = (workers[number].step for number in state.member_ranks if number in workers)
+        state.incident.steps_lost = max(state.incident.steps_lost, state.published, *steps)
+
+
+def unprotected(state: JobState, gone: Sequence[int]) -> str | None:
+    """Return why the death of these members cannot be recovered, or None if it can."""
+    found = protection(state)
+    if (
+        found.on
+        or found.tries_recovery
+        or (found.ranks and not any(state.self_checks.get(number) for number in gone))
+    ):
+        return None
+    return found.reason
+
+
+def never_protected(state: JobState, gone: Sequence[int]) -> str | None:
+    """Return why these members were never protected (their PyTorch lacks a required feature), or None."""
+    return next((why for n in gone if (why := state.self_checks.get(n, {}).get(TORCH))), None)
+
+
+def explain_loss(state: JobState, why: str) -> str:
+    """Return why a failure is not recovered. The open incident notes if that is despite protection."""
+    if not protection(state).on and why != state.unrestorable:
+        return f"protection is off ({why})"
+    if state.incident is not None:
+        state.incident.evidence[RECOVERY_FAILED] = why
+    return f"the recovery failed: {why}"
+
+
+def end_unprotected(state: JobState, why: str, now_s: float) -> None:
+    """End the job with the dead worker's exit code, as would happen without Keepstep."""
+    death = state.incident.reason if state.incident is not None else "a worker was lost"
+    reason = f"{death}; {explain_loss(state, why)}"
+    count_lost_steps(state)
+    state.close_incident(now_s, "unprotected")
+    state.end(state.last_exit_code or 1, reason, now_s)
+
+
+def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
+    """Record a failed self-check. It is logged once until it passes again."""
+    failing = state.self_checks.setdefault(event.worker, {})
+    known = event.check in failing
+    if event.check == TORCH:  # all workers share one installation, so log it once
+        known = any(TORCH in others for others in state.self_checks.values())
+    announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
+    if (
+        state.transparent and not announced
+    ):  # ranks run the same code, so a variable is usually a problem on all
+        announced = failed_check(state, event.check) == event.reason
+    failing[event.check] = event.reason
+    if known or event.worker not in state.members.workers:
+        return
+    _note(state, event.worker, event.check, event.reason)
+    if not announced:
+        name = state.name(event.worker)
+        consequence = _CONSEQUENCES.get(event.check, "its failure would end the job")
+        state.log(
+            f"protection off: {name}: {event.reason.rstrip('.')}. Training continues; {consequence}", "error"
+        )
+
+
+def self_check_passed(state: JobState, event: SelfCheckPassed) -> None:
+    """Record that a previously failed self-check passes again."""
+    failing = state.self_checks.get(event.worker, {})
+    if failing.pop(event.check, None) is None:
+        return
+    _note(state, event.worker, event.check, "")
+    if event.check == LOOP and failed_check(state, LOOP):
+        return  # logged once, when the last rank has entered the loop
+    still = protection(state)
+    outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
+    what = "run.steps() has started" if event.check == LOOP else f"its {event.check} check passes again"
+    state.log(f"{state.name(event.worker)}: {what}; {outcome}")
+
+
+def fingerprint_taken(state: JobState, event: FingerprintTaken) -> None:
+    """Compare a rank's digest with its replicas'. A mismatch disables protection: either copy may be wrong."""
+    if not state.is_member(event.worker):
+        return
+    fingerprint_seen(state, event)
+    rank = state.rank_of(event.worker)
+    if rank is not None and event.shard:
+        state.shards[rank] = event.shard
+    other = state.fingerprints.disagreement(event)
+    if other is None:
+        return
+    text = (
+        f"ranks {other.rank} (worker {other.worker}) and {event.rank} (worker {event.worker}) should hold "
+        f"the same bytes after step {event.step}, but differ: silent corruption, or state that is not "
+        f"replicated"
+    )
+    body = {"about": "fingerprint", "text": text, "step": event.step, "ranks": [other.rank, event.rank]}
+    state.log(text, "error")
+    state.persist("note", body)
+    if not state.divergence and not state.config.observe:
+        state.log("protection off: a replacement could copy corrupted state. Training continues", "error")
+    state.divergence = state.divergence or text
+
+
+def _note(state: JobState, worker: int, check: str, reason: str) -> None:
+    body = {"about": "self_check", "worker": worker, "check": check, "reason": reason}
+    state.persist("note", body)

@@ -1,0 +1,244 @@
+"""Record the census of a transparent job, and schedule its drills.
+
+A snapshot cannot be known to be complete. A recovery is labelled bit-exact only if a census has passed on every
+rank and a drill has passed for each kind of rank, and is otherwise unverified. A drill that cannot restore its rank
+turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from keepstep.core.actions import StartDrill
+from keepstep.core.events import CensusTaken, DrillFinished
+from keepstep.core.job.protection.self_checks import protection
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import WorkerStage
+from keepstep.core.state.verification import (
+    CANNOT_RESTORE,
+    FIRST_RETRY_S,
+    PASSED,
+    STATE_DIFFERS,
+    STEPS_DIFFER,
+    Drill,
+)
+
+MAX_DETAIL_CHARS = 2000
+_CONSEQUENCE = "Training continues; recoveries are unverified"
+BYTES_PER_INTERVAL = 4 << 30  # at 1.2 GB/s, copying this much takes 0.1% of the default hour
+MAX_KINDS = 16  # the first drills run back to back
+UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
+_RESULTS = {
+    "passed": PASSED,
+    "unrepeatable": STEPS_DIFFER,
+    "failed": STATE_DIFFERS,
+    "unrestorable": CANNOT_RESTORE,
+}
+
+
+def census_taken(state: JobState, event: CensusTaken) -> None:
+    """Record a rank's census. Only changes are logged and persisted."""
+    rank = state.rank_of(event.worker)
+    if rank is None or not state.is_member(event.worker) or not state.transparent:
+        return
+    found, size = state.verification, state.config.world_size
+    if state.config.drill_interval_s > 0 and found.addresses.get(event.worker) != event.drill_address:
+        _add_source(state, event, rank)
+    before, detail = found.census(size), event.detail[:MAX_DETAIL_CHARS]
+    if event.ok:
+        found.census_passed.add(rank)
+        found.census_failed.pop(rank, None)
+        if before != "passed" == found.census(size):
+            _note(state, "census", "passed", step=event.step)
+            state.log(f"the census passed on every rank at step {event.step}")
+    elif found.census_failed.get(rank) != detail:
+        found.census_passed.discard(rank)
+        known, found.census_failed[rank] = detail in found.census_failed.values(), detail
+        if not known:  # ranks run the same code, and tend to find the same
+            _note(state, "census", "failed", rank=rank, step=event.step, detail=detail)
+            text = f"the census of rank {rank} failed at step {event.step}: {detail.rstrip('.')}"
+            state.log(f"{text}. {_CONSEQUENCE}", "error")
+        _doubt_open_incident(state)
+
+
+def _add_source(state: JobState, event: CensusTaken, rank: int) -> None:
+    """Note where a worker serves drills. It says so only once, so the next controller must find it in the ledger."""
+    found, address = state.verification, event.drill_address
+    found.addresses[event.worker] = address
+    traits = found.traits.setdefault(rank, event.traits)
+    _note(state, "source", "found", worker=event.worker, rank=rank, address=address, traits=list(traits))
+    if rank in found.unrestorable:  # a replacement may have restored it after all
+        found.next_drill_s, found.retry_s = None, FIRST_RETRY_S
+    if len(found.traits) == state.config.world_size and not found.first_ranks:
+        _choose_first_ranks(state)
+
+
+def _choose_first_ranks(state: JobState) -> None:
+    """Choose one rank of each kind. If that gives too many, ranks are told apart by fewer traits."""
+    assert state.newest is not None
+    found, workers = state.verification, state.newest.ranks
+    ranks = sorted(found.traits, key=lambda rank: (not found.addresses.get(workers[rank]), rank))
+    kinds: dict[tuple[str, ...], int] = {}
+    for count in range(max(map(len, found.traits.values())), -1, -1):
+        kinds = {found.traits[rank][:count]: rank for rank in reversed(ranks)}
+        if len(kinds) <= MAX_KINDS:
+            break
+    found.first_ranks = tuple(sorted(kinds.values()))
+    _note(state, "kinds", "chosen", ranks=list(found.first_ranks))
+    if (layouts := len(set(found.traits.values()))) > len(kinds):
+        state.log(
+            f"the ranks have {layouts} different state layouts, which is more than the limit of {MAX_KINDS} first "
+            f"drills: these cover {len(kinds)} broader kinds of rank, and later drills take all ranks in turn",
+            "warning",
+        )
+
+
+def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
+    """Record a drill's result. A bad one also counts if an earlier controller started the drill."""
+    found, detail = state.verification, event.detail[:MAX_DETAIL_CHARS].rstrip(".")
+    running, result = found.running, _RESULTS.get(event.outcome)
+    awaited = running is not None and (running.number, running.worker) == (event.drill, event.worker)
+    if not state.transparent or (not awaited and result in (PASSED, None)):
+        return
+    if event.outcome == "crashed":
+        found.crashes[event.rank] = found.crashes.get(event.rank, 0) + 1
+        # A recovery makes as many attempts.
+        if found.crashes[event.rank] >= (limit := state.config.start_failure_limit):
+            result, detail = CANNOT_RESTORE, f"{limit} attempts have failed. In the last one, {detail}"
+    if result is None:
+        if detail != found.drill_skipped:
+            text = f"the drill of rank {event.rank} had no result and will be repeated: {detail}"
+            state.log(text, "warning")
+        _retry_later(state, detail, now_s)
+        return
+    _record_result(state, event, result, detail)
+    if not awaited:
+        return
+    found.running, found.drill_skipped = None, ""
+    if found.pending_ranks():
+        found.next_drill_s, found.retry_s = now_s, FIRST_RETRY_S
+    elif result == CANNOT_RESTORE:
+        found.retry_s = max(found.retry_s, min(UNRESTORABLE_RETRY_S, state.config.drill_interval_s))
+        _retry_later(state, "", now_s)
+    else:
+        found.retry_s = FIRST_RETRY_S
+        interval_s = state.config.drill_interval_s * max(1.0, event.copied_bytes / BYTES_PER_INTERVAL)
+        found.next_drill_s = now_s + (0.0 if found.unrestorable else interval_s)
+
+
+def _record_result(state: JobState, event: DrillFinished, result: str, detail: str) -> None:
+    """Persist a result, and log what it changes."""
+    found, rank, step = state.verification, event.rank, event.step
+    was_unrestorable, doubt, before = bool(found.unrestorable), state.doubt(), found.drill_result()
+    text = {
+        PASSED: f"the drill passed: a spare repeated step {step} of rank {rank} bit for bit",
+        STEPS_DIFFER: f"a drill restored rank {rank} exactly at step {step}, but the steps do not repeat: {detail}",
+        STATE_DIFFERS: f"the drill of rank {rank} failed at step {step}: {detail}",
+        CANNOT_RESTORE: f"a drill cannot restore rank {rank}: {detail}",
+    }[result]
+    found.record_drill(rank, result, text)
+    facts = {"drill": event.drill, "rank": rank, "step": step, "result": result}
+    if result == PASSED:
+        _note(state, "drill", "passed", **facts)
+        state.log(text + ("; recoveries are verified" if doubt and not state.doubt() else ""))
+    else:
+        _note(state, "drill", "failed", **facts, detail=text)
+        _doubt_open_incident(state)
+    if result == CANNOT_RESTORE and not was_unrestorable:
+        state.log(
+            f"protection off: {text}. Training continues; a recovery would be tried, but should fail", "error"
+        )
+    elif result == STATE_DIFFERS and found.state_differs == text:
+        state.log(f"{text}. {_CONSEQUENCE}", "error")
+    elif result == STEPS_DIFFER and before != STEPS_DIFFER and found.steps_differ == text:
+        state.log(f"{text}. Failures are recovered and no step is lost; recoveries are unverified")
+    if was_unrestorable and not found.unrestorable:
+        still = protection(state)
+        outcome = "protection is on again" if still.on else f"protection stays off: {still.reason}"
+        state.log(f"a drill has now restored rank {rank}; {outcome}")
+
+
+def advance_drills(state: JobState, now_s: float) -> None:
+    """Start a drill if one is due. Call only while there is no lost member or failure report."""
+    found = state.verification
+    if (running := found.running) is not None:
+        if state.members.workers[running.worker].stage is not WorkerStage.IDLE:
+            _retry_later(state, "its spare was lost or given a rank", now_s)
+        elif now_s >= running.until_s:
+            why = f"it did not finish within {state.config.setup_timeout_s:.0f} s (--timeouts setup=DURATION)"
+            state.log(
+                f"the drill of rank {running.rank} had no result and will be repeated: {why}", "warning"
+            )
+            _retry_later(state, why, now_s)
+        return
+    if not _may_drill(state):
+        return
+    if found.next_drill_s is None:
+        urgent = found.pending_ranks() or found.unrestorable or not found.restored
+        found.next_drill_s = now_s + (0.0 if urgent else state.config.drill_interval_s)
+    if now_s < found.next_drill_s or (rank := _next_rank(state)) is None:
+        return
+    assert state.newest is not None
+    spare = state.spares()[-1]  # the last one that a recovery would take
+    found.drills += 1
+    timeout_s = state.config.setup_timeout_s
+    found.running = Drill(number=found.drills, worker=spare.number, rank=rank, until_s=now_s + timeout_s)
+    address = found.addresses[state.newest.ranks[rank]]
+    state.actions.append(
+        StartDrill(worker=spare.number, drill=found.drills, rank=rank, address=address, timeout_s=timeout_s)
+    )
+
+
+def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
+    """Return when `advance_drills` must run even if no event arrives."""
+    found = state.verification
+    if found.running is not None:
+        return [found.running.until_s]
+    if found.next_drill_s is None:
+        return []
+    # A drill that is overdue and cannot start waits for an event, such as a spare becoming idle.
+    is_awaited = found.next_drill_s > now_s or (_may_drill(state) and _next_rank(state) is not None)
+    return [found.next_drill_s] if is_awaited else []
+
+
+def _may_drill(state: JobState) -> bool:
+    found = state.verification
+    # Once a state has differed, only the first drills and those that may turn protection on again are worth their cost.
+    return (
+        state.config.drill_interval_s > 0
+        and bool(found.first_ranks)
+        and bool(not found.state_differs or found.unrestorable or found.pending_ranks())
+        and state.setup_over
+        and state.incident is None
+        and not state.moves.by_rank
+        and bool(state.spares())
+        and ((status := protection(state)).on or status.tries_recovery)
+    )
+
+
+def _next_rank(state: JobState) -> int | None:
+    """Return a rank that serves drills: of a kind that has had none, one that was not restored, or any in turn."""
+    assert state.newest is not None
+    found, workers = state.verification, state.newest.ranks
+    pending = found.pending_ranks()
+    ranks = pending or sorted(found.unrestorable) or range(len(workers))
+    # A rank whose drills have no result must not hold up the others.
+    first = 0 if pending and not found.drill_skipped else found.drills
+    turns = (ranks[(first + offset) % len(ranks)] for offset in range(len(ranks)))
+    return next((rank for rank in turns if found.addresses.get(workers[rank])), None)
+
+
+def _retry_later(state: JobState, why: str, now_s: float) -> None:
+    found = state.verification
+    found.running, found.drill_skipped, found.next_drill_s = None, why, now_s + found.retry_s
+    found.retry_s = min(2 * found.retry_s, max(state.config.drill_interval_s, FIRST_RETRY_S))
+
+
+def _doubt_open_incident(state: JobState) -> None:
+    if state.incident is not None and not state.incident.unverified:
+        state.incident.unverified = state.doubt()
+        state.persist("incident_phase", state.incident.body())
+
+
+def _note(state: JobState, check: str, outcome: str, **facts: Any) -> None:
+    state.persist("note", {"about": "verification", "check": check, "outcome": outcome, **facts})

@@ -1,0 +1,205 @@
+"""Choose the checkpoint that a fresh generation loads, and count the steps that are lost with it.
+
+The controller names one checkpoint for all ranks. If any of them finds it damaged, all start again from the next
+older one. A job never starts from step 0 while the directory holds checkpoints.
+"""
+
+from __future__ import annotations
+
+from keepstep.core.actions import FindCheckpoints
+from keepstep.core.checkpoints.types import StoredCheckpoint
+from keepstep.core.events import CheckpointRestored, CheckpointsFound, ModeChosen
+from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, settings
+from keepstep.core.job.checkpointing.interval import interval_s
+from keepstep.core.job.checkpointing.saving import is_committing
+from keepstep.core.job.modes import set_mode
+from keepstep.core.state.checkpoints import Search
+from keepstep.core.state.incident import CHECKPOINT
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT
+from keepstep.core.text import counted
+from keepstep.core.types import Generation
+from keepstep.exit_codes import EXIT_TEMPFAIL, EXIT_USAGE
+
+ANOTHER_DIRECTORY = "To train from step 0, choose another --checkpoint-dir"
+
+
+def candidates_are_known(state: JobState, now_s: float) -> bool:
+    """Return whether workers may start. Until then, have an agent list the directory."""
+    checkpoints = state.checkpoints
+    if state.config.checkpoints is None or checkpoints.found is not None:
+        return True
+    if is_committing(state) or not (node := directory_node(state)):
+        checkpoints.search = None
+        return False
+    spec = settings(state)
+    if checkpoints.search is None:
+        checkpoints.search = Search(serial=checkpoints.new_serial(now_s), until_s=now_s + spec.timeout_s)
+    search = checkpoints.search
+    if now_s >= search.until_s:
+        reason = f"{node} did not list {spec.directory} within --checkpoint-timeout ({spec.timeout_s:g} s)"
+        state.end(EXIT_TEMPFAIL, reason, now_s)
+    elif node != search.node or now_s >= search.repeat_s:
+        search.node, search.repeat_s = node, now_s + REPEAT_S
+        state.actions.append(FindCheckpoints(node=node, serial=search.serial))
+    return False
+
+
+def search_deadlines(state: JobState) -> list[float | None]:
+    search = state.checkpoints.search
+    return [] if search is None or state.stopping or state.ending else [search.until_s, search.repeat_s]
+
+
+def checkpoints_found(state: JobState, event: CheckpointsFound, now_s: float) -> None:
+    checkpoints = state.checkpoints
+    if checkpoints.search is None or event.serial != checkpoints.search.serial or state.stopping:
+        return
+    checkpoints.search = None
+    if event.error:
+        reason = f"cannot use --checkpoint-dir {settings(state).directory} on {event.node}: {event.error}"
+        state.end(1 if checkpoints.started else EXIT_USAGE, reason, now_s, by="usage")
+        return
+    checkpoints.found, checkpoints.previous = list(event.checkpoints), event.progress
+    if (previous := event.progress) is not None:
+        checkpoints.trained_s = max(checkpoints.trained_s, previous.trained_s)
+        checkpoints.losses = max(checkpoints.losses, previous.losses)
+    choose(state, now_s)
+
+
+def choose(state: JobState, now_s: float) -> None:
+    """Drop unusable candidates until the first one can be tried, and end the job if there is none."""
+    checkpoints, directory = state.checkpoints, settings(state).directory
+    assert checkpoints.found is not None
+    while checkpoints.found:
+        first = checkpoints.found[0]
+        if first.problem:
+            reject(state, first.name, first.problem)
+        elif first.name not in checkpoints.rejected:
+            break
+        del checkpoints.found[0]
+    if (chosen := checkpoint_to_load(state)) is None:
+        if checkpoints.rejected:
+            reason = f"no checkpoint in {directory} can be loaded. {ANOTHER_DIRECTORY}"
+            state.end(EXIT_USAGE, reason, now_s, by="usage")
+        elif not checkpoints.started:
+            state.log(f"{directory} has no checkpoint yet: starting at step 0")
+    elif why := _mismatch(state, chosen):
+        reason = f"cannot resume from {directory}/{chosen.name}: {why}. {ANOTHER_DIRECTORY}"
+        state.end(EXIT_USAGE, reason, now_s, by="usage")
+    else:
+        state.log(f"loading step {chosen.step} from {directory}/{chosen.name}")
+        if chosen.mode == TRANSPARENT and not state.members.launch.mode:
+            set_mode(state, TRANSPARENT, now_s)  # its ranks must know the checkpoint before the script starts
+
+
+def _mismatch(state: JobState, checkpoint: StoredCheckpoint) -> str:
+    config = state.config
+    if checkpoint.world_size != config.world_size:
+        path = f"{settings(state).directory}/{checkpoint.name}"
+        return (
+            f"it was saved by {counted(checkpoint.world_size, 'rank')}, and this job has {config.world_size}. "
+            "To start a new run from its weights, load them in the script with "
+            f"torch.distributed.checkpoint.load(state_dict, checkpoint_id={path!r})"
+        )
+    if checkpoint.mode == TRANSPARENT and not config.transparent:
+        why = config.not_transparent_because or "the script calls keepstep.init()"
+        return (
+            f"it was saved in transparent mode, but {why}. Its tensors load with torch.distributed.checkpoint"
+        )
+    return ""
+
+
+def check_mode(state: JobState, event: ModeChosen, now_s: float) -> None:
+    """End the job if its script cannot load a checkpoint that was saved in model-aware mode."""
+    chosen = checkpoint_to_load(state)
+    if chosen is not None and chosen.mode == MODEL_AWARE and event.mode == TRANSPARENT:
+        reason = (
+            f"cannot resume from {settings(state).directory}/{chosen.name}: it was saved in model-aware mode, "
+            "but the script does not call keepstep.init(). Its tensors load with torch.distributed.checkpoint. "
+            f"{ANOTHER_DIRECTORY}"
+        )
+        state.end(EXIT_USAGE, reason, now_s, by="usage")
+
+
+def reject(state: JobState, name: str, reason: str) -> None:
+    """Record that a checkpoint is damaged."""
+    if name not in state.checkpoints.rejected:
+        state.checkpoints.rejected[name] = reason
+        state.note_checkpoint("rejected", name=name, reason=reason)
+        state.log(f"skipping checkpoint {name}: {reason}", "error")
+
+
+def checkpoint_to_load(state: JobState) -> StoredCheckpoint | None:
+    """Return the checkpoint for the next fresh generation, or None to start at step 0."""
+    return state.checkpoints.found[0] if state.checkpoints.found else None
+
+
+def prepare_rollback(state: JobState) -> None:
+    """Remember how far the job had come, before all ranks restart."""
+    checkpoints = state.checkpoints
+    if checkpoints.loading is None:
+        checkpoints.reached = state.committed_steps()
+    checkpoints.found, checkpoints.loading, checkpoints.recorded_s = None, set(), None
+
+
+def generation_started(state: JobState, generation: Generation, now_s: float) -> None:
+    """Wait for the members of a fresh generation to load its checkpoint."""
+    if state.config.checkpoints is not None:
+        state.checkpoints.loading = set(generation.ranks)
+        for number in generation.ranks:
+            state.members.workers[number].step = generation.start_step
+        if not generation.checkpoint:
+            _all_started(state, generation, now_s)
+
+
+def checkpoint_restored(state: JobState, event: CheckpointRestored, now_s: float) -> None:
+    loading = state.checkpoints.loading
+    if loading and event.worker in loading and state.is_member(event.worker):
+        loading.remove(event.worker)
+        if not loading:
+            assert state.newest is not None
+            _all_started(state, state.newest, now_s)
+            if state.transparent:  # each rank has stored the snapshot that a replacement needs
+                state.end_setup()
+
+
+def _all_started(state: JobState, generation: Generation, now_s: float) -> None:
+    """Record the resume or the rollback, with its lost steps."""
+    checkpoints, previous, step = state.checkpoints, state.checkpoints.previous, generation.start_step
+    if checkpoints.started and previous is not None and previous.state != "running":
+        previous = None  # an earlier run's, which this one could not overwrite
+    reached = max(checkpoints.reached, step, 0 if previous is None else previous.step)
+    facts = {"name": generation.checkpoint, "step": step, "reached": reached}
+    lost = reached - step
+    if checkpoints.started and reached:
+        state.note_checkpoint("rolled_back", **facts, steps_lost=lost, incident=state.incident_count)
+        state.log(f"rolled back from step {reached} to step {step}: {counted(lost, 'step')} lost", "warning")
+        if state.incident is not None:
+            state.incident.steps_lost = lost
+            state.incident.evidence[CHECKPOINT] = {"name": generation.checkpoint, "step": step}
+            state.persist("incident_phase", state.incident.body())
+    elif reached:
+        ended = "unknown" if previous is None else previous.state
+        lost = 0 if ended == "finished" else lost
+        state.note_checkpoint("resumed", **facts, steps_lost=lost, previous_run=ended)
+        state.log(_describe_resume(step, reached, ended), "warning" if reached > step else "info")
+    checkpoints.losses += lost > 0
+    checkpoints.loading, checkpoints.started, checkpoints.reached = None, True, 0
+    checkpoints.found, checkpoints.recorded_step = None, -1
+    checkpoints.next_s = now_s + interval_s(settings(state), checkpoints)
+
+
+def _describe_resume(step: int, reached: int, ended: str) -> str:
+    steps = counted(reached - step, "step")
+    if ended == "finished":
+        return (
+            f"this job already finished at step {reached}: resuming at step {step}, which repeats {steps} and "
+            f"the code after training. {ANOTHER_DIRECTORY}"
+        )
+    if ended == "running" and reached == step:
+        return f"resumed at step {step}: the previous run was cut off within seconds of that step"
+    if ended == "running":  # the progress is stored every few seconds
+        return f"resumed at step {step}: the previous run was cut off after step {reached}, at least {steps} lost"
+    if ended == "ended" and reached > step:
+        return f"resumed at step {step}: the previous run ended at step {reached}, {steps} lost"
+    return f"resumed at step {step}" + (": no step was lost" if ended == "ended" else "")

@@ -1,0 +1,1 @@
+"""Assign ranks to workers: spare checks, migration, backfill jobs and preemption."""

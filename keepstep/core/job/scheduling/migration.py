@@ -1,0 +1,489 @@
+"""Live migration: move a rank to another worker while training continues.
+
+The source serves its state while the target builds the rank and copies it. The planned generation is then
+persisted and announced, and the source signals the switch in the commit barrier. Losing a target before that
+does not affect training. `advance_migrations` runs only while there is no failure.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+
+from keepstep.core.actions import Prepare, ServeMigration
+from keepstep.core.events import (
+    DrainRequested,
+    LeaveAnnounced,
+    MigrationRequested,
+    MigrationSourceReady,
+    MigrationSourceStopped,
+    MigrationTargetReady,
+    UndrainRequested,
+)
+from keepstep.core.job.broadcast import announce, start_generation
+from keepstep.core.job.protection.placement import store_node, target_for, vacancies
+from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check
+from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
+from keepstep.core.job.scheduling.preemption import request_machine
+from keepstep.core.job.waiting import refill_later
+from keepstep.core.state.generations import planned_generation
+from keepstep.core.state.job_state import JobState
+from keepstep.core.state.membership import Worker, WorkerStage
+from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY, Migration, MigrationStage
+from keepstep.core.state.nodes import UNDATED
+from keepstep.core.timeouts import RULES, Workload
+
+MAX_LOST_TARGETS = 3  # a migration is canceled after losing this many targets
+LEAVING_REASON = "it is shutting down"
+
+
+# ---- requests ---------------------------------------------------------------------------------------
+
+
+def migration_rejection(state: JobState, rank: int, to: str) -> str | None:
+    """Return why a migration would be rejected, or None."""
+    size = state.config.world_size
+    if not 0 <= rank < size:
+        return f"there is no rank {rank}: this job has ranks 0 to {size - 1}"
+    if rank in state.moves.by_rank:
+        move = state.moves.by_rank[rank]
+        return f"rank {rank} is already migrating (stage {move.stage.value}, reason: {move.reason})"
+    if state.over is not None or state.finishing:
+        return "the job has finished"
+    if why := failed_check(state, SCRIPT) or failed_check(state, LOOP):
+        return f"protection is off: {why}"
+    if state.restarting or state.newest is None or not state.setup_over:
+        return f"the job is still in setup: ranks can be migrated from step {state.setup_steps} on"
+    if state.config.observe:
+        return "ranks cannot be migrated with --mode observe"
+    return None if not to else _target_node_rejection(state, rank, to)
+
+
+def _target_node_rejection(state: JobState, rank: int, to: str) -> str | None:
+    if to not in state.members.slots:
+        known = ", ".join(sorted(state.members.slots)) or "none"
+        return f"there is no node {to}: the nodes are {known}"
+    if to in state.moves.draining:
+        return f"node {to} is being drained ({state.moves.draining[to]}): undrain it first"
+    claimed = state.moves.targets()
+    spare = any(w.node == to and w.number not in claimed for w in state.reserves())
+    if not spare and not any(node == to for node, _ in state.free_slots()):
+        return f"node {to} is full: it has neither an idle spare nor a free slot for rank {rank}"
+    return None
+
+
+def drain_rejection(state: JobState, node: str) -> str | None:
+    """Return why a drain would be rejected, or None."""
+    if node not in state.members.slots:
+        known = ", ".join(sorted(state.members.slots)) or "none"
+        return f"there is no node {node}: the nodes are {known}"
+    if node in state.moves.draining:
+        return f"node {node} is already being drained ({state.moves.draining[node]})"
+    return None
+
+
+def undrain_rejection(state: JobState, node: str) -> str | None:
+    """Return why an undrain would be rejected, or None."""
+    restricted = node in state.moves.draining or policy_quarantined_on(state, node)
+    return None if restricted else f"node {node} is not being drained"
+
+
+def policy_quarantined_on(state: JobState, node: str) -> set[tuple[str, int]]:
+    """Return the node's slots that the policy has quarantined."""
+    return {place for place in state.policy_quarantined if place[0] == node}
+
+
+def clear_drain(state: JobState, node: str) -> None:
+    """Make a node and its slots available again. Slots that failed their self-tests stay quarantined."""
+    quarantined = policy_quarantined_on(state, node)
+    state.moves.draining.pop(node, None)
+    state.moves.leaving.discard(node)
+    state.moves.by_policy.discard(node)
+    state.members.quarantined -= quarantined
+    state.policy_quarantined -= quarantined
+
+
+def migration_requested(state: JobState, event: MigrationRequested, now_s: float) -> None:
+    refusal = migration_rejection(state, event.rank, event.to)
+    if refusal is not None:
+        state.log(f"rank {event.rank} will not be migrated: {refusal}", "warning")
+        return
+    if state.config.replace_unit == "rank":
+        _begin_migration(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
+        return
+    node = state.node_of_rank(event.rank)
+    for rank in ranks_on(state, node) or [event.rank]:
+        if rank not in state.moves.by_rank:
+            why = event.reason if rank == event.rank else f"its whole node is migrating: {event.reason}"
+            _begin_migration(state, rank, why, event.by, node, now_s, event.to)
+
+
+def drain_requested(state: JobState, event: DrainRequested, now_s: float) -> None:
+    refusal = drain_rejection(state, event.node)
+    if refusal is not None:
+        state.log(f"cannot drain node {event.node}: {refusal}", "warning")
+        return
+    state.moves.draining[event.node] = event.reason
+    if event.by == POLICY:
+        state.moves.by_policy.add(event.node)
+    body = {"node": event.node, "reason": event.reason, "by": event.by}
+    state.persist("note", {"about": "drain", **body})
+    ranks = ranks_on(state, event.node)
+    what = f"migrating ranks {', '.join(map(str, ranks))}" if ranks else "it runs no ranks"
+    state.log(f"draining node {event.node} ({event.reason}): {what}; no new workers will start there")
+
+
+def leave_announced(state: JobState, event: LeaveAnnounced, now_s: float) -> None:
+    """Drain a node that is shutting down, until it has left or rejoined."""
+    if drain_rejection(state, event.node) is None:
+        state.moves.leaving.add(event.node)
+        reason = f"{LEAVING_REASON} ({event.reason})"
+        drain_requested(state, DrainRequested(node=event.node, reason=reason, by="its agent"), now_s)
+
+
+def end_leave_drain(state: JobState, node: str) -> None:
+    """End the drain that a node's agent requested, because that agent has exited or been replaced."""
+    if node in state.moves.leaving:
+        state.moves.leaving.discard(node)
+        state.moves.draining.pop(node, None)
+        state.persist("note", {"about": "left", "node": node})
+
+
+def undrain_requested(state: JobState, event: UndrainRequested, now_s: float) -> None:
+    refusal = undrain_rejection(state, event.node)
+    if refusal is not None:
+        state.log(refusal, "warning")
+        return
+    clear_drain(state, event.node)
+    state.persist("note", {"about": "undrain", "node": event.node})
+    state.log(f"node {event.node} is available again")
+    refill_later(state, now_s)
+    for rank, move in list(state.moves.by_rank.items()):
+        if move.unit == event.node and move.stage is not MigrationStage.SWITCHING:
+            _cancel(state, rank, f"node {event.node} is available again", now_s)
+
+
+def ranks_on(state: JobState, node: str) -> list[int]:
+    """Return the ranks that run on a node."""
+    return (
+        []
+        if state.newest is None
+        else [r for r in range(len(state.newest.ranks)) if state.node_of_rank(r) == node]
+    )
+
+
+def _begin_migration(
+    state: JobState, rank: int, reason: str, by: str, unit: str, now_s: float, to: str = ""
+) -> None:
+    assert state.newest is not None
+    source = state.newest.ranks[rank]
+    move = Migration(rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, asked_s=now_s)
+    state.moves.by_rank[rank] = move
+    state.persist("note", {"about": "move", **move.body()})
+    where = f" to node {to}" if to else ""
+    state.log(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
+
+
+def _cancel(state: JobState, rank: int, why: str, now_s: float) -> None:
+    move = state.moves.by_rank.pop(rank)
+    state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
+    state.log(f"rank {rank} will not be migrated: {why}", "warning")
+    has_warmed_up = state.transparent and move.prepared == move.target
+    if has_warmed_up and move.target is not None and not state.is_member(move.target):
+        state.kill(move.target, f"it has run the script as rank {rank}, so it is no longer a spare")
+        refill_later(state, now_s)
+
+
+# ---- reports from sources and targets ------------------------------------------------------------
+
+
+def source_ready(state: JobState, event: MigrationSourceReady) -> None:
+    """Tell the target to prepare, now that the source is serving its state."""
+    for move in state.moves.by_rank.values():
+        if (move.source, move.target) == (
+            event.worker,
+            event.target,
+        ) and move.stage is MigrationStage.LENDING:
+            move.stage, move.address, move.prepared = MigrationStage.PREPARING, event.address, event.target
+            state.actions.append(
+                Prepare(worker=event.target, rank=move.rank, source=move.source, address=event.address)
+            )
+
+
+def source_stopped(state: JobState, event: MigrationSourceStopped, now_s: float) -> None:
+    """Announce the planned generation, which its targets wait for in transparent mode."""
+    newest = state.newest
+    if state.moves.pending and newest and newest.number == event.generation and event.worker in newest.donors:
+        force_switch(state, f"{state.name(event.worker)} has entered generation {event.generation}")
+        if state.incident is not None:  # until now it was waiting for a commit point
+            state.incident.announced_s = now_s
+
+
+def target_ready(state: JobState, event: MigrationTargetReady, now_s: float) -> None:
+    """Record that the target has built the rank and copied its state, or found a step too short for the copy."""
+    rank = state.moves.targets().get(event.worker)
+    move = None if rank is None else state.moves.by_rank[rank]
+    if move is None or move.stage not in (
+        MigrationStage.PREPARING,
+        MigrationStage.READY,
+        MigrationStage.SWITCHING,
+    ):
+        return
+    move.copied_bytes, move.copy_s, move.fits = event.bytes, event.seconds, event.fits
+    if move.stage is not MigrationStage.PREPARING:  # the final copy had a different result than the first
+        seen = {} if state.incident is None else state.incident.evidence
+        for one in seen.get("moves", ()):
+            if one["rank"] == rank:
+                one.update(copied_bytes=event.bytes, copy_s=event.seconds, fits=event.fits)
+        return
+    move.stage, move.ready_s = MigrationStage.READY, now_s
+    how = "" if event.fits else "; the copy takes longer than a step, so the source will pause briefly for it"
+    copied = "" if state.transparent else f" ({event.bytes / 1e6:.1f} MB in {event.seconds:.2f} s)"
+    state.log(
+        f"worker {event.worker} is ready to take over rank {move.rank}, {now_s - move.asked_s:.1f} s after the "
+        f"request{copied}{how}"
+    )
+
+
+# ---- decisions -----------------------------------------------------------------------------------
+
+
+def advance_migrations(state: JobState, now_s: float) -> None:
+    """Find targets and switch to those that are ready. Call only while there is no lost member or failure
+    report.
+    """
+    migrations = state.moves
+    if migrations.pending:
+        if migrations.switch_until_s is not None and now_s >= migrations.switch_until_s:
+            _switch_timed_out(state, now_s)
+        return
+    if not state.setup_over or state.incident is not None:
+        return
+    if why := failed_check(state, SCRIPT):
+        for rank in list(migrations.by_rank):
+            _cancel(state, rank, f"protection is off: {why}", now_s)
+        return
+    for node, reason in migrations.draining.items():
+        for rank in ranks_on(state, node):
+            if rank not in migrations.by_rank:
+                _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s)
+    for rank, move in list(migrations.by_rank.items()):
+        _advance_migration(state, rank, move, now_s)
+    ready = [move for move in migrations.by_rank.values() if move.stage is MigrationStage.READY]
+    units = {move.unit for move in ready} - _incomplete_units(state)
+    ready = [move for move in ready if move.unit in units]
+    if ready:
+        _switch(state, ready, now_s)
+
+
+def _switch_timed_out(state: JobState, now_s: float) -> None:
+    """Force the switch, except in transparent mode, where source and target would both run the segment."""
+    migrations, newest = state.moves, state.newest
+    assert newest is not None
+    if not state.transparent:
+        force_switch(state, f"the planned switch did not happen within {migrations.switch_timeout_s:.0f} s")
+        return
+    before, migrations.published_at_timeout = migrations.published_at_timeout, state.published
+    if before is None or state.published <= before + 1:  # the barrier of the switch publishes one step
+        migrations.switch_until_s = now_s + migrations.switch_timeout_s
+        if before is None:
+            state.log("the planned switch is waiting for the next optimizer.step()")
+        return
+    migrations.switch_until_s = None
+    reason = "the planned switch is abandoned: training continues, but a source cannot store its snapshot"
+    state.log(reason, "warning")
+    for rank in newest.donors.values():
+        state.kill(newest.ranks[rank], reason)  # the next generation returns the rank to its source
+
+
+def migration_deadlines(state: JobState) -> list[float | None]:
+    """Return when `advance_migrations` must run even if no event arrives."""
+    return [state.moves.switch_until_s if state.moves.pending else None]
+
+
+def force_switch(state: JobState, why: str) -> None:
+    """Force all members into the planned generation immediately, whichever step they are in."""
+    state.moves.pending, state.moves.switch_until_s = False, None
+    announce(state, why)
+
+
+def restart_migrations(state: JobState, node: str) -> None:
+    """Restart the migrations that involve a rejoined agent, which may have missed their commands."""
+    workers = state.members.workers
+    for move in state.moves.by_rank.values():
+        ends = [workers[number].node for number in (move.source, move.target) if number is not None]
+        if node in ends and move.stage in (MigrationStage.LENDING, MigrationStage.PREPARING):
+            move.stage = MigrationStage.ASKED
+
+
+def retire_donors(state: JobState) -> None:
+    """Kill the migration sources once training has resumed in the newest generation."""
+    assert state.newest is not None
+    for donor, rank in state.newest.donors.items():
+        if donor in state.moves.retired:
+            continue
+        target = state.newest.ranks[rank]
+        worker = state.members.workers[target]
+        state.moves.retired.add(donor)
+        state.invalidate_members()
+        state.persist("note", {"about": "retired", "worker": donor, "rank": rank, "target": target})
+        state.kill(donor, f"rank {rank} has migrated to worker {target} on {worker.node}")
+        move = state.moves.by_rank.pop(rank, None)
+        if move is not None:
+            state.persist("note", {"about": "move", **move.body(), "stage": "done"})
+    for node in state.moves.draining:
+        if state.newest.donors and not ranks_on(state, node):
+            state.log(f"node {node} is drained: it no longer runs any ranks")
+
+
+def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float) -> None:
+    """Advance one migration."""
+    assert state.newest is not None
+    if state.newest.ranks[rank] == move.target:
+        del state.moves.by_rank[rank]  # a recovery has already given it the rank
+        state.persist("note", {"about": "move", **move.body(), "stage": "done"})
+        return
+    if state.newest.ranks[rank] != move.source:
+        _cancel(state, rank, f"worker {move.source} no longer runs it", now_s)
+        return
+    if move.serving_generation != state.newest.number:
+        move.stage = MigrationStage.ASKED  # a source stops serving when it enters another generation
+    if move.asked_s == UNDATED:  # restored from the ledger: it is timed from its new start
+        move.asked_s = now_s
+    target = None if move.target is None else state.members.workers[move.target]
+    if target is not None and not _usable(state, target):
+        move.target, move.stage, target = None, MigrationStage.ASKED, None
+        move.tries += 1
+        if move.tries >= MAX_LOST_TARGETS:
+            _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing", now_s)
+            return
+    if target is None:
+        _find_target(state, move, now_s)
+    if move.target is None:
+        return
+    target = state.members.workers[move.target]
+    reclaim_slot(state, target.node, target.slot, f"its slot is needed for rank {rank}", now_s)
+    occupied = (target.node, target.slot) in state.fill.by_slot
+    if move.stage is MigrationStage.ASKED and target.stage is WorkerStage.IDLE and not occupied:
+        move.stage, move.target_s, move.waits = MigrationStage.LENDING, now_s, ""
+        move.serving_generation = state.newest.number
+        state.log(
+            f"rank {rank}: preparing worker {target.number} on {target.node} to take over from worker "
+            f"{move.source}"
+        )
+        state.actions.append(ServeMigration(worker=move.source, target=target.number))
+
+
+def _usable(state: JobState, target: Worker) -> bool:
+    return (
+        target.stage in (WorkerStage.STARTING, WorkerStage.IDLE) and target.node not in state.moves.draining
+    )
+
+
+def _find_target(state: JobState, move: Migration, now_s: float) -> None:
+    """Choose the best unclaimed spare, or start a worker on a free slot, or log what is missing."""
+    claimed, avoided = state.moves.targets(), _nodes_to_avoid(state, move)
+
+    def allowed(node: str) -> bool:
+        return move.to in ("", node) and node not in avoided
+
+    candidates: Sequence[Worker] = [
+        spare for spare in state.spares() if spare.number not in claimed and allowed(spare.node)
+    ]
+    if state.config.replace_unit == "node":
+        candidates = _spares_for_unit(state, move, candidates)
+    if candidates:
+        move.target = target_for(state, move.rank, candidates).number
+        return
+    needed = sum(one.target is None and one.to == move.to for one in state.moves.by_rank.values())
+    leaving = reclaim(state, needed, f"its spare is needed for rank {move.rank}", now_s, move.to)
+    starting = [w for w in state.members.starting() if w.number not in claimed and allowed(w.node)]
+    slots = [slot for slot in state.free_slots() if allowed(slot[0])]
+    slots.sort(key=state.fill.by_slot.__contains__)  # avoid evictions
+    if leaving:
+        pass  # its spare becomes a candidate after the eviction
+    elif starting:
+        move.target = starting[0].number
+    elif slots:
+        move.target = state.start_worker(*slots[0], f"to take over rank {move.rank}")
+    waits = "a spare" + (f" on {move.to}" if move.to else "")
+    if leaving:
+        waits = describe_evictions(leaving)
+    elif move.target is None and (
+        machine := request_machine(state, f"there is no migration target for rank {move.rank}", now_s)
+    ):
+        waits = machine
+    elif move.target is not None:
+        waits = f"worker {move.target} to start"
+    if waits != move.waits:
+        move.waits = waits
+        state.log(
+            f"rank {move.rank}: migration is waiting for {waits}",
+            "info" if move.target is not None else "warning",
+        )
+
+
+def _nodes_to_avoid(state: JobState, move: Migration) -> set[str]:
+    """Return the nodes behind a bad link that the migration can do without.
+
+    Training continues meanwhile, so starting a worker on a healthy node beats a hot spare on one of these.
+    """
+    if move.to or not state.impaired:
+        return set()
+    whole = state.config.replace_unit == "node"
+    together = [one for one in state.moves.by_rank.values() if one.unit == move.unit] if whole else [move]
+    taken = [state.members.workers[one.target].node for one in together if one.target is not None]
+    best = sorted(map(state.impairment, (*taken, *vacancies(state))))[: len(together)]
+    return {node for node in state.impaired if best and state.impairment(node) > best[-1]}
+
+
+def _spares_for_unit(state: JobState, move: Migration, spares: Sequence[Worker]) -> Sequence[Worker]:
+    """Return the spares on nodes that already host, or have room for, the whole unit. Fall back to all
+    spares.
+    """
+    unit_migrations = [one for one in state.moves.by_rank.values() if one.unit == move.unit]
+    begun = {state.members.workers[one.target].node for one in unit_migrations if one.target is not None}
+    missing = sum(one.target is None for one in unit_migrations)
+    room = Counter(spare.node for spare in spares)
+    chosen = begun or {node for node, count in room.items() if count >= missing}
+    return [spare for spare in spares if spare.node in chosen] or spares
+
+
+def _incomplete_units(state: JobState) -> set[str]:
+    """Return the units with a migration still preparing or, when whole nodes move, still lacking a target."""
+    whole = state.config.replace_unit == "node"
+    return {
+        move.unit
+        for move in state.moves.by_rank.values()
+        if move.stage is not MigrationStage.READY and (whole or move.target is not None)
+    }
+
+
+def _switch_timeout_s(state: JobState) -> float:
+    config = state.config
+    if not config.scale_switch_timeout:
+        return config.switch_timeout_s
+    workload = Workload(step_s=state.moves.step_timer.step_s, state_bytes=state.replicas.largest_bytes())
+    return replace(RULES["switch"], minimum_s=config.switch_timeout_s).timeout_s(workload)
+
+
+def _switch(state: JobState, ready: Sequence[Migration], now_s: float) -> None:
+    """Persist the planned generation and announce it ahead of the switch."""
+    newest = state.newest
+    assert newest is not None
+    targets = {move.rank: move.target for move in ready if move.target is not None}
+    members = frozenset((*newest.ranks, *targets.values()))
+    generation = planned_generation(newest, targets, store_node(state, members.__contains__))
+    reason = "; ".join(
+        f"rank {move.rank} migrates from worker {move.source} to worker {move.target} ({move.reason})"
+        for move in ready
+    )
+    incident = state.open_incident("migration", reason, now_s, None, None)
+    incident.evidence["moves"] = [move.body() for move in ready]
+    for move in ready:
+        move.stage = MigrationStage.SWITCHING
+    state.moves.pending, state.moves.published_at_timeout = True, None
+    state.moves.switch_timeout_s = _switch_timeout_s(state)
+    state.moves.switch_until_s = now_s + state.moves.switch_timeout_s
+    start_generation(state, generation, reason, now_s)

@@ -1,1 +1,0 @@
-"""Decide how the job responds to a lost worker, and whether it is protected."""

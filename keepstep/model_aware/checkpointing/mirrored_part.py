@@ -1,0 +1,151 @@
+"""Rebuild another rank from its mirror into scratch tensors, and turn it into a part of a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.checkpoint.manifest import CheckpointError
+from keepstep.checkpoint.pieces import Piece
+from keepstep.core.replicas.comparison import list_names
+from keepstep.core.types import Lineage
+from keepstep.model_aware.checkpointing.capture import state_path
+from keepstep.model_aware.checkpointing.optimizer_state import state_name
+from keepstep.model_aware.checkpointing.outline import Outline
+from keepstep.model_aware.checkpointing.saved_state import SavedState, StateTensor
+from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
+from keepstep.model_aware.mirroring.values import MODES, Values, ValueTracker, leftover_gradients, predict
+from keepstep.model_aware.state.gradients import SUFFIX
+from keepstep.model_aware.state.recorder import decode_record
+from keepstep.worker.mirror.client import MirrorReader
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.rebuild import extras, rebuild_copy
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.tensors import dtype_named, in_memory_order
+
+_ZERO = "ZeroRedundancyOptimizer"  # has no state of its own; its inner optimizer is registered too
+
+
+def mirrored_values(
+    reader: MirrorReader, lineage: Lineage, own: ValueTracker | None
+) -> tuple[Values, list[str]]:
+    """Return the mirrored rank's values at `lineage`, and why they may be inexact.
+
+    If the rank did not finish its step, this worker's `own` values show what the end of the block does.
+    """
+    at_start, at_barrier = extras(reader, lineage, CODEC)
+    if not (data := at_start or at_barrier):
+        raise CheckpointError(
+            f"the mirror on {reader.node} lacks the registered values of step {lineage.step}"
+        )
+    values = Values.from_bytes(data)
+    if at_start or values.final:
+        return values, []
+    before, after = (None, None) if own is None else (own.before_update, own.at_start)
+    values, uncertain = predict(values, before or Values({}), after or Values({}))
+    return values, [UNCERTAIN.format(names=list_names(uncertain))] if uncertain else []
+
+
+class ScratchRank:
+    """The state of another rank at `lineage`, in plain tensors on this worker's device.
+
+    Args:
+        own_optimizers: This worker's optimizers, which supply the code for the replay.
+
+    Attributes:
+        inexact: Why the state may differ from the rank's, or "".
+
+    Raises:
+        CheckpointError, RebuildError: If the mirror cannot be replayed here.
+    """
+
+    def __init__(
+        self, reader: MirrorReader, lineage: Lineage, outline: Outline, own_optimizers: Iterable[Optimizer]
+    ) -> None:
+        self._outline = outline
+        by_class = {type(one).__name__: one for one in own_optimizers}
+        classes = {owner: kind for owner, kind in outline.optimizers.items() if kind != _ZERO}
+        if missing := sorted(set(classes.values()) - by_class.keys()):
+            raise CheckpointError(
+                f"this rank has no {missing[0]} with which to replay the other rank's updates"
+            )
+        like = Shard({owner: by_class[kind] for owner, kind in classes.items()})
+        shard, rebuilt = rebuild_copy(reader, lineage, like, CODEC)
+        self.inexact = rebuilt.inexact
+        self._optimizers = shard.optimizers
+        self._tensors = {name: one for name, one in shard.tensors.items() if id(one) not in shard.names}
+        for owner, optimizer in shard.optimizers.items():  # a mirror knows parameters only by their position
+            for names, group in zip(outline.parameter_groups[owner], optimizer.param_groups, strict=True):
+                self._tensors.update(zip(names, group["params"], strict=True))
+
+    def part(
+        self, values: Values, record: bytes, inexact: list[str], buckets: dict[str, list[list[int]]]
+    ) -> tuple[SavedState, list[Piece]]:
+        """Return what the rank itself would have saved."""
+        outline = self._outline
+        pieces = [self._piece(name, tensor) for name, tensor in self._tensors.items()]
+        pieces += [self._piece(name, tensor) for name, tensor in decode_record(record)["buffers"].items()]
+        described, plain = self._optimizer_state(pieces)
+        left = leftover_gradients(values)
+        for name in values.gradients or ():
+            like = outline.tensors[name.removesuffix(SUFFIX)]
+            gradient = torch.empty_strided(
+                like.shape, like.strides, dtype=dtype_named(like.dtype), device="cpu"
+            )
+            gradient.zero_()
+            if left is not None:
+                in_memory_order(gradient).copy_(left[name])
+            pieces.append(Piece(name, gradient, group="gradients"))
+        objects = {name: serialization.from_bytes(data) for name, data in values.items.items()}
+        state = SavedState(
+            values={
+                "groups": {
+                    owner: list(objects[f"{owner}.param_groups"].values()) for owner in outline.optimizers
+                },
+                "others": {name: objects[name] for name in outline.registered if name in objects},
+                "state": plain,
+            },
+            modes=objects[MODES],
+            optimizers=outline.optimizers,
+            registered=outline.registered,
+            state_tensors=described,
+            gradients=values.gradients,
+            buckets=buckets | outline.buckets,
+            omitted=outline.omitted,
+            inexact=inexact,
+        )
+        return state, pieces
+
+    def _piece(self, name: str, tensor: Tensor) -> Piece:
+        like = self._outline.tensors.get(name)
+        if like is None:
+            return Piece(name, tensor)
+        return Piece(
+            name, tensor, tuple(like.paths), position=like.position if like.shape == tensor.shape else None
+        )
+
+    def _optimizer_state(self, pieces: list[Piece]) -> tuple[list[StateTensor], dict[str, dict[str, Any]]]:
+        """Append the state tensors to `pieces`. Returns their descriptions and the optimizers' other state."""
+        outline = self._outline
+        known = {one[:3]: one[4] for one in outline.state_tensors}
+        described: list[StateTensor] = []
+        plain: dict[str, dict[str, Any]] = {}
+        for owner, optimizer in self._optimizers.items():
+            for name in (name for group in outline.parameter_groups[owner] for name in group):
+                like = outline.tensors[name]
+                for key, value in optimizer.state.get(self._tensors[name], {}).items():
+                    if not isinstance(value, Tensor):
+                        plain.setdefault(f"{owner}/{name}", {})[key] = value
+                        continue
+                    usual = like.distribution if value.shape == like.shape and key != "step" else None
+                    distribution = known.get((owner, name, key), usual)  # it may be newer than the outline
+                    described.append((owner, name, key, value.is_cpu or like.on_host, distribution))
+                    position = like.position if distribution == like.distribution else None
+                    paths = (state_path(owner, name, key, like.paths),)
+                    pieces.append(Piece(state_name(owner, name, key), value, paths, owner, position))
+        return described, plain

@@ -1,0 +1,63 @@
+"""The structure of a rank's state without its values, so that another rank can save it after its death.
+
+The other rank may hold shards of other sizes, or another pipeline stage. The outline is part of the rank's replay
+log, and is backed up with it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+from keepstep.checkpoint.pieces import KeyPath, Position
+from keepstep.model_aware.checkpointing.saved_state import StateTensor
+from keepstep.worker.mirror.distribution import Distribution
+from keepstep.worker.tensors import serialization
+
+
+@dataclass(frozen=True, slots=True)
+class TensorOutline:
+    """A parameter, buffer or registered tensor. `shape` and `strides` are those of the rank's shard."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    on_host: bool
+    distribution: Distribution
+    paths: list[KeyPath]
+    position: Position | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outline:
+    """The names and shapes of one rank's state.
+
+    Attributes:
+        shard: Equal on replicas.
+        parameter_groups: The parameter names of each optimizer, by group.
+        omitted: Those of `tensors` that other ranks broadcast.
+
+    The other attributes are those of `SavedState`.
+    """
+
+    shard: str
+    tensors: dict[str, TensorOutline]
+    parameter_groups: dict[str, list[list[str]]]
+    omitted: list[str]
+    optimizers: dict[str, str]
+    registered: list[str]
+    state_tensors: list[StateTensor]
+    buckets: dict[str, list[list[int]]]
+
+    def to_bytes(self) -> bytes:
+        return serialization.to_bytes(dataclasses.asdict(self))
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> Outline:
+        """Raises WireError for malformed data."""
+        content = serialization.from_bytes(data)
+        content["tensors"] = {
+            name: TensorOutline(**one | {"position": one["position"] and Position(**one["position"])})
+            for name, one in content["tensors"].items()
+        }
+        return cls(**content)

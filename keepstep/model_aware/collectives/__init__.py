@@ -1,0 +1,1 @@
+"""Process groups that abort the step when a peer is lost, so that it can be retried."""

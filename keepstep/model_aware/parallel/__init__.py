@@ -1,0 +1,1 @@
+"""Reset and re-rank DDP, FSDP2, device meshes and pipeline schedules."""

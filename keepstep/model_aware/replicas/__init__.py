@@ -1,0 +1,1 @@
+"""Verify that ranks which serve as replicas of each other hold equal state."""

@@ -1,0 +1,1 @@
+"""Register, record and restore the objects passed to `Run.protect`, and the state that only one rank has."""

@@ -1,0 +1,73 @@
+"""Handle gradients that persist across steps, because they are zeroed in place or accumulated over several
+steps.
+
+Such gradients are state that a retry and a replacement need. Scripts that set them to None incur no copy.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from keepstep.worker.tensors.tensors import in_memory_order, local_part
+
+SUFFIX = "/grad"
+
+
+def gradients_of(parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return views of the local shards of the dense gradients, named for a state transfer."""
+    return {
+        name + SUFFIX: in_memory_order(local_part(parameter.grad))
+        for name, parameter in parameters.items()
+        if parameter.grad is not None and not parameter.grad.is_sparse
+    }
+
+
+def fit_gradients(parameters: Mapping[str, Tensor], names: Collection[str]) -> dict[str, Tensor]:
+    """Allocate the gradients in `names` (from a replica's `gradients_of`), drop the rest, and return the
+    former.
+    """
+    for name, parameter in parameters.items():
+        if name + SUFFIX not in names:
+            parameter.grad = None
+        elif parameter.grad is None or parameter.grad.is_sparse:
+            parameter.grad = torch.zeros_like(parameter)
+    return gradients_of(parameters)
+
+
+class GradientSnapshot:
+    """The gradients at the start of a step. `reused` is set once the script is seen to keep using them."""
+
+    def __init__(self) -> None:
+        self.reused = False
+        self._found: dict[int, weakref.ref[Tensor]] = {}  # by the parameter's position
+        self._copies: dict[int, Tensor] = {}
+
+    def save_snapshot(self, parameters: Sequence[Tensor]) -> None:
+        """Record the gradients at the start of a step."""
+        found = {at: one.grad for at, one in enumerate(parameters) if one.grad is not None}
+        self._found, self._copies = {}, {}
+        if self.reused:
+            self._copies = {at: gradient.detach().clone() for at, gradient in found.items()}
+        elif found:
+            self._found = {at: weakref.ref(gradient) for at, gradient in found.items()}
+
+    def detect_reuse(self, parameters: Sequence[Tensor]) -> None:
+        """Set `reused` if a gradient was neither dropped nor replaced. Call at the commit barrier."""
+        for at, old in self._found.items():
+            if (gradient := parameters[at].grad) is not None and gradient is old():
+                self.reused = True
+
+    def rollback(self, parameters: Sequence[Tensor]) -> None:
+        """Restore the gradients before a retry."""
+        for at, parameter in enumerate(parameters):
+            copy = self._copies.get(at)
+            if copy is None:
+                parameter.grad = None  # zeroing would turn -0.0 into 0.0
+            elif parameter.grad is None or copy.is_sparse:
+                parameter.grad = copy.clone()
+            else:
+                parameter.grad.detach().copy_(copy)  # DDP rounds differently unless it stays a bucket view

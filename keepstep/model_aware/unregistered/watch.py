@@ -1,0 +1,58 @@
+"""Schedule the checks for unregistered state and report what they find."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import sys
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from keepstep.model_aware.loaders.generators import PipelineGenerators
+from keepstep.model_aware.unregistered.detector import Detector, Suspect
+
+if TYPE_CHECKING:
+    from keepstep.model_aware.step import Step
+    from keepstep.worker.session.session import Session
+
+FIRST_ITERATIONS = 4
+MAX_WARNINGS = 10  # per check
+
+
+def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> Iterator[Step]:
+    """Yield `steps`, checking the caller's loop in the first iterations, at powers of two, and after recoveries."""
+    detector: Detector | None = None
+    restored = list(
+        PipelineGenerators(loader).found.values()
+    )  # as the cursor found them, before the first batch
+    iteration, generation, enabled = 0, -1, True
+    for step in steps:
+        due = iteration < FIRST_ITERATIONS or iteration.bit_count() == 1
+        if enabled and (due or generation != session.generation_number):
+            try:
+                detector = detector or Detector(sys._getframe(1), session.protected, loader, restored)
+                if not session.warming_up:
+                    generation = session.generation_number
+                    _report(session, detector.check(sys._getframe(1)))
+            except Exception as error:  # a diagnostic that inspects arbitrary objects must not stop training
+                enabled = False
+                session.log(f"cannot check the loop for unregistered state: {type(error).__name__}: {error}")
+        iteration += not session.warming_up
+        yield step
+
+
+def _report(session: Session, suspects: list[Suspect]) -> None:
+    for suspect in sorted(suspects, key=lambda one: not one.affects_training)[:MAX_WARNINGS]:
+        effect = "its value will be wrong after a recovery (it appears to be used only for logging)"
+        if suspect.affects_training:
+            effect = "a recovery can change the training result"
+            session.protected.mark_inexact(f"unregistered state: {suspect.name}")
+        session.log(
+            f"warning: `{suspect.name}` carries state across iterations of the loop at {suspect.location} "
+            f"but is not registered, so {effect}. {suspect.fix}"
+        )
+        path = Path(session.identity.run_dir, "reports", f"unregistered-{session.rank}.jsonl")
+        with contextlib.suppress(OSError), path.open("a") as file:  # for `keepstep prove`
+            file.write(json.dumps(asdict(suspect)) + "\n")

@@ -1,0 +1,1 @@
+"""Detect training steps that recovery does not support."""

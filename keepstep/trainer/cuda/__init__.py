@@ -1,1 +1,0 @@
-"""Collectives on CUDA devices: launching them, waiting for them, and detecting their failures."""

@@ -1,1 +1,0 @@
-"""Live migration of a rank, on the source and on the target."""

@@ -1,1 +1,0 @@
-"""Adapters for DDP, FSDP2, device meshes and pipeline schedules."""

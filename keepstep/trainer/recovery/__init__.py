@@ -1,1 +1,0 @@
-"""Reconnect after a failure, promote a spare and restore its state."""

@@ -1,1 +1,0 @@
-"""Verifies that ranks which serve as replicas of each other hold equal state."""

@@ -1,1 +1,0 @@
-"""The worker process: its session with the agent, its environment and its exit."""

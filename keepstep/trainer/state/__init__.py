@@ -1,1 +1,0 @@
-"""Register, describe, serialize and restore the objects passed to `Run.protect`."""

@@ -1,1 +1,0 @@
-"""Detect training code that recovery does not support."""

@@ -1,0 +1,1 @@
+"""Back up a rank's per-step state record on another node."""

@@ -1,0 +1,1 @@
+"""The gloo and NCCL groups of one generation, on which each mode builds its own process groups."""

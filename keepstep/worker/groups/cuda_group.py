@@ -1,0 +1,252 @@
+"""An inner process group with gloo and NCCL: communicator setup, launches and grouped launches.
+
+NCCL connects on first use. That blocks until the peers do the same, and only a timeout can end it. So the ranks
+first meet in the store, where waiting can be interrupted, and the timeout covers nothing but the setup itself.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import inspect
+import itertools
+import threading
+import time
+import traceback
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from keepstep.errors import ProtectionError, UsageError
+from keepstep.model_aware.collectives.replay_log import outputs_of
+from keepstep.worker.groups.cuda_work import Communicators, DeviceWork
+
+CAPTURED = (
+    "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "
+    "Keep collectives outside the graph, or set KEEPSTEP_DISABLE=1."
+)
+_NCCL_SUCCESS, _NCCL_IN_PROGRESS = 0, 7
+_LOADED_LIBRARIES = ctypes.CDLL(None)
+_INDEX_TYPES = (torch.int32, torch.int64)
+_ALL_TO_ALL = ("alltoall", "alltoall_base", "all_to_all_single")
+_CALLER_DEPTH = 8  # stack frames between a launch and the caller of the outer group
+
+
+class _Call(NamedTuple):
+    name: str
+    arguments: tuple[Any, ...]
+    options: dict[str, Any]
+    work: DeviceWork
+
+
+class NcclGroup:
+    """Has the collectives of a ProcessGroup. Those on CUDA tensors return a `DeviceWork`."""
+
+    def __init__(
+        self, fabric: Communicators, group: dist.ProcessGroup, backend: Any, store: dist.Store
+    ) -> None:
+        self._fabric, self._group, self._store = fabric, group, store
+        self.backend = backend
+        self.in_rendezvous = self.connecting = False
+        self.has_batched_sends = False
+        self._connected: set[str] = set()
+        self._communicator = 0  # NCCL's handle
+        self._launching = threading.Lock()
+        self._batch: list[_Call] | None = None
+        self._setup_calls: list[_Call] = []  # keeps their tensors allocated
+
+    @property
+    def unguarded(self) -> dist.ProcessGroup:
+        """PyTorch's own group, whose works do not report an abort."""
+        return self._group
+
+    def __getattr__(self, name: str) -> Any:
+        return functools.partial(self._collective, name)
+
+    def barrier(self, opts: Any = None) -> Any:
+        """A gloo barrier. If it names a GPU, it first waits for the current stream, as NCCL's does."""
+        if opts is not None and opts.device_ids:
+            if self._fabric.device.index is None:
+                self._fabric.device = torch.device("cuda", opts.device_ids[0])
+            self.create_communicator()  # scripts rely on this before batched sends between some ranks
+            self._fabric.synchronize(())
+        on_cpu = dist.BarrierOptions()
+        on_cpu.device = torch.device("cpu")
+        return self._group.barrier(on_cpu)
+
+    def create_communicator(self) -> None:
+        """Create the communicator of all ranks, if necessary. Raises RuntimeError on a failure or an abort."""
+        if "communicator" in self._connected:
+            return
+        # A send to itself needs no matching operation: a peer's first call may be any collective.
+        # `eager_connect_single_device` would also change which communicator unbatched sends use.
+        rank, device = self._group.rank(), self._fabric.device
+        self._setup_calls = [
+            _Call(name, ([torch.zeros(1, device=device)], rank, 0), {}, DeviceWork(self._fabric))
+            for name in ("send", "recv")
+        ]
+        self._connect_and_enqueue(self._setup_calls, grouped=True)
+
+    def _collective(self, name: str, *arguments: Any, **options: Any) -> Any:
+        tensor = first_tensor(arguments)
+        if tensor is None or not tensor.is_cuda:
+            return getattr(self._group, name)(*arguments, **options)
+        if torch.cuda.is_current_stream_capturing():
+            raise UsageError(CAPTURED)
+        self._fabric.device = tensor.device
+        for given in (arguments[-1], *options.values()):
+            if hasattr(given, "asyncOp"):
+                given.asyncOp = True  # a synchronous collective returns no handle
+        if name in _ALL_TO_ALL[1:] and len(arguments) > 3:
+            arguments = _with_split_sizes(arguments, self._group.size())
+        try:
+            call = _Call(name, arguments, options, self._new_work(name, arguments, tensor))
+            if self._batch is None:
+                self._launch([call], grouped=False)
+            else:
+                self._batch.append(call)
+        except RuntimeError:
+            self._fabric.check_device()
+            raise
+        return call.work
+
+    def _new_work(self, name: str, arguments: tuple[Any, ...], tensor: torch.Tensor) -> DeviceWork:
+        if not self._fabric.retries_steps:
+            return DeviceWork(self._fabric)
+        if name == "broadcast" and _is_ddp_broadcast():
+            # DDP copies the result into the model's buffers, which a replacement may copy from this rank.
+            return DeviceWork(self._fabric, preserved=tensor)
+        # An invalid index would trip a device assert, which no process survives.
+        indices = not name.startswith("allreduce") and any(
+            output.dtype in _INDEX_TYPES for output in outputs_of(name, arguments)
+        )
+        return DeviceWork(self._fabric, needs_host_wait=indices)
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[None]:
+        """Launch the operations of the block as one NCCL group, so that they progress together."""
+        calls: list[Any] = []
+        self._batch = calls
+        launching = False
+        try:
+            yield
+            if launching := bool(calls):
+                self._launch(calls, grouped=True)
+        except Exception as error:
+            if calls:
+                self._fabric.fail(error)  # the handles of the batch report it
+            if not (launching and isinstance(error, RuntimeError)):
+                raise
+        finally:
+            self._batch = None
+
+    def _launch(self, calls: list[_Call], *, grouped: bool) -> None:
+        self._fabric.may_hold_unsent_data = True
+        if grouped and any(call.name in ("send", "recv") for call in calls):
+            self.has_batched_sends = True
+            if self._group.size() > 2:
+                # The batch may wait for a neighbor that first needs the communicator for another batch.
+                self.create_communicator()
+        self._connect_and_enqueue(calls, grouped=grouped)
+
+    def _connect_and_enqueue(self, calls: list[_Call], *, grouped: bool) -> None:
+        needed = {one for call in calls for one in self._connections(call, grouped)}
+        if new := [one for one in needed if one[0] not in self._connected]:
+            self._rendezvous(new)
+        with self._launching:
+            self.connecting = bool(new)
+            try:
+                self._fabric.check()
+                native = self._enqueue_group(calls) if grouped else self._enqueue(calls[0])
+            finally:
+                self.connecting = False
+        for call in calls:
+            call.work.native = native
+        if any(key == "communicator" for key, _ in new):
+            with contextlib.suppress(AttributeError, RuntimeError), torch.cuda.device(self._fabric.device):
+                self._communicator = self.backend._comm_ptr()
+
+    def has_error(self) -> bool:
+        """Ask NCCL about the communicator of all ranks. Never call this during or after an abort.
+
+        PyTorch stops asking once it has seen ncclInProgress, which any launch on a nonblocking communicator shows.
+        """
+        state, query = ctypes.c_int(), getattr(_LOADED_LIBRARIES, "ncclCommGetAsyncError", None)
+        if not self._communicator or query is None:
+            return False
+        query(ctypes.c_void_p(self._communicator), ctypes.byref(state))
+        return state.value not in (_NCCL_SUCCESS, _NCCL_IN_PROGRESS)
+
+    def _enqueue(self, call: _Call) -> Any:
+        return getattr(self._group, call.name)(*call.arguments, **call.options)
+
+    def _enqueue_group(self, calls: list[_Call]) -> Any:
+        self._group._start_coalescing(self._fabric.device)
+        try:
+            for call in calls:
+                self._enqueue(call)
+        finally:  # an open NCCL group would capture this thread's calls in later generations too
+            native = self._group._end_coalescing(self._fabric.device)
+        return native
+
+    def _connections(self, call: _Call, grouped: bool) -> Iterator[tuple[str, int]]:
+        """Yield what NCCL must have connected for `call`, each with the number of ranks that take part."""
+        rank, size = self._group.rank(), self._group.size()
+        if call.name in ("send", "recv"):
+            pair = (rank, call.arguments[1]) if call.name == "send" else (call.arguments[1], rank)
+            yield f"{'grouped' if grouped else 'single'}/{pair[0]}-{pair[1]}", len(set(pair))
+            if not grouped:
+                return  # PyTorch uses a communicator of the two ranks
+        elif call.name in _ALL_TO_ALL:
+            yield "all-to-all", size
+        elif call.name in ("gather", "scatter"):
+            yield f"{call.name}/{getattr(call.arguments[-1], 'rootRank', '')}", size
+        yield "communicator", size
+
+    def _rendezvous(self, connections: list[tuple[str, int]]) -> None:
+        """Wait for the peers, like a collective: until they arrive or the generation is aborted."""
+        started_s, self.in_rendezvous = time.monotonic(), True
+        try:
+            for key, _ in connections:
+                self._store.add(key, 1)
+            for key, ranks in connections:
+                while self._store.add(key, 0) < ranks:  # a blocking request would lock out other threads
+                    self._fabric.check()
+                    self._fabric.aborting.wait(min(1.0, 0.002 + (time.monotonic() - started_s) / 10))
+                self._connected.add(key)
+        except (ProtectionError, TimeoutError) as error:
+            raise RuntimeError(f"communicator setup: {error}") from None
+        finally:
+            self.in_rendezvous = False
+
+    def abort(self) -> None:
+        """Abort the group's communicators, including one that a concurrent launch is creating."""
+        torch.cuda.set_device(self._fabric.device)
+        if self._launching.locked():
+            with contextlib.suppress(RuntimeError):
+                self.backend.abort()  # the launch may be blocked on a full queue
+        with self._launching:
+            self.backend.abort()
+
+
+def first_tensor(value: Any) -> torch.Tensor | None:
+    """Return the first tensor in nested arguments. A gather has no outputs except on its root."""
+    if isinstance(value, list | tuple):
+        return next((found for item in value if (found := first_tensor(item)) is not None), None)
+    return value if isinstance(value, torch.Tensor) else None
+
+
+def _with_split_sizes(arguments: tuple[Any, ...], ranks: int) -> tuple[Any, ...]:
+    """Spell out equal splits: without sizes, PyTorch takes a nonblocking communicator's ncclInProgress for an error."""
+    output, source, output_sizes, input_sizes, *rest = arguments
+    if output_sizes or input_sizes or any(not one.dim() or len(one) % ranks for one in (output, source)):
+        return arguments
+    return output, source, [len(output) // ranks] * ranks, [len(source) // ranks] * ranks, *rest
+
+
+def _is_ddp_broadcast() -> bool:
+    frames = itertools.islice(traceback.walk_stack(inspect.currentframe()), _CALLER_DEPTH)
+    return any(frame.f_code.co_name == "_distributed_broadcast_coalesced" for frame, _ in frames)

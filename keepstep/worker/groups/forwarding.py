@@ -1,0 +1,85 @@
+"""The base of Keepstep's process groups: torch's ProcessGroup interface, reduced to one method."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.worker.groups import c10d_compat, fake_collectives
+
+BACKEND_NAME = "keepstep"
+_ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
+
+
+class ForwardingGroup(dist.ProcessGroup):
+    """A process group that passes every collective to `collective`."""
+
+    def __init__(self, name: str, group_rank: int, size: int, store: dist.Store | None = None) -> None:
+        """C++ code, such as the rendezvous of symmetric memory, may use the `store`."""
+        super().__init__(*([store] if store is not None and _ACCEPTS_STORE else []), group_rank, size)  # type: ignore[call-arg, arg-type]
+        self._own_rank = group_rank
+        self._own_name = name
+        self._batches: dict[int, tuple[list[Any], int | None]] = {}  # by thread
+
+    def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+        """Start collective `name`, and return its work."""
+        raise NotImplementedError
+
+    def getRank(self) -> int:  # noqa: N802 - torch's name
+        return getattr(self, "_own_rank", -1)
+
+    def getBackendName(self) -> str:  # noqa: N802 - torch's name
+        return BACKEND_NAME
+
+    def getGroupName(self) -> str:  # noqa: N802 - torch's name
+        return self._own_name
+
+    @property
+    def group_name(self) -> str:  # type: ignore[override]
+        return self._own_name
+
+    def _set_group_name(self, name: str) -> None:
+        """Do nothing: the name was already passed to the constructor."""
+
+    @property
+    def _device_types(self) -> list[torch.device]:
+        devices = [torch.device("cpu")]
+        if torch.cuda.is_available():
+            devices.append(torch.device("cuda"))
+        return devices
+
+    def barrier(self, *arguments: Any, **options: Any) -> Any:
+        return self.collective("barrier", arguments, options)
+
+    def _get_backend(self, device: torch.device) -> Any:
+        return c10d_compat.BackendView(device)
+
+    def start_batch(self, count: int | None = None) -> None:
+        """Hold back this thread's next `count` operations, or all up to `_end_coalescing`, to launch them together."""
+        self._batches[threading.get_ident()] = ([], count)
+
+    def _start_coalescing(self, device: torch.device) -> None:
+        self.start_batch()
+
+    def gather_single(self, output: torch.Tensor, tensor: torch.Tensor, options: Any) -> Any:
+        """PyTorch 2.14's gather into one tensor, as a gather into its slices."""
+        is_root = options.rootRank == self.getRank()
+        outputs = [list(output.view(self.size(), *tensor.shape))] if is_root else []
+        return self.collective("gather", (outputs, [tensor], options), {})
+
+
+def _make(name: str) -> Callable[..., Any]:
+    def collective(self: ForwardingGroup, *arguments: Any, **options: Any) -> Any:
+        return self.collective(name, arguments, options)
+
+    collective.__name__ = name
+    return collective
+
+
+for _name in fake_collectives.FAKES:
+    if _name != "barrier":
+        setattr(ForwardingGroup, _name, _make(_name))

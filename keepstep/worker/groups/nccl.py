@@ -1,0 +1,213 @@
+"""The NCCL communicators of one generation: creating, checking and aborting them.
+
+An abort releases NCCL's kernels with invalid data in their outputs, and PyTorch then reports success. The fabric is
+therefore marked as aborting before any abort, and only work that was seen complete before that mark has succeeded.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from keepstep.errors import ProtectionError
+from keepstep.worker.groups.cuda_group import NcclGroup
+from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, DeviceWork
+from keepstep.worker.groups.gloo import BACKEND, OPERATION_TIMEOUT, GlooFabric
+
+# Must be set before the first group is created.
+ENVIRONMENT = {
+    # PyTorch's watchdog must record errors, but neither abort communicators nor exit a surviving rank.
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
+    "TORCH_NCCL_BLOCKING_WAIT": "0",
+    "TORCH_NCCL_ENABLE_MONITORING": "0",
+    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
+    # After an error the watchdog sleeps four times this long, and the group's destructor joins it.
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
+    # Connecting inside a later collective would apply the setup timeout to a rank that is merely late.
+    "NCCL_RUNTIME_CONNECT": "0",
+    "NCCL_NVLS_ENABLE": "0",
+}
+SETUP_TIMEOUT = "TORCH_NCCL_NONBLOCKING_TIMEOUT"
+POLL_S, _MAX_POLL_S = 0.0001, 0.005
+# An aborted kernel can pass invalid data to its peers, so they get this long to learn of the failure first.
+ABORT_DELAY_S = 0.05
+EXIT_POLL_S = 0.25
+_EXITED_RANKS = "exited-ranks"
+
+
+def poll_interval_s(since_s: float) -> float:
+    """Return a pause that makes a wait, which began at `since_s`, at most half a percent longer."""
+    return min(_MAX_POLL_S, POLL_S + (time.monotonic() - since_s) / 200)
+
+
+class NcclFabric(GlooFabric):
+    """Gloo for CPU tensors and NCCL for CUDA tensors, both of one generation.
+
+    Attributes:
+        device: Has no index until the script has shown its GPU. Using another one would create a context there.
+        retries_steps: The script continues after an abort, as in model-aware mode.
+    """
+
+    def __init__(self, hostname: str, device: torch.device) -> None:
+        super().__init__(hostname)
+        self.device = device
+        self.retries_steps = True
+        self.stream: Any = None  # the training stream, once a commit barrier has shown it
+        self.groups: list[NcclGroup] = []
+        self.failure = ""  # the first error of any communicator
+        self.may_hold_unsent_data = False  # an operation was launched since the last barrier
+        self.polled = 0  # running operations that the host polls, and that no stream waits for
+        self.aborting = threading.Event()
+        self.monitor: threading.Thread | None = None  # carries out the abort
+        self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
+        self.on_device_error: Callable[[Exception], None] = lambda error: None
+        self._aborted_flag: torch.Tensor | None = None
+
+    def connect(
+        self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
+    ) -> Any:
+        """Return an inner group with both backends. NCCL's communicators are created on first use."""
+        group = super().connect(store, rank, size, connect_timeout_s)
+        options = dist.ProcessGroupNCCL.Options()
+        if isinstance(requested, dist.ProcessGroupNCCL.Options):
+            options.is_high_priority_stream = requested.is_high_priority_stream
+            options.config = requested.config
+        options._timeout = OPERATION_TIMEOUT
+        options.config.blocking = 0  # blocking setup has no timeout
+        backend = dist.ProcessGroupNCCL(dist.PrefixStore("nccl", store), rank, size, options)
+        group._register_backend(self.device, BACKEND.NCCL, backend)
+        self.groups.append(NcclGroup(self, group, backend, dist.PrefixStore("first-use", store)))
+        return self.groups[-1]
+
+    # ---- errors ---------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise RuntimeError if results of this generation can no longer be trusted."""
+        if self.failure or self.aborting.is_set():
+            raise RuntimeError(self.failure or "the communicator was aborted")
+
+    def fail(self, error: Exception) -> None:
+        """Record an error. Does not return if this worker's own device has failed."""
+        self.check_device()
+        self.failure = self.failure or str(error) or type(error).__name__
+
+    def check_device(self) -> None:
+        """Call `on_device_error` if the CUDA context has a persistent error."""
+        try:
+            if self.device.index is not None:
+                torch.cuda.default_stream(self.device).query()
+        except RuntimeError as error:
+            self.on_device_error(error)
+
+    def collect_errors(self) -> None:
+        """Record what PyTorch's watchdog has found. Makes no CUDA call."""
+        if not self.failure and any(group.backend.get_error().name != "SUCCESS" for group in self.groups):
+            self.failure = ASYNCHRONOUS_ERROR
+
+    def aborted_on_device(self) -> torch.Tensor:
+        """Return whether an abort has begun by the time the current stream gets here, as a device tensor."""
+        if self._aborted_flag is None:
+            with torch.inference_mode(False):
+                self._aborted_flag = torch.zeros((), dtype=torch.bool, device="cpu", pin_memory=True)
+        if self.failure or self.aborting.is_set():
+            self._aborted_flag.fill_(True)
+        return self._aborted_flag.to(self.device, non_blocking=True)
+
+    # ---- waiting --------------------------------------------------------------------------------
+
+    def wait_for_event(self, event: Any) -> None:
+        """Block until the device passes `event`. Raises RuntimeError on any failure up to then."""
+        while not event.query():
+            self.check()
+            time.sleep(POLL_S)
+        self.collect_errors()
+        self.check()
+
+    def synchronize(self, works: Iterable[Any], enqueue: Callable[[], None] | None = None) -> None:
+        """Wait once for the current stream and `works`. Raises RuntimeError unless all of them succeeded.
+
+        `enqueue` may add work to the stream. That work runs after `works`, and the wait covers it.
+        """
+        try:
+            self.stream = torch.cuda.current_stream(self.device)
+            for work in works:
+                if isinstance(work, DeviceWork):
+                    work.block_stream()
+            if enqueue is not None:
+                enqueue()
+            self.wait_for_event(self.stream.record_event())
+            self.may_hold_unsent_data = False  # a barrier follows, which the receivers must reach too
+        except RuntimeError as error:
+            self.fail(error)
+            raise
+
+    def wait_for_peers_to_exit(self, store: dist.Store, world_size: int, timeout_s: float) -> None:
+        """Delay the abort at exit: a send can complete before its data has left, and an abort discards that data.
+
+        `ncclCommFinalize` would flush it, but PyTorch cannot interrupt that call if a peer has died.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        with contextlib.suppress(ProtectionError, TimeoutError):
+            exited = store.add(_EXITED_RANKS, 1)
+            while self.may_hold_unsent_data and exited < world_size and time.monotonic() < deadline_s:
+                if self.aborting.wait(EXIT_POLL_S) or self.failure:
+                    return
+                exited = store.add(_EXITED_RANKS, 0)
+
+    # ---- aborting -------------------------------------------------------------------------------
+
+    def abort(self) -> int:
+        """Shut the gloo connections, and have the monitor abort the communicators. Does not block."""
+        self.aborting.set()
+        return super().abort()
+
+    def abort_communicators(self, timeout_s: float, setup_timeout_s: float) -> bool:
+        """Abort all communicators concurrently, since one can block behind another. False on timeout."""
+        if self._aborted_flag is not None:
+            self._aborted_flag.fill_(True)
+        if self.device.index is None:  # no communicator exists yet
+            return True
+        time.sleep(ABORT_DELAY_S)
+        if any(group.connecting for group in self.groups):  # PyTorch cannot interrupt a setup
+            timeout_s += setup_timeout_s
+        return _run_concurrently([group.abort for group in self.groups], timeout_s)
+
+    def drain(self, timeout_s: float) -> bool:
+        """Wait for all queued work on the device. False on timeout."""
+
+        def synchronize() -> None:
+            torch.cuda.set_device(self.device)
+            torch.cuda.synchronize()
+
+        return self.device.index is None or _run_concurrently([synchronize], timeout_s)
+
+    def wait_aborted(self) -> None:
+        """The monitor exits the process if the abort misses its deadline."""
+        if self.monitor is not None:
+            self.monitor.join()
+
+    def release(self) -> None:
+        """Destroy the groups in the background: after an error, their destructors take seconds."""
+        groups, self.groups = self.groups, []
+        threading.Thread(target=groups.clear, name="keepstep-release", daemon=False).start()
+
+
+def _run_concurrently(calls: list[Callable[[], None]], timeout_s: float) -> bool:
+    def run(call: Callable[[], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # the caller checks the device afterwards
+            call()
+
+    deadline_s = time.monotonic() + timeout_s
+    threads = [threading.Thread(target=run, args=(one,), name="keepstep-abort", daemon=True) for one in calls]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline_s - time.monotonic()))
+    return not any(thread.is_alive() for thread in threads)

@@ -1,0 +1,89 @@
+"""The byte format of entries that hold tensors: a length, a JSON list of parts, then each part's elements."""
+
+from __future__ import annotations
+
+import json
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from keepstep.worker.mirror.shard import Address
+
+_LENGTH = struct.Struct("<I")
+_ALIGNMENT = 16  # the widest dtype
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """Consecutive elements of a tensor, beginning at element `start`."""
+
+    address: Address
+    start: int
+    values: Tensor  # flat and contiguous
+
+
+def header(parts: Sequence[Part]) -> bytes:
+    rows = [[*part.address, part.start, part.values.numel(), str(part.values.dtype)] for part in parts]
+    text = json.dumps(rows, separators=(",", ":")).encode()
+    text = text.ljust(_aligned(_LENGTH.size + len(text)) - _LENGTH.size)
+    return _LENGTH.pack(len(text)) + text
+
+
+def payload_bytes(parts: Sequence[Part]) -> int:
+    return sum([-(-part.values.nbytes // _ALIGNMENT) for part in parts]) * _ALIGNMENT
+
+
+def placed(parts: Sequence[Part], payload: Tensor) -> list[Tensor]:
+    """Return the view of `payload`, a uint8 tensor, that holds each part."""
+    views, offset = [], 0
+    for part in parts:
+        views.append(payload[offset : offset + part.values.nbytes].view(part.values.dtype))
+        offset += _aligned(part.values.nbytes)
+    return views
+
+
+def pack(parts: Sequence[Part], payload: Tensor) -> None:
+    """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
+    pieces, padding = [], payload.new_empty(_ALIGNMENT)
+    for part in parts:
+        if size := part.values.nbytes:
+            pieces.append(part.values.view(torch.uint8))
+        if size % _ALIGNMENT:
+            pieces.append(padding[: -size % _ALIGNMENT])
+    torch.cat(pieces, out=payload)
+
+
+def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[Part]:
+    """Yield the parts of an entry, which is copied to `device` in one transfer.
+
+    Args:
+        entry: The entry's bytes on the host.
+        head: The same memory, as a buffer.
+
+    Raises:
+        ValueError: If the entry is malformed.
+    """
+    offset = _LENGTH.size + _LENGTH.unpack_from(head)[0]
+    rows = json.loads(bytes(head[_LENGTH.size : offset]))
+    entry = entry.to(device)
+    for name, owner, key, start, elements, dtype_name in rows:
+        dtype = dtype_named(dtype_name)
+        size = elements * dtype.itemsize
+        if start < 0 or size < 0 or offset + size > entry.numel():
+            raise ValueError(f"a part of {name} exceeds its entry")
+        yield Part((name, owner, key), start, entry[offset : offset + size].view(dtype))
+        offset += _aligned(size)
+
+
+def dtype_named(name: str) -> torch.dtype:
+    dtype = getattr(torch, name.removeprefix("torch."), None)
+    if not isinstance(dtype, torch.dtype):
+        raise ValueError(f"unknown dtype {name!r:.40}")
+    return dtype
+
+
+def _aligned(size: int) -> int:
+    return size + -size % _ALIGNMENT

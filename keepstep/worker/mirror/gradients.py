@@ -1,0 +1,182 @@
+"""Send each group's gradients as soon as backward has produced them.
+
+The script may change them before the update. At the commit barrier, what was sent is multiplied by the factor
+that clipping or unscaling appears to have applied, and compared with the final gradients by checksum. A group
+that differs is sent again.
+"""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from keepstep.worker.mirror.entries import Part, placed
+from keepstep.worker.mirror.fingerprints import Checksums
+from keepstep.worker.mirror.layout import Layout
+from keepstep.worker.mirror.scaling import find_factor, scaled
+from keepstep.worker.mirror.shard import Shard, plain
+from keepstep.worker.mirror.staging import can_keep_copies
+from keepstep.worker.mirror.uplink import Uplink
+from keepstep.worker.tensors.device_budget import budget_of
+
+MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it waits for the barrier
+
+
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    key: str
+    parts: list[Part]  # copies, on the gradients' device
+
+
+class GradientLog:
+    """Sends the gradients of one layout.
+
+    Args:
+        guarded: Runs a function and handles its errors, which must not reach backward.
+    """
+
+    def __init__(self, layout: Layout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]) -> None:
+        self._layout = layout
+        self._uplink = uplink
+        self._guarded = guarded
+        self._hooks: dict[str, tuple[Tensor, Callable[[Tensor], None]]] = {}
+        self._key = f"keepstep mirror {id(self)}"  # a number from PyTorch's counter would shift the script's
+        self._calls: Counter[str] = Counter()  # backward passes that reached each parameter in this step
+        self._last_calls: dict[str, int] = {}  # the same in the last step that updated it
+        self._ready: dict[str, Tensor] = {}
+        self._sent: dict[int, _Sent] = {}
+        self._misses: Counter[int] = Counter()
+        self._open = False
+        self._lock = threading.Lock()
+
+    def watch(self, shard: Shard) -> None:
+        """Send during the backward passes of the step that begins now."""
+        self._calls.clear()
+        self._ready, self._sent, self._open = {}, {}, True
+        for name in self._layout.trained:
+            parameter = shard.tensors[name]
+            if self._hooks.get(name, (None,))[0] is not parameter:
+                if not parameter.requires_grad or _is_offloaded(parameter):
+                    continue
+                if name in self._hooks:
+                    _hooks_of(self._hooks[name][0]).pop(self._key, None)
+                self._hooks[name] = parameter, functools.partial(self._accumulated, name)
+            _hooks_of(parameter)[self._key] = self._hooks[name][1]
+
+    def remove_hooks(self) -> None:
+        """Take the hooks off the parameters until the next `watch`. Do not call this during backward."""
+        for parameter, _ in self._hooks.values():
+            _hooks_of(parameter).pop(self._key, None)
+
+    def pause(self) -> None:
+        """Stop sending. Unlike `close`, this is safe while backward iterates over a parameter's hooks."""
+        self._ready, self._sent, self._open = {}, {}, False
+
+    def close(self) -> None:
+        self.pause()
+        self.remove_hooks()
+        self._hooks = {}
+
+    def forget(self) -> None:
+        """Forget what was sent in this step, because it went to another mirror."""
+        self._sent = {}
+
+    def finish(
+        self, gradients: Mapping[str, Tensor]
+    ) -> tuple[dict[int, tuple[str, float]], dict[int, list[Part]]]:
+        """Return the key and factor of each group that was sent correctly, and the parts of the other groups."""
+        final = {g: self._layout.gradient_parts(g, gradients) for g in self._layout.groups_of(gradients)}
+        sent, self._sent, self._ready, self._open = self._sent, {}, {}, False
+        for name in gradients.keys() & self._calls.keys():
+            self._last_calls[name] = self._calls[name]
+        self._calls.clear()
+        comparable = {
+            group: (one.parts, final[group])
+            for group, one in sent.items()
+            if group in final and list(map(_place, one.parts)) == list(map(_place, final[group]))
+        }
+        factors = _verified_factors(comparable)
+        for group in sent if gradients else ():  # a skipped update says nothing about later ones
+            self._misses[group] = 0 if group in factors else self._misses[group] + 1
+        return (
+            {group: (sent[group].key, factor) for group, factor in factors.items()},
+            {group: parts for group, parts in final.items() if group not in factors},
+        )
+
+    def _accumulated(self, name: str, parameter: Tensor) -> None:
+        with self._lock:  # backward has a thread per device
+            self._calls[name] += 1
+            if self._open and self._calls[name] == self._last_calls.get(name):
+                self._guarded(functools.partial(self._send, name, parameter))
+
+    def _send(self, name: str, parameter: Tensor) -> None:
+        gradient = parameter.grad
+        if gradient is None or gradient.layout is not torch.strided or not self._uplink.is_open:
+            return
+        self._ready[name] = parameter
+        for group in self._layout.groups_of([name]):
+            names = [piece.name for piece in self._layout.groups[group] if piece.name in self._last_calls]
+            if self._misses[group] >= MAX_MISSES or not all(map(self._ready.__contains__, names)):
+                continue
+            present = {one: found for one in names if (found := self._ready[one].grad) is not None}
+            parts = self._layout.gradient_parts(group, {one: plain(g, one) for one, g in present.items()})
+            if not can_keep_copies(parts):
+                continue
+            key, payload = self._uplink.put_parts(parts)
+            copies = zip(parts, placed(parts, payload), strict=True)
+            self._sent[group] = _Sent(key, [Part(part.address, part.start, copy) for part, copy in copies])
+
+
+def _hooks_of(parameter: Tensor) -> dict[Any, Any]:
+    if parameter._post_accumulate_grad_hooks is None:
+        parameter._post_accumulate_grad_hooks = OrderedDict()
+    return parameter._post_accumulate_grad_hooks
+
+
+def _is_offloaded(parameter: Tensor) -> bool:
+    """FSDP stops overlapping its copy of a gradient to the host if the parameter has a hook."""
+    return isinstance(parameter, DTensor) and parameter.device.type != parameter.device_mesh.device_type
+
+
+def _place(part: Part) -> tuple[object, ...]:
+    return part.address, part.start, part.values.shape, part.values.dtype, part.values.device
+
+
+def _fits_twice(tensors: Sequence[Tensor]) -> bool:
+    return 2 * sum([one.nbytes for one in tensors]) <= budget_of(tensors[0].device).size_bytes
+
+
+def _verified_factors(groups: Mapping[int, tuple[Sequence[Part], Sequence[Part]]]) -> dict[int, float]:
+    """Return the factor of each group whose early parts, multiplied by it, have the final parts' checksums."""
+    runs: list[tuple[int, list[Tensor], list[Tensor]]] = []  # each is compared as one tensor
+    for group, sides in groups.items():
+        early, final = ([part.values for part in parts] for parts in sides)
+        if early and early[0].is_cuda:  # FSDP produces gradients on its own stream
+            early[0].record_stream(torch.cuda.current_stream(early[0].device))
+        if len({one.dtype for one in early}) == 1 and early[0].is_cuda and _fits_twice(early):
+            runs.append((group, early, final))
+        else:
+            runs += [(group, [a], [b]) for a, b in zip(early, final, strict=True)]
+    pairs = [pair for _, early, final in runs for pair in zip(early, final, strict=True)]
+    if not pairs:
+        return {}
+    largest = max((early for early, _ in pairs), key=Tensor.numel)
+    alike = [(a, b) for a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
+    factor = find_factor(alike) if largest.numel() else 1.0
+    count, pieces = len(runs), [early for _, early, _ in runs] + [final for _, _, final in runs]
+
+    def compared(at: int) -> Tensor:
+        whole = pieces[at][0] if len(pieces[at]) == 1 else torch.cat(pieces[at])
+        return scaled(whole, factor) if at < count else whole
+
+    sums = Checksums([tensors[0] for tensors in pieces], compared).read()
+    different = {group for at, (group, _, _) in enumerate(runs) if sums[at] != sums[count + at]}
+    return dict.fromkeys(groups.keys() - different, factor)

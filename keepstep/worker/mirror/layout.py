@@ -1,0 +1,114 @@
+"""Divide a shard into groups of similar size. A group is the unit of snapshots and of the gradient log."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.replay import is_elementwise
+from keepstep.worker.mirror.shard import Contents, Shard, flat
+from keepstep.worker.mirror.sizing import SLOTS
+
+_ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
+_CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole group
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """A range of a tensor's elements, in row-major order."""
+
+    name: str
+    start: int
+    stop: int
+
+
+class Layout:
+    """The groups of a shard. Trained parameters come first, in order, so backward completes groups one by one.
+
+    A tensor is split only if its optimizers update each element independently.
+    """
+
+    def __init__(self, shard: Shard, contents: Contents) -> None:
+        self._signature = _signature(shard, contents)
+        whole = {
+            name
+            for owner, names in shard.parameters.items()
+            if not is_elementwise(shard.optimizers[owner])
+            for name in names
+        }
+        self.trained = frozenset(shard.trained())
+        trained = {name: tensor for name, tensor in contents.tensors.items() if name in self.trained}
+        others = {name: tensor for name, tensor in contents.tensors.items() if name not in self.trained}
+        self.groups = _divide(trained, whole, SLOTS * _count(trained, SLOTS * _ROLLING_BYTES))
+        self.groups += _divide(others, whole, _count(others, _CONSTANT_BYTES))
+        self._groups_of: dict[str, list[int]] = {name: [] for name in contents.tensors}
+        for number, group in enumerate(self.groups):
+            for piece in group:
+                self._groups_of[piece.name].append(number)
+        self.digest = hashlib.blake2b(repr(self.groups).encode(), digest_size=8).hexdigest()
+
+    def fits(self, shard: Shard, contents: Contents) -> bool:
+        return self._signature == _signature(shard, contents)
+
+    def groups_of(self, names: Iterable[str]) -> set[int]:
+        """Return the groups that hold pieces of these tensors. Other names are ignored."""
+        return {group for name in names for group in self._groups_of.get(name, ())}
+
+    def share(self, group: int, contents: Contents, sizes: Mapping[str, int]) -> int:
+        """Return a group's share of `sizes`, which are given per tensor."""
+        return sum(
+            sizes.get(piece.name, 0)
+            * (piece.stop - piece.start)
+            // max(1, contents.tensors[piece.name].numel())
+            for piece in self.groups[group]
+        )
+
+    def base_parts(self, group: int, contents: Contents) -> Iterator[Part]:
+        """Yield a group's share of parameters and optimizer state."""
+        for piece in self.groups[group]:
+            elements = contents.tensors[piece.name].numel()
+            for address, tensor in contents.bulk(piece.name):
+                if tensor.numel() == elements:
+                    yield Part(address, piece.start, flat(tensor)[piece.start : piece.stop])
+                elif piece.start == 0:
+                    yield Part(address, 0, flat(tensor))
+
+    def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[Part]:
+        """Return a group's share of `gradients`."""
+        return [
+            Part((piece.name, "", ""), piece.start, flat(gradients[piece.name])[piece.start : piece.stop])
+            for piece in self.groups[group]
+            if piece.name in gradients
+        ]
+
+
+def _signature(shard: Shard, contents: Contents) -> tuple[object, ...]:
+    return (
+        [(name, tensor.shape, tensor.dtype) for name, tensor in contents.tensors.items()],
+        [(type(shard.optimizers[owner]), names) for owner, names in shard.parameters.items()],
+    )
+
+
+def _count(tensors: Mapping[str, Tensor], limit_bytes: int) -> int:
+    return max(1, -(-sum(tensor.nbytes for tensor in tensors.values()) // limit_bytes))
+
+
+def _divide(tensors: Mapping[str, Tensor], whole: set[str], count: int) -> list[list[Piece]]:
+    """Lay the tensors end to end and cut them into `count` groups. Empty groups are omitted."""
+    size_bytes = max(1, -(-sum(tensor.nbytes for tensor in tensors.values()) // count))
+    groups: dict[int, list[Piece]] = {}
+    offset = 0
+    for name, tensor in tensors.items():
+        start, elements, width = 0, tensor.numel(), tensor.element_size()
+        while True:
+            number, used = divmod(offset, size_bytes)
+            stop = elements if name in whole else min(elements, start - (used - size_bytes) // width)
+            groups.setdefault(min(number, count - 1), []).append(Piece(name, start, stop))
+            offset += (stop - start) * width
+            if (start := stop) == elements:
+                break
+    return list(groups.values())

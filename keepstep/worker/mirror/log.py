@@ -1,0 +1,93 @@
+"""The writer's view of a mirror: which bases and updates to send, and which steps stay reachable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+
+from torch import Tensor
+
+from keepstep.core.types import Lineage
+from keepstep.worker.mirror.attachments import send_attachments
+from keepstep.worker.mirror.gradients import GradientLog
+from keepstep.worker.mirror.layout import Layout
+from keepstep.worker.mirror.recipes import Findings, Recipe, Update, encode_index
+from keepstep.worker.mirror.shard import Contents
+from keepstep.worker.mirror.uplink import Uplink
+
+
+class Log:
+    """The recipes of one open mirror.
+
+    Attributes:
+        offered: The recipes in the index.
+        working: Describes the live state, or is None if the mirror holds nothing that does.
+        pending: `working` followed by the logged update, which may not have been applied yet.
+    """
+
+    def __init__(self, uplink: Uplink, findings: Callable[[], Findings], inherited: Iterable[Recipe]) -> None:
+        self._uplink = uplink
+        self._findings = findings
+        self.offered = list(inherited)
+        self.working: Recipe | None = None
+        self.pending: Recipe | None = None
+
+    def offer(self, recipe: Recipe) -> None:
+        """Add a recipe to the next index, in place of any other for its step."""
+        self.withdraw(lambda lineage: lineage.step == recipe.lineage.step)
+        self.offered.append(recipe)
+
+    def withdraw(self, matches: Callable[[Lineage], bool]) -> None:
+        self.offered = [one for one in self.offered if not matches(one.lineage)]
+
+    def send_bases(self, layout: Layout, contents: Contents, groups: Iterable[int]) -> None:
+        """Send the groups as they are now, and base `working` on them."""
+        assert self.working is not None
+        keys = {
+            one: self._uplink.put_parts(list(layout.base_parts(one, contents)))[0] for one in sorted(groups)
+        }
+        self.working = self.working.rebased(keys)
+
+    def send_state(self, state: bytes, digest: str) -> None:
+        assert self.working is not None
+        self.working = replace(self.working, state=self._uplink.put_bytes(state), digest=digest)
+
+    def send_update(
+        self,
+        lineage: Lineage,
+        sender: GradientLog,
+        gradients: Mapping[str, Tensor],
+        settings: bytes,
+        *,
+        replayable: bool,
+        attachments: Mapping[str, Tensor],
+    ) -> Recipe:
+        """Send what backward has not sent of the update that leads to `lineage`, and return `pending`."""
+        working = self.working
+        assert working is not None
+        logged, missing = sender.finish(gradients)
+        self.pending = None
+        self.withdraw(lambda other: other.step > working.lineage.step)  # an earlier attempt
+        early = {key for key, _ in logged.values()}
+        if missing and self._uplink.has_surplus(self._keys() | early):
+            self.publish(early)
+        for group, parts in missing.items():
+            logged[group] = self._uplink.put_parts(parts)[0], 1.0
+        update = Update(
+            working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
+        )
+        self.pending = working.followed_by(update, lineage, send_attachments(self._uplink, attachments))
+        return self.pending
+
+    def publish(self, keep: Iterable[str] = ()) -> None:
+        """Send the index, which also deletes the entries that are no longer needed."""
+        self._uplink.publish(
+            encode_index(self.offered, self._findings()),
+            [one.lineage for one in self.offered],
+            self._keys().union(keep),
+            complete=self.working is not None and bool(self.working.state),
+        )
+
+    def _keys(self) -> set[str]:
+        recipes = (*self.offered, self.working, self.pending)
+        return set().union(*(one.keys() for one in recipes if one is not None))

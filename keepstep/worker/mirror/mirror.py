@@ -1,0 +1,461 @@
+"""Keep a rank's mirror able to rebuild its last committed step. See docs/design/mirrored-shards.md."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.core.types import Lineage
+from keepstep.worker.mirror import fingerprints, sizing, structure
+from keepstep.worker.mirror.client import MirrorClient
+from keepstep.worker.mirror.gradients import GradientLog
+from keepstep.worker.mirror.layout import Layout
+from keepstep.worker.mirror.log import Log
+from keepstep.worker.mirror.observer import Observer, gradients_of
+from keepstep.worker.mirror.rebuild import Rebuilt
+from keepstep.worker.mirror.recipes import Recipe, read_index
+from keepstep.worker.mirror.shard import Codec, Contents, Shard, UnsupportedStateError
+from keepstep.worker.mirror.uplink import Assignment, Uplink
+
+_HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
+
+
+@dataclass(frozen=True, slots=True)
+class Coverage:
+    """The condition of the mirror. The fields are those of `MirrorChanged`."""
+
+    node: str = ""
+    covered_on: str = ""
+    failure: Any = ""
+    reason: str = ""
+    memory_bytes: int = 0
+    step_bytes: int = 0
+    interval: int = 0
+
+
+class Mirror:
+    """Writes a rank's mirror. Its methods never raise, and do nothing while no node is assigned.
+
+    The training thread calls `begin_step` between steps and `log_update` before each commit barrier.
+
+    Args:
+        shard: Returns what to mirror.
+        collectives: Returns the number of collectives that the rank has issued.
+        on_change: Called on the training thread when the coverage changes.
+        timeout_s: The longest wait for an acknowledgement, apart from the time that the bytes need.
+        cancelled: Ends a wait early, without failing the mirror. See `wake`.
+        resumes_script: A replacement continues the script at the update, as in transparent mode. Each step
+            then has one optimizer, and `begin_step` directly follows its update.
+        during_backward: Send gradients from hooks on the parameters.
+
+    Attributes:
+        surprise: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
+            may have made the same mistake, so its rebuilt state cannot be called exact.
+        digest: `fingerprints.digest_of` the shard at the last `begin_step`, or "" if it had no mirror then.
+    """
+
+    def __init__(
+        self,
+        client: MirrorClient,
+        shard: Callable[[], Shard],
+        codec: Codec,
+        *,
+        collectives: Callable[[], int],
+        on_change: Callable[[Coverage], None],
+        timeout_s: float = 5.0,
+        cancelled: Callable[[], bool] = lambda: False,
+        resumes_script: bool = False,
+        during_backward: bool = True,
+    ) -> None:
+        self._shard = shard
+        self._codec = codec
+        self._on_change = on_change
+        self._resumes_script = resumes_script
+        self._during_backward = during_backward
+        self._uplink = Uplink(client, timeout_s, cancelled)
+        self._observer = Observer(codec, collectives)
+        self.coverage = Coverage()
+        self.surprise = self.digest = ""
+        self._lineage: Lineage | None = None  # of the live state
+        self._next: Lineage | None = None  # after the logged update
+        self._extra = b""
+        self._promised = False  # whether a replacement may rely on the logged update
+        self._rebuilt: Rebuilt | None = None
+        self._layout: Layout | None = None
+        self._gradients: GradientLog | None = None
+        self._log: Log | None = None
+        self._retired: list[GradientLog] = []
+        self._hooked: list[Optimizer] = []
+        self._resent: set[int] = set()  # groups that have needed a base outside of their turn
+        self._estimate = sizing.Estimate(0, 0, 0)
+        self._estimated_for: object = None
+        self._attached_bytes = 0
+        self._unsupported = ""
+        self._closed = False
+
+    # ---- any thread -----------------------------------------------------------------------------
+
+    def assign(self, node: str, rank: int, generation: int) -> None:
+        """Mirror to `node` from the next step or barrier on. An empty name stops mirroring."""
+        self._uplink.wanted = Assignment(node, rank, generation) if node else None
+        self._uplink.wake()
+
+    def wake(self) -> None:
+        """Make a running wait call `cancelled` again."""
+        self._uplink.wake()
+
+    @property
+    def reachable(self) -> tuple[Lineage, ...]:
+        """The lineages that the mirror has acknowledged."""
+        return self._uplink.reachable()
+
+    @property
+    def has_full_snapshots(self) -> bool:
+        """Whether a step changes something that no replay repeats, and is reachable only once it has ended."""
+        findings = self._observer.findings
+        return bool(findings.unpredictable or findings.unreplayable)
+
+    @property
+    def peak_bytes(self) -> int:
+        """The most memory that the mirror has held, as measured by its agent."""
+        return self._uplink.peak_bytes
+
+    # ---- the training thread --------------------------------------------------------------------
+
+    def adopt(self, rebuilt: Rebuilt) -> None:
+        """Continue where the rank's previous worker ended. Call after `rebuild`, before `begin_step`."""
+        self._observer.findings, self._observer.prediction = rebuilt.findings, None
+        self._uplink.obsolete.add(rebuilt.node)
+        self._rebuilt, self._lineage, self._next = rebuilt, None, None
+        self.coverage = replace(self.coverage, covered_on=rebuilt.node)
+
+    def begin_step(self, lineage: Lineage, extra: bytes = b"") -> None:
+        """Check the last update, and start sending this step's share of the snapshot.
+
+        Args:
+            lineage: That of the current state. Repeating it has no effect.
+            extra: Returned by `rebuild`.
+        """
+        if lineage == self._lineage:
+            return
+        followed, self.digest = lineage == self._next, ""
+        self._lineage, self._next, self._extra, self.surprise = lineage, None, extra, ""
+        self._unhook()
+        self._guarded(lambda: self._begin_step(followed=followed))
+
+    def log_update(
+        self,
+        lineage: Lineage,
+        optimizer: Optimizer | None,
+        extra: bytes = b"",
+        *,
+        attachments: Mapping[str, Tensor] | None = None,
+    ) -> bool:
+        """Send the update that leads to `lineage`, and wait for the mirror. Returns whether the rank is covered.
+
+        Args:
+            optimizer: The first to step. None if the step has no update.
+            extra: Returned by `extras`, if the rank dies before it begins the next step.
+            attachments: Flat uint8 tensors by checksum, which stay while `lineage` is reachable.
+        """
+        self._next = None
+        self._attached_bytes = max(
+            self._attached_bytes, sum(one.nbytes for one in (attachments or {}).values())
+        )
+        self._unhook()
+        if self._lineage is not None and lineage.step == self._lineage.step + 1:
+            self._guarded(lambda: self._log_update(lineage, optimizer, extra, attachments or {}))
+        return bool(self.coverage.covered_on) and self._next is not None
+
+    def before_optimizer(self, optimizer: Optimizer) -> None:
+        """Call directly before an optimizer's update, if any of the script's code has run since `log_update`."""
+        if self._next is not None:
+            self._guarded(lambda: self._before_optimizer(optimizer))
+
+    def remove_hooks(self) -> None:
+        """Take the gradient hooks off the parameters until the next step. Call after the last backward pass."""
+        for log in (self._gradients, *self._retired):
+            if log is not None:
+                log.remove_hooks()
+
+    def flush(self) -> bool:
+        """Wait, with a bound, until everything that was sent is acknowledged. Returns whether it is."""
+        done = self._uplink.flush()
+        self._report(flushed=done and bool(self.reachable))
+        return done
+
+    def close(self) -> None:
+        """Stop for good. The mirror keeps its entries."""
+        self._closed = True
+        self._stop()
+        while self._retired:
+            self._retired.pop().close()
+
+    # ---- between steps --------------------------------------------------------------------------
+
+    def _begin_step(self, *, followed: bool) -> None:
+        shard = self._shard()
+        contents, observer = shard.contents(), self._observer
+        if self._resumes_script and followed and observer.prediction is not None:
+            for owner in observer.prediction.begun:
+                observer.update_ended(owner)
+        wrong: list[str] | None = None
+        reason = ""
+        if followed and observer.was_applied():
+            wrong, reason = observer.step_ended(contents, unchanged=self._resumes_script)
+            self._note_deviation(reason)
+        else:
+            observer.prediction = None
+            observer.changes(contents)
+        self.digest = fingerprints.digest(observer.expected)
+        layout = self._prepare(shard, contents)
+        if wrong and reason:
+            self._resent |= layout.groups_of(wrong)
+        self._update_estimate(shard, contents)
+        if (log := self._log) is not None:
+            self._advance(log, shard, contents, wrong)
+            if self.surprise:
+                self._uplink.flush()  # until then, the mirror would rebuild a wrong state
+        assert self._gradients is not None
+        if self._during_backward:
+            self._gradients.watch(shard)
+        self._report(flushed=False)
+
+    def _advance(self, log: Log, shard: Shard, contents: Contents, wrong: list[str] | None) -> None:
+        """Bring the mirror to the current step. `wrong` is None unless the logged update has led to it."""
+        layout, lineage = self._layout, self._lineage
+        assert layout is not None
+        assert lineage is not None
+        applied, log.pending = log.pending, None
+        log.working = applied if wrong is not None and applied and applied.layout == layout.digest else None
+        oldest = lineage.step - (not self._resumes_script)  # another rank's snapshot may still be on its way
+        if log.working is not None and any(one.step >= oldest for one in self._uplink.reachable()):
+            self._uplink.discard_obsolete()
+        log.withdraw(lambda other: not (other == lineage or oldest <= other.step < lineage.step))
+        if wrong and not self._resumes_script:
+            log.withdraw(lambda other: other == lineage)
+        due = self._start(log)
+        assert log.working is not None
+        period = self._estimate.period
+        due |= {group for group in log.working.logged_groups() if (lineage.step - group) % period == 0}
+        log.publish()  # makes room for the new bases
+        log.send_bases(layout, contents, due | layout.groups_of(wrong or ()))
+        self._send_state(log, shard, contents)
+        if not self._resumes_script:
+            log.offer(log.working)
+        elif applied is not None and wrong is not None:
+            last = replace(applied.updates[-1], replayable=applied.updates[-1].replayable and not wrong)
+            updates = (*applied.updates[:-1], last)
+            log.offer(replace(applied, updates=updates, state=log.working.state, digest=log.working.digest))
+        log.publish()
+
+    def _start(self, log: Log) -> set[int]:
+        """Make sure that there is a working recipe. Returns the groups that it has no base for."""
+        layout, lineage = self._layout, self._lineage
+        assert layout is not None
+        assert lineage is not None
+        rebuilt, self._rebuilt = self._rebuilt, None
+        if log.working is not None:
+            return set()
+        digest = fingerprints.digest(self._observer.expected)
+        for recipe in log.offered:
+            same = recipe.digest == digest or (rebuilt is not None and rebuilt.continues(recipe, digest))
+            usable = recipe.layout == layout.digest and all(update.replayable for update in recipe.updates)
+            if recipe.lineage == lineage and same and usable:
+                log.working = recipe
+                return set()
+        log.working = Recipe(lineage, layout.digest)
+        return set(range(len(layout.groups)))
+
+    def _send_state(self, log: Log, shard: Shard, contents: Contents) -> None:
+        expected = self._observer.expected
+        state = (structure.describe(shard, contents), expected, self._extra)
+        log.send_state(self._codec.encode(state), fingerprints.digest(expected))
+
+    def _note_deviation(self, reason: str) -> None:
+        findings = self._observer.findings
+        if reason and not self._resumes_script:
+            findings.unpredictable = findings.unpredictable or reason
+            self.surprise = reason if self._promised else ""
+
+    # ---- the update -----------------------------------------------------------------------------
+
+    def _log_update(
+        self, lineage: Lineage, optimizer: Optimizer | None, extra: bytes, attachments: Mapping[str, Tensor]
+    ) -> None:
+        shard = self._shard()
+        contents, observer = shard.contents(), self._observer
+        changed = observer.changes(contents)
+        layout = self._prepare(shard, contents)
+        prediction = observer.predict(shard, optimizer, alone=self._resumes_script)
+        self._promised = observer.is_reliable(prediction)
+        owner = None if optimizer is None else shard.owner_of(optimizer)
+        if (log := self._log) is not None:
+            is_new = log.working is None or log.working.layout != layout.digest
+            if is_new:
+                log.working = None
+            if is_new or changed:
+                log.send_bases(layout, contents, self._start(log) if is_new else layout.groups_of(changed))
+                self._send_state(log, shard, contents)
+            if is_new and not self._resumes_script and log.working is not None:
+                log.offer(log.working)
+            names = [name for names in prediction.gradients.values() for name in names]
+            if self._resumes_script and optimizer is not None and not prediction.complete:
+                names = list(shard.names.values()) if owner is None else shard.parameters[owner]
+            assert self._gradients is not None
+            pending = log.send_update(
+                lineage,
+                self._gradients,
+                gradients_of(shard, names),
+                self._codec.encode((list(prediction.settings.items()), extra)),
+                replayable=prediction.complete or not self._resumes_script,
+                attachments=attachments,
+            )
+            if self._promised or self._resumes_script:
+                log.offer(pending)
+            log.publish()
+        self._next = lineage
+        if owner is not None:
+            self._observe(shard, owner, contents, check=False)
+        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached_bytes)
+        self._uplink.recycle()
+        self._report(flushed=flushed)
+
+    def _before_optimizer(self, optimizer: Optimizer) -> None:
+        prediction = self._observer.prediction
+        if prediction is None or (owner := prediction.shard.owner_of(optimizer)) is None:
+            return
+        self._observe(prediction.shard, owner, prediction.shard.contents(), check=True)
+        deviates = owner in prediction.deviations or owner not in prediction.settings
+        if deviates and self._promised and self._log is not None and self._uplink.is_open:
+            self._log.withdraw(lambda lineage: lineage == self._next)
+            self._log.publish()
+            self._uplink.flush()
+
+    def _observe(self, shard: Shard, owner: str, contents: Contents, *, check: bool) -> None:
+        self._observer.update_begins(owner, contents, check=check)
+        if self._resumes_script:
+            return
+        # This hook runs before the script's own, whose changes a replay would not repeat.
+        optimizer = shard.optimizers[owner]
+        ended = functools.partial(self._observer.update_ended, owner)
+        hooks: Any = optimizer._optimizer_step_post_hooks
+        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(ended))
+        hooks.move_to_end(_HOOK_KEY, last=False)
+        self._hooked.append(optimizer)
+
+    def _unhook(self) -> None:
+        while self._retired:
+            self._retired.pop().close()
+        while self._hooked:
+            self._hooked.pop()._optimizer_step_post_hooks.pop(_HOOK_KEY, None)
+
+    # ---- set-up and reports ---------------------------------------------------------------------
+
+    def _prepare(self, shard: Shard, contents: Contents) -> Layout:
+        """Follow changes of the shard's tensors and of the assignment."""
+        if self._layout is None or not self._layout.fits(shard, contents):
+            if self._gradients is not None:
+                self._gradients.close()
+            self._layout, self._resent = Layout(shard, contents), set()
+            self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
+            self._update_estimate(shard, contents)
+        assert self._lineage is not None
+        assert self._gradients is not None
+        self._uplink.step = self._lineage.step
+        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached_bytes)
+        if inherited is not None:
+            self._log = Log(self._uplink, lambda: self._observer.findings, read_index(inherited)[0])
+            self._gradients.forget()
+        elif not self._uplink.is_open:
+            self._log = None
+        return self._layout
+
+    def _update_estimate(self, shard: Shard, contents: Contents) -> None:
+        layout, unreplayable = self._layout, self._observer.findings.unreplayable
+        assert layout is not None
+        sizes = {name: contents.nbytes(name) for name in contents.tensors}
+        if (
+            inputs := (layout, sum(sizes.values()), len(self._resent), len(unreplayable))
+        ) == self._estimated_for:
+            return
+        unlogged = _parameters(shard, () if self._resumes_script else unreplayable)
+        groups = [
+            sizing.GroupSize(
+                layout.share(group, contents, sizes),
+                layout.share(
+                    group, contents, {n: contents.tensors[n].nbytes for n in layout.trained - unlogged}
+                ),
+                group in self._resent,
+            )
+            for group in range(len(layout.groups))
+        ]
+        self._estimate = sizing.estimate(groups, keeps_last_update=self._resumes_script)
+        self._estimated_for = inputs
+
+    def _report(self, *, flushed: bool) -> None:
+        uplink, findings = self._uplink, self._observer.findings
+        failure, reason = (
+            ("unsupported", self._unsupported) if self._unsupported else (uplink.failure, uplink.reason)
+        )
+        covered_on = uplink.node if flushed else self.coverage.covered_on
+        if not failure:
+            reason = next(
+                (f"{owner} {why}" for owner, why in findings.unreplayable.items()), findings.unpredictable
+            )
+        cost = self._estimate
+        coverage = Coverage(
+            uplink.node,
+            "" if failure else covered_on,
+            failure,
+            reason,
+            cost.memory_bytes + self._attached_bytes,
+            cost.traffic_bytes,
+            cost.period,
+        )
+        if uplink.node and coverage != self.coverage:
+            self.coverage = coverage
+            self._on_change(coverage)
+
+    def _guarded(self, work: Callable[[], None]) -> None:
+        """Run `work` if there is a mirror to write. Its errors end the mirror and not the training."""
+        wanted = self._uplink.wanted
+        if self._closed or self._unsupported or wanted is None:
+            self._stop()
+            return
+        try:
+            with torch.no_grad():
+                work()
+        except (MemoryError, torch.OutOfMemoryError):
+            self._stop()
+            self._uplink.node = wanted.node
+            self._uplink.fail("unreachable", "the worker had no memory for a copy")
+            self._report(flushed=False)
+        except Exception as error:
+            self._stop()
+            known = isinstance(error, UnsupportedStateError)
+            self._unsupported = str(error) if known else f"{type(error).__name__}: {error}"
+            self._uplink.node = wanted.node
+            self._report(flushed=False)
+
+    def _stop(self) -> None:
+        """Close the connection and forget the log. Hooks stay until `_unhook`: this may run inside of one."""
+        if self._layout is None and not self._uplink.node:
+            return
+        if self._gradients is not None:
+            self._gradients.pause()
+            self._retired.append(self._gradients)
+        self._uplink.close()
+        self._uplink.node = ""
+        self._layout = self._gradients = self._log = self._next = self._observer.prediction = None
+        self.coverage = Coverage()
+
+
+def _parameters(shard: Shard, owners: Iterable[str]) -> set[str]:
+    return {name for owner in owners for name in shard.parameters.get(owner, ())}

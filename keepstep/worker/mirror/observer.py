@@ -1,0 +1,203 @@
+"""Compare what each step does to the shard with what its logged update would do.
+
+An update is logged before the commit barrier, so the log is a prediction: these optimizers will step with
+these inputs, and nothing else will change. The observer checks every prediction afterwards.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from keepstep.worker.mirror import replay, trial
+from keepstep.worker.mirror.fingerprints import Checksums, Fingerprints, PendingFingerprints, differences
+from keepstep.worker.mirror.recipes import Findings
+from keepstep.worker.mirror.shard import Codec, Contents, Shard
+
+EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state
+TRIAL_INTERVAL = 64  # later updates between trials
+
+
+@dataclass(slots=True)
+class Prediction:
+    """The update that a step is expected to apply."""
+
+    shard: Shard
+    settings: dict[str, bytes]  # of the optimizers that can be replayed, in the order of their steps
+    gradients: dict[str, list[str]]  # the parameters that each of them updates
+    complete: bool  # whether these are all the optimizers that are expected to step
+    inputs: dict[str, Checksums] = field(default_factory=dict)  # of each optimizer's gradients
+    begun: list[str] = field(default_factory=list)
+    results: dict[str, PendingFingerprints] = field(default_factory=dict)
+    trials: dict[str, trial.Trial] = field(default_factory=dict)
+    deviations: dict[str, str] = field(default_factory=dict)  # by optimizer
+    collectives: int = 0  # when the latest update began
+
+
+class Observer:
+    """Tracks the fingerprints that a replay of the log would produce."""
+
+    def __init__(self, codec: Codec, collectives: Callable[[], int]) -> None:
+        self._codec = codec
+        self._collectives = collectives
+        self.findings = Findings()
+        self.expected: Fingerprints = {}
+        self.prediction: Prediction | None = None
+        self._updates: Counter[str] = Counter()
+        self._tried: Counter[str] = Counter()  # parameters, so that trials rotate through them
+
+    def changes(self, contents: Contents) -> list[str]:
+        """Return what differs from the expected state, and expect the current state from now on."""
+        found = PendingFingerprints(contents, self._codec).read()
+        changed, self.expected = differences(self.expected, found), found
+        return changed
+
+    def predict(self, shard: Shard, optimizer: Optimizer | None, *, alone: bool) -> Prediction:
+        """Predict a step whose first update is by `optimizer`. With `alone`, no other optimizer follows."""
+        first = None if optimizer is None else shard.owner_of(optimizer)
+        owners = [] if first is None else [first]
+        if first is not None and not alone:
+            others = [one for one in shard.optimizers if one != first and _with_gradients(shard, one)]
+            owners += [one for one in self.findings.followers.get(first, others) if one in shard.optimizers]
+        unreplayable = self.findings.unreplayable
+        for owner in owners:
+            if owner not in unreplayable and (reason := replay.obstacle(shard, owner)):
+                unreplayable[owner] = reason
+        logged = [owner for owner in owners if owner not in unreplayable]
+        self.prediction = Prediction(
+            shard,
+            {owner: replay.settings_of(shard.optimizers[owner], self._codec) for owner in logged},
+            {owner: _with_gradients(shard, owner) for owner in logged},
+            complete=logged == owners and (optimizer is None or first is not None),
+        )
+        if not alone:
+            self.prediction.inputs = {owner: self._gradient_checksums(owner) for owner in logged}
+        return self.prediction
+
+    def is_reliable(self, prediction: Prediction) -> bool:
+        """Return whether a replacement may rely on a prediction that the rank did not live to check."""
+        verified = all(owner in self.findings.verified for owner in prediction.settings)
+        known = all(owner in self.findings.followers for owner in list(prediction.settings)[:1])
+        return prediction.complete and verified and known and not self.findings.unpredictable
+
+    def update_begins(self, owner: str, contents: Contents, *, check: bool) -> None:
+        """Note that an optimizer is about to update. With `check`, compare its inputs with the logged ones."""
+        prediction = self.prediction
+        assert prediction is not None
+        prediction.collectives = self._collectives()
+        repeated = owner in prediction.results
+        if owner not in prediction.begun:
+            prediction.begun.append(owner)
+        if owner not in prediction.settings:
+            return
+        if repeated:
+            prediction.deviations[owner] = "steps twice in one step"
+        elif check and not self._has_logged_inputs(owner, contents):
+            prediction.deviations[owner] = "has inputs that change after the commit barrier"
+        elif owner not in prediction.trials:
+            self._prepare_trial(owner, contents)
+
+    def update_ended(self, owner: str) -> None:
+        """Note the result of an update, without waiting for the device."""
+        prediction = self.prediction
+        if prediction is None or owner not in prediction.settings or owner not in prediction.begun:
+            return
+        if self._collectives() != prediction.collectives:
+            self.findings.unreplayable[owner] = prediction.deviations[owner] = "communicates in its update"
+        contents, names = prediction.shard.contents(), prediction.gradients[owner]
+        prediction.results[owner] = PendingFingerprints(contents, self._codec, names, [owner])
+
+    def was_applied(self) -> bool:
+        """Return whether the predicted update has run, unlike when the state was copied from elsewhere."""
+        if (prediction := self.prediction) is None:
+            return False
+        return all(
+            owner in prediction.results for owner in prediction.begun[:1] if owner in prediction.settings
+        )
+
+    def step_ended(self, contents: Contents, *, unchanged: bool) -> tuple[list[str], str]:
+        """Check the prediction. Returns what a replay would get wrong, and why.
+
+        Args:
+            unchanged: Nothing has run since the last `update_ended`.
+        """
+        prediction, self.prediction = self.prediction, None
+        assert prediction is not None
+        guessed = bool(prediction.begun) and prediction.begun[0] not in self.findings.followers
+        if prediction.begun:
+            self.findings.followers[prediction.begun[0]] = prediction.begun[1:]
+        in_order = [owner for owner in prediction.settings if owner in prediction.results]
+        for owner in prediction.settings:
+            if owner not in prediction.results or in_order != list(prediction.results):
+                learned = guessed and owner not in prediction.begun
+                prediction.deviations.setdefault(owner, "" if learned else "does not step in a fixed order")
+        for owner, pending in prediction.results.items():
+            self.expected.update(result := pending.read())
+            self._updates[owner] += 1
+            if owner in prediction.trials and owner not in prediction.deviations:
+                self._judge(owner, prediction.trials[owner].failure(result, self._codec), prediction)
+        wrong = [name for owner in prediction.deviations for name in prediction.gradients[owner]]
+        reasons = [f"{owner} {reason}" for owner, reason in prediction.deviations.items() if reason]
+        covered = {name for names in prediction.gradients.values() for name in names}
+        if unchanged and prediction.results and covered == contents.tensors.keys():
+            changed = []
+        else:
+            changed = self.changes(contents)
+        reasons += [f"{name} changes outside of a replayable update" for name in changed[:1]]
+        return wrong + changed, next(iter(reasons), "")
+
+    def _judge(self, owner: str, failure: str, prediction: Prediction) -> None:
+        if failure:
+            self.findings.unreplayable[owner] = prediction.deviations[owner] = failure
+        elif owner not in self.findings.verified:
+            self.findings.verified.append(owner)
+
+    def _prepare_trial(self, owner: str, contents: Contents) -> None:
+        prediction, updates = self.prediction, self._updates[owner]
+        assert prediction is not None
+        due = updates < EARLY_TRIALS or updates % TRIAL_INTERVAL == 0 or owner not in self.findings.verified
+        if not due or not (names := prediction.gradients[owner]):
+            return
+        chosen = trial.choose(names, contents, self._tried[owner])
+        self._tried[owner] += len(chosen)
+        gradients = gradients_of(prediction.shard, chosen)
+        with contextlib.suppress(torch.OutOfMemoryError):
+            prediction.trials[owner] = trial.Trial(
+                prediction.shard, owner, contents, gradients, prediction.settings[owner]
+            )
+
+    def _has_logged_inputs(self, owner: str, contents: Contents) -> bool:
+        prediction = self.prediction
+        assert prediction is not None
+        shard, names = prediction.shard, prediction.gradients[owner]
+        if _with_gradients(shard, owner) != names or replay.obstacle(shard, owner):
+            return False
+        state = PendingFingerprints(contents, self._codec, names, [owner])
+        gradients = self._gradient_checksums(owner)
+        expected = dict(self.expected)
+        for earlier in prediction.results.values():
+            expected.update(earlier.read())
+        return (
+            not differences(expected, state.read())
+            and gradients.read() == prediction.inputs[owner].read()
+            and replay.settings_of(shard.optimizers[owner], self._codec) == prediction.settings[owner]
+        )
+
+    def _gradient_checksums(self, owner: str) -> Checksums:
+        assert self.prediction is not None
+        return Checksums(list(gradients_of(self.prediction.shard, self.prediction.gradients[owner]).values()))
+
+
+def gradients_of(shard: Shard, names: list[str]) -> dict[str, Tensor]:
+    """Return the local gradients of those of `names` that have a dense one."""
+    return {name: gradient for name in names if (gradient := shard.gradient(name)) is not None}
+
+
+def _with_gradients(shard: Shard, owner: str) -> list[str]:
+    return [name for name in shard.parameters[owner] if shard.tensors[name].grad is not None]

@@ -1,0 +1,264 @@
+"""Rebuild a shard from its mirror, on the replacement's own device, and check the result."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from keepstep.core.types import Lineage
+from keepstep.errors import KeepstepError
+from keepstep.worker.mirror import entries, fingerprints, structure
+from keepstep.worker.mirror.client import MirrorError, MirrorReader
+from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.fingerprints import Fingerprints, PendingFingerprints
+from keepstep.worker.mirror.recipes import Findings, Recipe, Update, read_index
+from keepstep.worker.mirror.replay import apply_update
+from keepstep.worker.mirror.scaling import scaled
+from keepstep.worker.mirror.shard import Codec, Contents, Shard, flat, local
+from keepstep.worker.tensors.buffers import memory_of
+
+
+class RebuildError(KeepstepError):
+    """A rebuild failed, and the shard's state is invalid. With `lasting`, the same mirror would fail again."""
+
+    def __init__(self, reason: str, *, lasting: bool = True) -> None:
+        super().__init__(reason)
+        self.lasting = lasting
+
+
+@dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """The result of a rebuild.
+
+    Attributes:
+        extra: What the rank gave to `begin_step` for this step, or None if it did not get that far.
+        inexact: Why the state may differ from the lost one, or "".
+        updates: The number of replayed updates.
+        verify: After `before_update`, call this once the script's optimizer has stepped. It returns how the
+            result differs from the lost rank's, or "" if it does not or that rank never finished the update.
+    """
+
+    extra: bytes | None
+    inexact: str
+    updates: int
+    read_bytes: int
+    verify: Callable[[Shard], str]
+    node: str
+    findings: Findings
+    recipe: Recipe
+    digest: str  # of the state; empty if the last update is left to the caller
+
+    def continues(self, recipe: Recipe, digest: str) -> bool:
+        """Return whether `recipe`, for which no result is known, leads to the state with this digest."""
+        return recipe == self.recipe and not recipe.state and self.digest in ("", digest)
+
+
+def reachable(reader: MirrorReader) -> dict[Lineage, bool]:
+    """Return the lineages that a mirror can rebuild, and for each whether the rank had finished its step."""
+    return {recipe.lineage: bool(recipe.state) for recipe in read_index(reader.entries)[0]}
+
+
+def extras(reader: MirrorReader, lineage: Lineage, codec: Codec) -> tuple[bytes | None, bytes | None]:
+    """Return what the rank gave to `begin_step` for `lineage`, or else what it gave to `log_update`.
+
+    Raises:
+        MirrorError: If the mirror cannot be read.
+    """
+    for recipe in read_index(reader.entries)[0]:
+        if recipe.lineage == lineage and recipe.state:
+            return codec.decode(bytes(reader.read(recipe.state)))[2], None
+        if recipe.lineage == lineage and recipe.updates:
+            return None, codec.decode(bytes(reader.read(recipe.updates[-1].settings)))[1]
+    return None, None
+
+
+def rebuild(
+    reader: MirrorReader, lineage: Lineage, shard: Shard, codec: Codec, *, before_update: bool = False
+) -> Rebuilt:
+    """Bring the shard to `lineage`, in place. No hook runs, and hyperparameters and random state are unchanged.
+
+    The whole state is compared with the lost rank's checksums: after the last update if the rank lived to send
+    those, and otherwise before it.
+
+    Args:
+        before_update: Stop before the last update and set its gradients. The mirror must have been written
+            with `resumes_script`.
+
+    Raises:
+        RebuildError: If the mirror cannot be read, does not fit the shard, or leads to other checksums.
+    """
+    recipe, findings = _find(reader, lineage)
+    with _reading(reader):
+        return _Replay(reader, recipe, shard, codec).run(findings, before_update=before_update)
+
+
+def rebuild_copy(
+    reader: MirrorReader, lineage: Lineage, like: Shard, codec: Codec, *, before_update: bool = False
+) -> tuple[Shard, Rebuilt]:
+    """Like `rebuild`, but into new plain tensors, so that a rank can rebuild another rank's shard.
+
+    `like` is not changed. It provides the device, and optimizers with the same names and classes.
+    """
+    recipe, _ = _find(reader, lineage)
+    with _reading(reader):
+        description = codec.decode(bytes(reader.read(recipe.state or recipe.updates[-1].state)))[0]
+        device = next((local(one).device for one in like.tensors.values()), torch.device("cpu"))
+        shard = structure.scratch_shard(structure.expand(description), like, device)
+    return shard, rebuild(reader, lineage, shard, codec, before_update=before_update)
+
+
+def _find(reader: MirrorReader, lineage: Lineage) -> tuple[Recipe, Findings]:
+    recipes, findings = read_index(reader.entries)
+    for recipe in recipes:
+        if recipe.lineage == lineage:
+            return recipe, findings
+    raise RebuildError(f"the mirror on {reader.node} does not reach step {lineage.step}")
+
+
+@contextlib.contextmanager
+def _reading(reader: MirrorReader) -> Iterator[None]:
+    try:
+        with torch.no_grad():
+            yield
+    except RebuildError:
+        raise
+    except MirrorError as error:
+        raise RebuildError(str(error), lasting=error.corrupt) from error
+    except Exception as error:  # also from the optimizer's own code
+        raise RebuildError(f"cannot replay the mirror on {reader.node}: {error}") from error
+
+
+class _Replay:
+    """Replays all groups together, from the oldest base on.
+
+    A tensor that is split over several groups is updated as a whole, as on the lost rank, so the same kernels
+    see the same shapes. Its elements are meaningless until the replay reaches their base and overwrites them.
+    """
+
+    def __init__(self, reader: MirrorReader, recipe: Recipe, shard: Shard, codec: Codec) -> None:
+        self._reader = reader
+        self._recipe = recipe
+        self._shard = shard
+        self._codec = codec
+        self._contents = shard.contents()
+        self._bases = sorted(recipe.bases.values(), reverse=True)
+        self._read_bytes = 0
+        size_bytes = max(reader.entries[key].size_bytes for key in recipe.keys())  # noqa: SIM118
+        devices = {tensor.device for tensor in self._contents.tensors.values()}
+        self._device = devices.pop() if len(devices) == 1 else torch.device("cpu")
+        pinned = self._device.type == "cuda"
+        self._buffer = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
+
+    def run(self, findings: Findings, *, before_update: bool) -> Rebuilt:
+        recipe, contents = self._recipe, self._contents
+        updates = list(recipe.updates)
+        last = updates.pop() if before_update or not recipe.state else None
+        if last is not None and last.step + 1 != recipe.lineage.step:
+            raise RebuildError(
+                f"the mirror does not hold the update that leads to step {recipe.lineage.step}"
+            )
+        for update in updates:
+            self._enter(update.step, update.state)
+            self._apply(update)
+        step, key = (recipe.lineage.step, recipe.state) if last is None else (last.step, last.state)
+        described, expected, extra = self._enter(step, key)
+        if different := _mismatch(contents, expected, self._codec):
+            raise RebuildError(f"the replay does not reproduce the checksum of {different} at step {step}")
+        digest, inexact, result = fingerprints.digest(expected), "", None
+        if last is not None and before_update:
+            self._set_gradients(self._gradients(last))
+            digest, result = "", self._value(recipe.state)[1] if recipe.state else None
+        elif last is not None:
+            if unverified := [owner for owner in self._apply(last) if owner not in findings.verified]:
+                inexact = f"no replay of {unverified[0]} had been verified yet"
+            digest = fingerprints.digest(PendingFingerprints(contents, self._codec).read())
+        structure.install(self._shard, contents, described)
+        codec = self._codec
+
+        def verify(shard: Shard) -> str:
+            name = "" if result is None else _mismatch(shard.contents(), result, codec)
+            return name and f"the repeated update gave another result for {name}"
+
+        return Rebuilt(
+            extra=extra if last is None else None,
+            inexact=inexact,
+            updates=len(recipe.updates) - before_update,
+            read_bytes=self._read_bytes,
+            verify=verify,
+            node=self._reader.node,
+            findings=findings,
+            recipe=recipe,
+            digest=digest,
+        )
+
+    def _enter(self, step: int, state_key: str) -> Any:
+        """Take on the scalars of a step, and load the bases that were taken up to then."""
+        description, expected, extra = self._value(state_key)
+        described = structure.expand(description)
+        structure.conform(self._contents, described)
+        while self._bases and self._bases[-1][0] <= step:
+            for part in self._parts(self._bases.pop()[1]):
+                _write(self._contents.at(part.address), part.start, part.values)
+        return described, expected, extra
+
+    def _apply(self, update: Update) -> list[str]:
+        """Replay an update, and return the optimizers that stepped."""
+        if not update.replayable:
+            raise RebuildError(
+                f"the update of step {update.step} can be applied only by the script's optimizer"
+            )
+        gradients, steps = self._gradients(update), self._value(update.settings)[0]
+        for owner, settings in steps:
+            own = {name: gradients[name] for name in self._shard.parameters[owner] if name in gradients}
+            apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
+        return [owner for owner, _ in steps]
+
+    def _gradients(self, update: Update) -> dict[str, Tensor]:
+        gradients: dict[str, Tensor] = {}
+        for key, factor in update.gradients.values():
+            for part in self._parts(key):
+                name = part.address[0]
+                if name not in gradients:
+                    gradients[name] = torch.zeros_like(self._contents.tensors[name], dtype=part.values.dtype)
+                _write(gradients[name], part.start, scaled(part.values, factor))
+        return gradients
+
+    def _set_gradients(self, gradients: dict[str, Tensor]) -> None:
+        for name in self._shard.names.values():
+            parameter, gradient = self._shard.tensors[name], gradients.get(name)
+            if gradient is not None and isinstance(parameter, DTensor):
+                parameter.grad = torch.empty_like(parameter, dtype=gradient.dtype, requires_grad=False)
+                local(parameter.grad).copy_(gradient)
+            else:
+                parameter.grad = gradient
+
+    def _read(self, key: str) -> memoryview:
+        data = self._reader.read(key, memory_of(self._buffer))
+        self._read_bytes += len(data)
+        return data
+
+    def _value(self, key: str) -> Any:
+        return self._codec.decode(bytes(self._read(key)))
+
+    def _parts(self, key: str) -> list[Part]:
+        data = self._read(key)
+        return list(entries.parse(self._buffer[: len(data)], data, self._device))
+
+
+def _write(tensor: Tensor, start: int, values: Tensor) -> None:
+    elements = flat(tensor)
+    elements[start : start + values.numel()].copy_(values)
+    if not tensor.is_contiguous():
+        tensor.copy_(elements.view(tensor.shape))
+
+
+def _mismatch(contents: Contents, expected: Fingerprints, codec: Codec) -> str:
+    """Return a name whose fingerprint is not the expected one, or ""."""
+    found = PendingFingerprints(contents, codec).read()
+    return next(iter(fingerprints.differences(found, expected)), "")

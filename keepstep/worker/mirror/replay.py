@@ -1,0 +1,156 @@
+"""Apply a logged update to plain local tensors, with a stand-in for the script's optimizer.
+
+The stand-in has the optimizer's class and therefore runs the same kernels. It has no hooks, no scheduler and
+no DTensors, so the script observes nothing and no rank communicates.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor, nn, optim
+from torch.distributed.tensor import DTensor
+from torch.optim import Optimizer
+
+from keepstep.worker.mirror.shard import Codec, Contents, Shard, custom_attributes, is_simple, local
+
+_ELEMENTWISE = (
+    *(optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam),
+    *(optim.RMSprop, optim.Adagrad, optim.Adadelta, optim.ASGD, optim.Rprop),
+)
+_SCALER_ATTRIBUTES = ("grad_scale", "found_inf")  # GradScaler sets them around a fused optimizer's step
+_GLOBAL_HOOKS = ("_global_optimizer_pre_hooks", "_global_optimizer_post_hooks")
+
+
+def is_elementwise(optimizer: Optimizer) -> bool:
+    """Return whether each element's update is known to be independent of all other elements."""
+    return type(optimizer) in _ELEMENTWISE
+
+
+def obstacle(shard: Shard, owner: str) -> str:
+    """Return why the optimizer's next update cannot be replayed, or "" if no reason is known beforehand."""
+    optimizer = shard.optimizers[owner]
+    if not is_elementwise(optimizer):
+        # A stand-in would share these objects with the optimizer, and could change them.
+        for key, value in custom_attributes(optimizer).items():
+            if not is_simple(value):
+                return f"keeps a {type(value).__name__} in its attribute {key}"
+        if not all(isinstance(key, Tensor) for key in optimizer.state):
+            return "has state that belongs to no parameter"
+    for name in shard.parameters[owner]:
+        parameter = shard.tensors[name]
+        if (gradient := parameter.grad) is None:
+            continue
+        if gradient.layout is not torch.strided:
+            return "has sparse gradients"
+        if isinstance(gradient, DTensor) and gradient.placements != getattr(parameter, "placements", None):
+            return "has gradients that are reduced during its update"
+    return ""
+
+
+def settings_of(optimizer: Optimizer, codec: Codec) -> bytes:
+    """Serialize the inputs of the next update, other than gradients and state."""
+    groups = [
+        {key: _localized(value) for key, value in group.items() if key not in ("params", "param_names")}
+        for group in optimizer.param_groups
+    ]
+    scaler = {key: _localized(vars(optimizer)[key]) for key in _SCALER_ATTRIBUTES if key in vars(optimizer)}
+    try:
+        return codec.encode((groups, scaler))
+    except Exception:  # a replacement has its own functions and other objects
+        groups = [{key: one for key, one in group.items() if _encodable(one, codec)} for group in groups]
+        return codec.encode((groups, scaler))
+
+
+def apply_update(
+    shard: Shard, owner: str, contents: Contents, settings: Any, gradients: Mapping[str, Tensor]
+) -> None:
+    """Update `contents` in place, as one step of the optimizer would. Only names in `gradients` change.
+
+    Args:
+        settings: The decoded result of `settings_of`.
+    """
+    optimizer, (groups, scaler) = shard.optimizers[owner], settings
+    parameters = {
+        name: _parameter(shard.tensors[name], contents.tensors[name], gradients[name])
+        for name in shard.parameters[owner]
+        if name in gradients
+    }
+    stand_in = object.__new__(type(optimizer))
+    attributes = vars(stand_in)
+    attributes.update(vars(optimizer), **contents.attributes[owner])
+    for key in ("step", *_SCALER_ATTRIBUTES):  # a scheduler replaces `step` with its own wrapper
+        attributes.pop(key, None)
+    attributes.update(scaler)
+    stand_in._optimizer_step_pre_hooks, stand_in._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+    stand_in.state = defaultdict(dict)
+    for name, parameter in parameters.items():
+        if state := contents.states[name].get(owner):
+            stand_in.state[parameter] = state
+    stand_in.param_groups = []
+    for group, logged in zip(optimizer.param_groups, groups, strict=True):
+        names = [shard.names[id(parameter)] for parameter in group["params"]]
+        present = [parameters[name] for name in names if name in parameters]
+        stand_in.param_groups.append({**group, **logged, "params": present})
+    gpus = {tensor.device for tensor in contents.tensors.values() if tensor.is_cuda}
+    with _without_global_hooks(), _keeping_random_state(gpus):
+        stand_in.step()
+    for name, parameter in parameters.items():
+        if parameter.data_ptr() != contents.tensors[name].data_ptr():  # it assigned to `.data`
+            contents.tensors[name].copy_(parameter.detach())
+        if state := stand_in.state.get(parameter):
+            contents.states[name][owner] = state
+    contents.attributes[owner] = {k: v for k, v in custom_attributes(stand_in).items() if is_simple(v)}
+
+
+def _parameter(original: Tensor, values: Tensor, gradient: Tensor) -> Tensor:
+    parameter = nn.Parameter(values)
+    if not isinstance(original, DTensor):
+        vars(parameter).update(vars(original))  # scripts tag parameters for their optimizers
+    if gradient.dtype != values.dtype:
+        parameter.grad_dtype = gradient.dtype
+    parameter.grad = gradient
+    return parameter
+
+
+def _localized(value: Any) -> Any:
+    return local(value) if isinstance(value, Tensor) else value
+
+
+def _encodable(value: Any, codec: Codec) -> bool:
+    try:
+        codec.encode(value)
+    except Exception:
+        return False
+    return True
+
+
+@contextlib.contextmanager
+def _without_global_hooks() -> Iterator[None]:
+    # The dicts are swapped, not emptied, because PyTorch may be iterating over them further up the stack.
+    variables = vars(sys.modules[Optimizer.__module__])
+    saved = {name: variables[name] for name in _GLOBAL_HOOKS}
+    variables.update({name: OrderedDict() for name in _GLOBAL_HOOKS})
+    try:
+        yield
+    finally:
+        variables.update(saved)
+
+
+@contextlib.contextmanager
+def _keeping_random_state(gpus: set[torch.device]) -> Iterator[None]:
+    numpy = sys.modules.get("numpy.random")
+    python_state, numpy_state = random.getstate(), numpy and numpy.get_state()
+    try:
+        with torch.random.fork_rng(devices=list(gpus)):
+            yield
+    finally:
+        random.setstate(python_state)
+        if numpy is not None:
+            numpy.set_state(numpy_state)

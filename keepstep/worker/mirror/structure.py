@@ -1,0 +1,162 @@
+"""Describe a shard's optimizer state without its bulk, and recreate it on a replacement."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
+from keepstep.worker.mirror.entries import dtype_named
+from keepstep.worker.mirror.shard import Address, Contents, Shard, is_bulk, local
+
+Description = tuple[Any, ...]
+
+
+def describe(shard: Shard, contents: Contents) -> Description:
+    """Return the shapes of bulk tensors and all other values, for `expand`."""
+    rows, values, unusual = [], [], []
+    for name, states in contents.states.items():
+        parameter = shard.tensors[name]
+        for owner, state in states.items():
+            originals = shard.optimizers[owner].state[parameter]
+            for key, value in state.items():
+                if is_bulk(value):
+                    rows.append([name, owner, key, str(value.dtype), value.is_cpu, *value.shape])
+                else:
+                    rows.append([name, owner, key])
+                    values.append(value)
+                if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
+                    unusual.append((name, owner, key, distribution_of(originals[key])))
+    outline = {
+        "tensors": {name: _outline(one) for name, one in contents.tensors.items()},
+        "groups": {
+            owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
+            for owner, optimizer in shard.optimizers.items()
+        },
+        "state": rows,
+    }
+    # The outline is most of it, and JSON is several times faster than a lossless codec.
+    return json.dumps(outline).encode(), values, unusual, contents.attributes, contents.shared
+
+
+def expand(description: Description) -> dict[str, Any]:
+    """Return a description in the form that `conform`, `install` and `scratch_shard` take."""
+    outline, values, unusual, attributes, shared = description
+    described, remaining = json.loads(outline), iter(values)
+    described["state"] = [row if row[3:] else [*row, next(remaining)] for row in described["state"]]
+    return {**described, "unusual": unusual, "attributes": attributes, "shared": shared}
+
+
+def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) -> Shard:
+    """Allocate the described shard as plain tensors. Its optimizers imitate those of the same name in `like`."""
+    tensors = {}
+    for name, outline in described["tensors"].items():
+        dtype, *shape = outline.split()
+        tensors[name] = torch.empty(list(map(int, shape)), dtype=dtype_named(dtype), device=device)
+    optimizers = {}
+    for owner, groups in described["groups"].items():
+        model = like.optimizers[owner]
+        optimizer = optimizers[owner] = object.__new__(type(model))
+        vars(optimizer).update(vars(model), state=defaultdict(dict))
+        optimizer.param_groups = [
+            {
+                **model.param_groups[min(number, len(model.param_groups) - 1)],
+                "params": [tensors[n] for n in names],
+            }
+            for number, names in enumerate(groups)
+        ]
+    return Shard(optimizers, tensors)
+
+
+def conform(contents: Contents, described: dict[str, Any]) -> None:
+    """Give `contents` the described values and state tensors. Tensors that already fit keep their elements.
+
+    Raises:
+        ValueError: If the shard has other tensors or optimizers than the described one.
+    """
+    for name, wanted in described["tensors"].items():
+        one = contents.tensors.get(name)
+        if (found := "missing" if one is None else _outline(one)) != wanted:
+            raise ValueError(f"{name} is {wanted} in the mirror but {found} on this worker")
+    if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
+        raise ValueError(f"this worker has no optimizer {missing[0]}")
+    states: dict[str, dict[str, dict[str, Any]]] = {name: {} for name in contents.tensors}
+    for name, owner, key, *form in described["state"]:
+        current = contents.states[name].get(owner, {}).get(key)
+        value = form[0] if len(form) == 1 else _fitted(current, contents.tensors[name], *form)
+        states[name].setdefault(owner, {})[key] = value
+    contents.states = states
+    contents.attributes.update(described["attributes"])
+    contents.shared.update(described["shared"])
+
+
+def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None:
+    """Make `contents` the state of the script's optimizers. Existing tensors are written in place."""
+    unusual: dict[Address, Distribution] = {(a, b, c): found for a, b, c, found in described["unusual"]}
+    for owner, optimizer in shard.optimizers.items():
+        vars(optimizer).update(contents.attributes[owner])
+        optimizer.state.update(contents.shared[owner])
+        for name in shard.parameters[owner]:
+            parameter, wanted = shard.tensors[name], contents.states[name].get(owner)
+            if not wanted:
+                optimizer.state.pop(parameter, None)
+                continue
+            state = optimizer.state.setdefault(parameter, {})
+            current = dict(state)
+            state.clear()  # keep the lost rank's order of keys, which shows in a saved state_dict
+            for key, value in wanted.items():
+                if isinstance(value, Tensor):
+                    usual = distribution_of(parameter) if _is_like(parameter, key, value) else None
+                    is_dtensor = isinstance(parameter, DTensor)
+                    distribution = unusual.get((name, owner, key), usual) if is_dtensor else None
+                    state[key] = _installed(current.get(key), value, parameter, distribution)
+                else:
+                    state[key] = value
+
+
+def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *shape: int) -> Tensor:
+    dtype, device = dtype_named(dtype_name), torch.device("cpu") if on_host else parameter.device
+    if isinstance(current, Tensor) and (current.shape, current.dtype, current.device) == (
+        shape,
+        dtype,
+        device,
+    ):
+        return current
+    like = parameter if parameter.shape == shape else torch.empty(shape, device="meta")
+    return torch.zeros_like(like, dtype=dtype, device=device)
+
+
+def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distribution) -> Tensor:
+    if isinstance(current, Tensor) and distribution_of(current) == distribution:
+        part = local(current)
+        if (part.shape, part.dtype, part.device) == (value.shape, value.dtype, value.device):
+            if part.data_ptr() != value.data_ptr():
+                part.copy_(value)
+            return current
+    if distribution is not None and distribution == distribution_of(parameter):
+        created = torch.empty_like(parameter, dtype=value.dtype, requires_grad=False)
+        local(created).copy_(value)
+        return created
+    return distributed(value, distribution, parameter)
+
+
+def _outline(tensor: Tensor) -> str:
+    return " ".join(map(str, (tensor.dtype, *tensor.shape)))
+
+
+def _is_like(parameter: Tensor, key: str, part: Tensor) -> bool:
+    """Return whether state is assumed to be distributed like its parameter. `part` is its local part."""
+    return isinstance(parameter, DTensor) and key != "step" and part.shape == parameter._local_tensor.shape
+
+
+def _is_usual(parameter: Any, key: str, state: Tensor) -> bool:
+    if not isinstance(state, DTensor):
+        return not _is_like(parameter, key, state)
+    return _is_like(parameter, key, state._local_tensor) and (
+        (state.placements, state.shape) == (parameter.placements, parameter.shape)
+    )

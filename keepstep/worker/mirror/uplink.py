@@ -1,0 +1,201 @@
+"""The connection to a rank's mirror: open it, queue entries, wait with a bound, and retry after a failure."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from keepstep.core.types import Lineage
+from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
+from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.recipes import INDEX_KEY
+from keepstep.worker.mirror.staging import Staged, Stager
+
+MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable
+FIRST_RETRY_S, LAST_RETRY_S = 0.5, 300.0
+_STABLE_WAITS = 100  # successful waits after which the delay before a retry starts over
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    node: str
+    rank: int
+    generation: int
+
+
+class Uplink:
+    """Writes to the assigned mirror. Only `wanted` and `wake` may be used by other threads.
+
+    Attributes:
+        wanted: The latest assignment. `connect` follows it.
+        node: The node that this object writes to, or retries.
+        failure: As in `MirrorChanged`, with `reason`. It lasts until a retry has caught up.
+    """
+
+    def __init__(self, client: MirrorClient, timeout_s: float, cancelled: Callable[[], bool]) -> None:
+        self._client = client
+        self._timeout_s = timeout_s
+        self._cancelled = cancelled
+        self.wanted: Assignment | None = None
+        self.node = self.failure = self.reason = ""
+        self.step = 0
+        self.is_open = False
+        self.peak_bytes = 0
+        self.obsolete: set[str] = set()  # nodes whose mirrors can go once this one is complete
+        self._writer: MirrorWriter | None = None
+        self._stager = Stager()
+        self._keys = (f"{prefix}{n:x}" for prefix in [secrets.token_hex(5)] for n in itertools.count())
+        self._stored: set[str] = set()
+        self._foreign: set[str] = set()  # inherited entries with "/" in their keys, which no index names
+        self._ticket = 0
+        self._sending: deque[tuple[int, Staged]] = deque()
+        self._indexes: deque[tuple[int, tuple[Lineage, ...]]] = deque()
+        self._retry_at_s, self._retry_s, self._waits = 0.0, FIRST_RETRY_S, 0
+        self._complete_at: int | None = None  # the ticket of the first index with this rank's own state
+
+    def connect(self, reserve_bytes: Callable[[], int]) -> dict[str, Entry] | None:
+        """Follow the assignment. If a mirror has just been opened, return the entries that it already has."""
+        wanted = self.wanted
+        if (node := wanted.node if wanted else "") != self.node:
+            self.close()
+            self.obsolete.add(self.node)
+            self.node, self.failure, self.reason = node, "", ""
+            self._retry_at_s, self._retry_s = 0.0, FIRST_RETRY_S
+            if not node:
+                self.obsolete.clear()
+        if self._writer is not None and self._writer.failure:
+            self.fail(self._writer.failure, self._writer.reason)
+        if wanted is None or self.is_open or time.monotonic() < self._retry_at_s:
+            return None
+        if self._writer is None:
+            self._writer = self._client.writer(node, wanted.rank, wanted.generation, reserve_bytes())
+        writer = self._writer
+        if not (writer.done(0) if self.failure else self._wait(0, self._timeout_s)):
+            return None
+        self._foreign = {key for key in writer.entries if "/" in key}
+        self.is_open, self._stored = True, set(writer.entries) - {INDEX_KEY} - self._foreign
+        return writer.entries
+
+    def put_bytes(self, data: bytes) -> str:
+        """Queue an entry, and return its key."""
+        return self._put([data], len(data))
+
+    def put_parts(self, parts: Sequence[Part], *, key: str = "") -> tuple[str, Tensor]:
+        """Queue a copy of the parts. Returns its key and its payload, which is valid until `recycle`."""
+        staged, payload = self._stager.stage(parts)
+        key = self._put(staged.chunks(), staged.size_bytes, key)
+        self._sending.append((self._ticket, staged))
+        return key, payload
+
+    def publish(self, index: bytes, lineages: Iterable[Lineage], keep: set[str], *, complete: bool) -> None:
+        """Queue a new index, which deletes all entries but `keep`."""
+        assert self._writer is not None
+        drop, self._stored = self._stored - keep, self._stored & keep
+        self._ticket = self._writer.put(INDEX_KEY, (), step=self.step, meta=index, drop=drop)
+        while len(self._indexes) > 1 and self._writer.done(self._indexes[1][0]):
+            self._indexes.popleft()
+        self._indexes.append((self._ticket, tuple(lineages)))
+        if complete and self._complete_at is None:
+            self._complete_at = self._ticket
+
+    def holds(self, key: str) -> bool:
+        """Return whether an entry is stored or queued."""
+        return key in self._stored
+
+    def has_surplus(self, keep: set[str]) -> bool:
+        return not self._stored <= keep
+
+    def reachable(self) -> tuple[Lineage, ...]:
+        """Return the lineages in the last acknowledged index."""
+        writer = self._writer
+        if writer is None or writer.failure:
+            return ()
+        return next((found for ticket, found in reversed(self._indexes.copy()) if writer.done(ticket)), ())
+
+    def flush(self, *, backlog_bytes: int = -1) -> bool:
+        """Wait until everything is acknowledged, and return whether it is. A timeout fails the mirror.
+
+        Args:
+            backlog_bytes: While a retry sends its first snapshot, do not wait unless more than this is queued.
+        """
+        writer = self._writer
+        if writer is None or not self.is_open:
+            return False
+        queued_bytes = sum(one.size_bytes for ticket, one in self._sending if not writer.done(ticket))
+        catching_up = self.failure and (self._complete_at is None or not writer.done(self._complete_at))
+        if catching_up and queued_bytes <= backlog_bytes and not writer.failure:
+            return False
+        if not self._wait(self._ticket, self._timeout_s + queued_bytes / MIN_BYTES_PER_S):
+            return False
+        self.peak_bytes = max(self.peak_bytes, writer.peak_bytes)
+        self._waits += 1
+        if self._waits >= _STABLE_WAITS:
+            self._retry_s = FIRST_RETRY_S
+        if self._complete_at is not None:
+            self.failure = self.reason = ""
+        return True
+
+    def discard_obsolete(self) -> None:
+        """Delete the rank's earlier mirrors. Call once this one reaches a committed step."""
+        if (wanted := self.wanted) is not None:
+            for node in self.obsolete - {"", self.node, wanted.node}:
+                self._client.discard(node, wanted.rank, wanted.generation)
+        self.obsolete.clear()
+        self._stored, self._foreign = self._stored | self._foreign, set()
+
+    def recycle(self) -> None:
+        """Reuse the memory of acknowledged entries. Call once per step, when no copies of parts are in use."""
+        self._stager.trim()
+        while self._sending and self._writer is not None and self._writer.done(self._sending[0][0]):
+            self._stager.release(self._sending.popleft()[1])
+
+    def wake(self) -> None:
+        if (writer := self._writer) is not None:
+            writer.wake()
+
+    def fail(self, failure: str, reason: str) -> None:
+        """Give up the connection, and retry later."""
+        self.close()
+        self.failure, self.reason, self._waits = failure, reason, 0
+        self._retry_at_s = time.monotonic() + self._retry_s
+        self._retry_s = min(2 * self._retry_s, LAST_RETRY_S)
+
+    def close(self) -> None:
+        """Close the connection. The mirror keeps its entries."""
+        writer, self._writer, self.is_open = self._writer, None, False
+        for _, staged in self._sending:
+            staged.abandoned = True
+        if writer is not None:
+            writer.close()
+        self._sending.clear()
+        self._indexes.clear()
+        self._stager, self._stored, self._ticket, self._complete_at = Stager(), set(), 0, None
+
+    def _put(self, chunks: Iterable[bytes | memoryview], size_bytes: int, key: str = "") -> str:
+        assert self._writer is not None
+        key = key or next(self._keys)
+        self._ticket = self._writer.put(key, chunks, step=self.step, size_bytes=size_bytes)
+        self._stored.add(key)
+        return key
+
+    def _wait(self, ticket: int, timeout_s: float) -> bool:
+        writer = self._writer
+        assert writer is not None
+
+        def cancelled() -> bool:
+            wanted = self.wanted
+            return wanted is None or wanted.node != self.node or self._cancelled()
+
+        if writer.wait(ticket, timeout_s, cancelled):
+            return True
+        if writer.failure:
+            self.fail(writer.failure, writer.reason)
+        elif not cancelled():
+            self.fail("unreachable", f"no acknowledgement within {timeout_s:.1f} s")
+        return False

@@ -1,0 +1,1 @@
+"""The worker process: its start, its devices, its connection to the agent and its exit."""

@@ -1,0 +1,98 @@
+"""Attribute an uncaught exception to the training script or to Keepstep, from its traceback."""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from types import FrameType, TracebackType
+
+import torch
+
+import keepstep
+
+# These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
+# wrapper of a library function, which by convention holds that function in a variable of this name.
+_WRAPPED = "original"
+_FORWARDING_MODULES = frozenset(
+    {
+        "forwarding",
+        "process_group",
+        "work",
+        "ddp",
+        "nccl",
+        "passthrough",
+        "issuer",
+        "dispatcher",
+        "completion",
+    }
+)
+_FORWARDING_FUNCTIONS = frozenset({"exit_join", "finish", "_promoted"})
+_SANDBOX_PACKAGE = "keepstep.transparent.sandbox."  # its OSErrors stand for those of the file system
+_DATA_LOADING_PACKAGES = ("keepstep.model_aware.loaders.", "keepstep.transparent.loaders.")
+# The script's data errors pass through these only below a cursor, whose frame identifies them.
+_DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
+
+_KEEPSTEP = os.path.dirname(keepstep.__file__) + os.sep
+_TORCH = os.path.dirname(torch.__file__) + os.sep
+_STDLIB = os.path.dirname(os.__file__) + os.sep
+
+
+def at_script_line(text: str, trace: TracebackType | None = None) -> str:
+    """Prefix `text` with the innermost file:line outside Keepstep, PyTorch and the standard library, if any.
+
+    It is looked for in `trace`, or else on the current call stack.
+    """
+    frames = reversed(list(traceback.walk_tb(trace))) if trace else traceback.walk_stack(sys._getframe())
+    for frame, line in frames:
+        if not _is_keepstep(frame) and not _is_dependency(frame):
+            return f"{frame.f_code.co_filename}:{line}: {text}"
+    return text
+
+
+def is_internal(error: BaseException) -> bool:
+    """Whether `error` was raised by Keepstep's own code, or by a library call that Keepstep made for itself."""
+    if not isinstance(error, Exception) or isinstance(error, MemoryError | torch.OutOfMemoryError):
+        return False
+    ours = []  # below the script's innermost frame, innermost first
+    for frame, _ in reversed(list(traceback.walk_tb(error.__traceback__))):
+        if _is_keepstep(frame):
+            ours.append(frame)
+        elif not _is_dependency(frame):
+            break
+    if not ours or any(map(_loads_data, ours)):
+        return False
+    if isinstance(error, OSError) and _module(ours[0]).startswith(_SANDBOX_PACKAGE):
+        return False
+    return not _forwards(ours[0])
+
+
+def _forwards(frame: FrameType) -> bool:
+    code = frame.f_code
+    return (
+        _module(frame).rpartition(".")[2] in _FORWARDING_MODULES
+        or code.co_name in _FORWARDING_FUNCTIONS
+        or _WRAPPED in code.co_varnames + code.co_freevars
+    )
+
+
+def _loads_data(frame: FrameType) -> bool:
+    """An error in a DataLoader worker is raised again without the dataset's frames."""
+    module = _module(frame)
+    return module.startswith(_DATA_LOADING_PACKAGES) and module.rpartition(".")[2] not in _DATA_HELPERS
+
+
+def _module(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__", ""))
+
+
+def _is_keepstep(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith(_KEEPSTEP)
+
+
+def _is_dependency(frame: FrameType) -> bool:
+    path = frame.f_code.co_filename
+    if path.startswith((_TORCH, "<frozen ")):
+        return True
+    # site-packages may be inside the standard library's directory.
+    return path.startswith(_STDLIB) and _module(frame).partition(".")[0] in sys.stdlib_module_names

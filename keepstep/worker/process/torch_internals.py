@@ -1,0 +1,265 @@
+"""The list of PyTorch internals that Keepstep depends on, and checks that they exist.
+
+`missing()` is a cheap lookup by name that `keepstep.init` runs. `torch_compat.run_smoke_tests()` exercises
+the internals in a world of one rank (`keepstep doctor`, or `python -m keepstep.model_aware.torch_compat`). A
+missing internal disables its feature if that is in OPTIONAL_FEATURES, and all protection otherwise. Training
+always continues, so this module imports nothing that may be missing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import sys
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+SUPPORTED = "2.13"  # the recommended release
+SUPPORTED_RELEASES = ("2.11", "2.12", "2.13", "2.14")
+
+
+def release() -> str:
+    """Return the major and minor version of the installed PyTorch."""
+    return ".".join(torch.__version__.split(".")[:2])
+
+
+BEFORE_2_13 = release() in ("2.11", "2.12")
+
+_FSDP = "torch.distributed.fsdp._fully_shard"
+_MESH = "torch.distributed.device_mesh.DeviceMesh"
+_DIST = "torch.distributed"
+_LOADER = "torch.utils.data"
+
+GROUPS = "elastic process groups"
+UNBLOCK = "unblocking a rank stuck in a collective"
+RESET = "reusing the model after an interrupted step"
+SHARDS = "identifying replicas"
+RERANK = "turning a hot spare into another rank"
+COMMIT_BARRIER = "the commit barrier before optimizer.step()"
+LOADERS = "restarting dead DataLoader workers"
+RETRY = "retrying a step"
+FSDP_RESET = "resetting FSDP2 after a lost step"
+NCCL = "replacing NCCL communicators"
+
+# Features that a job can be protected without, and the effect of disabling each.
+OPTIONAL_FEATURES = {
+    FSDP_RESET: "jobs that use FSDP2 train unprotected",
+    NCCL: "jobs on GPUs train unprotected",
+    RERANK: "spares stay warm despite symmetric=True",
+}
+
+# Dotted name -> the feature that needs it. A name that cannot be resolved is missing.
+INTERNALS: dict[str, str] = {
+    f"{_DIST}.ProcessGroup": GROUPS,
+    f"{_DIST}.ProcessGroup._register_backend": GROUPS,
+    f"{_DIST}.ProcessGroup._set_default_backend": GROUPS,
+    f"{_DIST}.ProcessGroup._get_backend": GROUPS,
+    f"{_DIST}.ProcessGroup.BackendType.GLOO": GROUPS,
+    f"{_DIST}.ProcessGroup.allreduce": GROUPS,
+    f"{_DIST}.ProcessGroup.broadcast": GROUPS,
+    f"{_DIST}.ProcessGroup.all_gather_single": GROUPS,
+    f"{_DIST}.ProcessGroup.reduce_scatter_single": GROUPS,
+    f"{_DIST}.ProcessGroup.all_to_all_single": GROUPS,
+    f"{_DIST}.Backend.register_backend": GROUPS,
+    f"{_DIST}.distributed_c10d.Work": GROUPS,
+    f"{_DIST}.distributed_c10d._new_group_with_tag": GROUPS,
+    f"{_DIST}.distributed_c10d._check_p2p_op_list": GROUPS,
+    "torch.cuda._lazy_init": NCCL,
+    f"{_DIST}.ProcessGroup._start_coalescing": NCCL,
+    f"{_DIST}.ProcessGroup._end_coalescing": NCCL,
+    "torch.nn.parallel.DistributedDataParallel._distributed_broadcast_coalesced": NCCL,
+    f"{_DIST}.distributed_c10d._tensor_to_object": GROUPS,
+    f"{_DIST}.Reducer._update_process_group": GROUPS,
+    f"{_DIST}.Reducer._push_all_rebuilt_params": RESET,
+    f"{_DIST}.Reducer._rebuild_buckets": RESET,
+    "torch._dynamo.trace_rules.add": GROUPS,
+    f"{_DIST}.Store": GROUPS,
+    f"{_DIST}.PrefixStore": GROUPS,
+    f"{_DIST}.ProcessGroupGloo": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo.create_device": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options._devices": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._Options._timeout": UNBLOCK,
+    f"{_DIST}.ProcessGroupGloo._set_default_timeout": UNBLOCK,
+    f"{_DIST}.AllreduceOptions": COMMIT_BARRIER,
+    "torch.optim.optimizer.register_optimizer_step_pre_hook": COMMIT_BARRIER,
+    "torch.amp.GradScaler": COMMIT_BARRIER,
+    "torch.utils._python_dispatch.TorchDispatchMode": COMMIT_BARRIER,
+    "torch.utils._pytree.tree_leaves": COMMIT_BARRIER,
+    "torch.nn.parallel.DistributedDataParallel._update_process_group": RESET,
+    f"{_DIST}.fsdp.FSDPModule": RESET,
+    f"{_DIST}.fsdp.FSDPModule._get_fsdp_state": FSDP_RESET,
+    f"{_DIST}.fsdp.FSDPModule.reset_iter_state": FSDP_RESET,
+    f"{_FSDP}._fsdp_param.FSDPParam": FSDP_RESET,
+    f"{_DIST}._composable_state._module_state_mapping": RESET,
+    "torch.nn.modules.module.register_module_module_registration_hook": RESET,
+    "torch.nn.Module._call_impl": RESET,
+    f"{_FSDP}._fsdp_common.DataParallelMeshInfo": RERANK,
+    f"{_FSDP}._fsdp_common.DDPMeshInfo": RERANK,
+    f"{_FSDP}._fsdp_common.FSDPMeshInfo": RERANK,
+    f"{_DIST}.distributed_c10d._world": RERANK,
+    f"{_DIST}.distributed_c10d._world.pg_group_ranks": RERANK,
+    f"{_DIST}.tensor._utils._compute_local_shape_and_global_offset": RERANK,
+    f"{_MESH}._compute_coordinate_on_dim": RERANK,
+    f"{_MESH}._get_root_mesh": SHARDS,
+    f"{_MESH}.get_coordinate": SHARDS,
+    f"{_DIST}.tensor.DTensor": SHARDS,
+    f"{_DIST}.tensor.DTensor._local_tensor": SHARDS,
+    f"{_DIST}.tensor.DTensor._spec": SHARDS,
+    f"{_DIST}.tensor._dtensor_spec.DTensorSpec": SHARDS,
+    "torch.Tensor._post_accumulate_grad_hooks": COMMIT_BARRIER,
+    "torch.Tensor._indices": RETRY,
+    "torch.Tensor._values": RETRY,
+    "torch.Tensor._version": RETRY,
+    "torch.Tensor.is_inference": RETRY,
+    "torch.nn.modules.batchnorm._NormBase": RETRY,
+    "torch.nn.modules.module.register_module_forward_hook": RETRY,
+    f"{_LOADER}.DataLoader._index_sampler": RETRY,
+    f"{_LOADER}.DataLoader._get_iterator": LOADERS,
+    f"{_LOADER}._utils.signal_handling._SIGCHLD_handler_set": LOADERS,
+    f"{_LOADER}._utils.signal_handling._remove_worker_pids": LOADERS,
+    f"{_LOADER}._utils.signal_handling._set_worker_signal_handlers": LOADERS,
+    f"{_LOADER}._utils.MP_STATUS_CHECK_INTERVAL": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._try_get_data": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._try_put_index": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._reset": LOADERS,
+    f"{_LOADER}.dataloader._MultiProcessingDataLoaderIter._shutdown_workers": LOADERS,
+}
+
+if hasattr(torch.distributed, "ProcessGroupNCCL"):
+    for _member in ("abort", "get_error", "Options._timeout", "Options.config", "NCCLConfig.blocking"):
+        INTERNALS[f"{_DIST}.ProcessGroupNCCL.{_member}"] = NCCL
+    INTERNALS["torch._C._cuda_hasPrimaryContext"] = NCCL
+
+# The equivalents in PyTorch 2.11 and 2.12.
+_PREDECESSORS = {
+    f"{_DIST}.ProcessGroup.all_gather_single": f"{_DIST}.ProcessGroup._allgather_base",
+    f"{_DIST}.ProcessGroup.reduce_scatter_single": f"{_DIST}.ProcessGroup._reduce_scatter_base",
+    f"{_DIST}.ProcessGroup.all_to_all_single": f"{_DIST}.ProcessGroup.alltoall_base",
+    f"{_DIST}.fsdp.FSDPModule.reset_iter_state": f"{_FSDP}._fsdp_param_group.FSDPParamGroup.finalize_backward",
+}
+if BEFORE_2_13:
+    INTERNALS = {_PREDECESSORS.get(name, name): purpose for name, purpose in INTERNALS.items()}
+
+# Instance attributes, which cannot be resolved by name. `torch_compat` creates an object of each kind to
+# check them.
+INSTANCE_ATTRIBUTES: dict[str, str] = {
+    "DeviceMesh._rank": RERANK,
+    "DeviceMesh._layout": RERANK,
+    "DeviceMesh._rank_map": RERANK,
+    "DeviceMesh._coordinate_on_dim": RERANK,
+    "DistributedDataParallel._comm_hooks": RETRY,
+    "FSDPState._is_root": FSDP_RESET,
+    "FSDPParam.unsharded_accumulated_grad": FSDP_RESET,
+    "FSDPParam._unsharded_param": FSDP_RESET,
+    "GradScaler._per_optimizer_states": COMMIT_BARRIER,
+    "Module._buffers": RETRY,
+    "Module._forward_hooks": RESET,
+    "Module._forward_hooks_always_called": RESET,
+    "Module._forward_hooks_with_kwargs": RESET,
+    "Module._forward_pre_hooks": RETRY,
+    "Module._modules": RETRY,
+    "Module._non_persistent_buffers_set": RETRY,
+    "Join._enable": COMMIT_BARRIER,
+    "Optimizer._optimizer_step_pre_hooks": COMMIT_BARRIER,
+    "Optimizer.step._wrapped_by_lr_sched": COMMIT_BARRIER,
+    "ZeroRedundancyOptimizer._overlap_with_ddp": SHARDS,
+    "ZeroRedundancyOptimizer._partition_parameters": SHARDS,
+    "ZeroRedundancyOptimizer._sync_param_groups": SHARDS,
+    "DataLoader._iterator": LOADERS,
+    "DataLoaderIter._index_sampler": RETRY,
+    "DataLoaderIter._base_seed": RETRY,
+    "DataLoaderIter._send_idx": LOADERS,
+    "DataLoaderIter._rcvd_idx": LOADERS,
+    "DataLoaderIter._num_workers": LOADERS,
+    "DataLoaderIter._prefetch_factor": LOADERS,
+    "DataLoaderIter._workers": LOADERS,
+    "DataLoaderIter._workers_done_event": LOADERS,
+    "DataLoaderIter._worker_pids_set": LOADERS,
+    "DataLoaderIter._index_queues": LOADERS,
+    "DataLoaderIter._worker_result_queue": LOADERS,
+    "DataLoaderIter._pin_memory": LOADERS,
+    "DataLoaderIter._shutdown": LOADERS,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Missing:
+    """An internal that is missing or does not behave as expected."""
+
+    name: str
+    purpose: str
+    detail: str
+
+
+def missing() -> list[Missing]:
+    """Return the listed internals that are missing or have a different signature. Takes well under 10 ms."""
+    found = [
+        Missing(name, purpose, why) for name, purpose in INTERNALS.items() if (why := _lookup_error(name))
+    ]
+    named = {piece.name for piece in found}
+    for name, wanted in (
+        (f"{_DIST}.Backend.register_backend", ("extended_api", "devices")),
+        (f"{_DIST}.tensor._utils._compute_local_shape_and_global_offset", ("skip_offset",)),
+    ):
+        if name not in named:
+            known = inspect.signature(_resolve(name)).parameters
+            absent = [parameter for parameter in wanted if parameter not in known]
+            if absent:
+                found.append(Missing(name, INTERNALS[name], f"takes no {', '.join(absent)}"))
+    return found
+
+
+def missing_required() -> list[Missing]:
+    """Return the missing internals without which no job can be protected."""
+    return [piece for piece in missing() if piece.purpose not in OPTIONAL_FEATURES]
+
+
+def unavailable(feature: str) -> str | None:
+    """Return why one of OPTIONAL_FEATURES is disabled, or None if it works."""
+    pieces = [piece for piece in missing() if piece.purpose == feature]
+    return f"{OPTIONAL_FEATURES[feature]}: {explain(pieces)}" if pieces else None
+
+
+def supports_hot_spares() -> bool:
+    """Return whether a spare can change its rank. Print a notice if it cannot."""
+    if reason := unavailable(RERANK):
+        sys.stderr.write(f"keepstep: {reason}\n")
+    return reason is None
+
+
+def explain(pieces: list[Missing]) -> str:
+    """Return one line that names the missing internal, its purpose and the PyTorch version to install."""
+    first = pieces[0]
+    more = f", and {len(pieces) - 1} more" if len(pieces) > 1 else ""
+    fix = f"this version of Keepstep requires PyTorch {SUPPORTED_RELEASES[0]} to {SUPPORTED_RELEASES[-1]}"
+    if release() in SUPPORTED_RELEASES:
+        fix = f"this PyTorch installation appears to be modified: reinstall torch=={release()}.*"
+    return (
+        f"PyTorch {torch.__version__}: {first.name} {first.detail} (needed for {first.purpose}){more}; {fix}"
+    )
+
+
+def _resolve(name: str) -> Any:
+    """Resolve a dotted name. Raises AttributeError or ImportError."""
+    parts = name.split(".")
+    found: Any = importlib.import_module(parts[0])
+    for count, part in enumerate(parts[1:], 2):
+        try:
+            found = getattr(found, part)
+        except AttributeError:
+            if not inspect.ismodule(found):
+                raise
+            found = importlib.import_module(".".join(parts[:count]))
+    return found
+
+
+def _lookup_error(name: str) -> str:
+    try:
+        _resolve(name)
+    except (AttributeError, ImportError):
+        return "is missing"
+    return ""

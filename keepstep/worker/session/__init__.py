@@ -1,0 +1,1 @@
+"""A worker's part in the recovery protocol: joining, reconnecting, voting, reporting and shutting down."""

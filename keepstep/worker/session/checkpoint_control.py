@@ -1,0 +1,308 @@
+"""A worker's side of the checkpoint protocol, in both modes. It touches neither tensors nor files.
+
+The controller asks one rank for a save. That rank signals it in the commit barrier (`encode`, `decode`), which
+makes it `due` on all ranks at the same step. Each then calls `begin`, stages its state, reports the background
+write with `written`, and calls `hold`.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn, Protocol
+
+from keepstep.checkpoint.background import describe_error
+from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
+from keepstep.core.checkpoints import barrier
+from keepstep.core.checkpoints.barrier import Request
+from keepstep.core.checkpoints.types import CheckpointSpec
+from keepstep.core.events import (
+    CheckpointOffered,
+    CheckpointRejected,
+    CheckpointRestored,
+    CheckpointStarted,
+    CheckpointWritten,
+    SignalDeferred,
+)
+from keepstep.core.types import Generation, Lineage
+from keepstep.core.worker.events import StateAdopted
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.exit_codes import EXIT_STRANDED
+from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.worker.process import stop_signal
+
+MAX_REASON_CHARS = 2000
+SLACK_S = 30.0  # added to the controller's deadline, which normally ends a wait first
+POLL_S = 0.5
+
+
+class Rescuer(Protocol):
+    """Saves the last committed step outside any generation. The worker never trains again afterwards."""
+
+    def position(self, missing: tuple[int, ...]) -> tuple[int, str] | None:
+        """Return the step and lineage to save while the ranks in `missing` are dead, or None if there is none."""
+
+    def save(self, name: str, rank: int) -> int:
+        """Write the part of `rank`, which may be another worker's, and return its size in bytes."""
+
+
+class Worker(Protocol):
+    """The session, as checkpoints use it."""
+
+    lock: threading.Condition
+    machine: WorkerMachine
+    segment: WorkerSegment
+    announced: Generation | None
+    plan: Generation | None
+    joined: bool
+
+    def subscribe(self, kind: type, handler: Callable[[Any], None]) -> None: ...
+
+    def dispatch(self, event: StateAdopted) -> object: ...
+
+    def abort(self, reason: str) -> None: ...
+
+    def terminate(self, reason: str, *, status: int) -> NoReturn: ...
+
+
+class CheckpointControl:
+    """Connects a mode's checkpoint code to the controller. It does nothing if `spec` is None.
+
+    Args:
+        send: Sends a report to the agent, from any thread.
+        fail: Makes the current step fail, so that the worker waits for its next action.
+    """
+
+    def __init__(
+        self,
+        session: Worker,
+        spec: CheckpointSpec | None,
+        send: Callable[[Any], object],
+        fail: Callable[[str], None],
+    ) -> None:
+        self._session = session
+        self._spec = spec
+        self._send = send
+        self._fail = fail
+        self._worker = session.machine.worker
+        self.rescuer: Rescuer | None = None
+        self._request: SaveCheckpoint | None = None
+        self._serial = -1  # of the newest request, which the controller repeats
+        self._signaled: SaveCheckpoint | None = None  # in the current barrier
+        self._barrier: Generation | None = None  # the generation of that barrier
+        self._due = Request.NONE
+        self._leads = False  # whether the due save is this worker's request
+        self._holds = False
+        self._lineages: dict[str, tuple[int, str, float]] = {}  # by name, until the part is written
+        self._rescues: deque[RescueCheckpoint] = deque()
+        self._position: tuple[int, str] | None = None
+
+    def start(self) -> None:
+        """Subscribe to the controller's requests, and defer SIGTERM. Call it on the main thread."""
+        if self._spec is not None:
+            self._session.subscribe(SaveCheckpoint, self._on_request)
+            self._session.subscribe(RescueCheckpoint, self._on_rescue)
+            self._session.subscribe(DeliverSignal, self._on_deliver)
+            stop_signal.defer(self._on_sigterm)
+
+    @property
+    def enabled(self) -> bool:
+        return self._spec is not None
+
+    @property
+    def directory(self) -> Path:
+        """The directory that holds the checkpoints. Requires `enabled`."""
+        assert self._spec is not None
+        return Path(self._spec.directory)
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of one save. Requires `enabled`."""
+        assert self._spec is not None
+        return self._spec.timeout_s
+
+    # ---- resuming -------------------------------------------------------------------------------
+
+    @property
+    def _generation(self) -> Generation | None:
+        session = self._session
+        return session.machine.generation or session.announced or session.plan
+
+    @property
+    def start_step(self) -> int:
+        """The committed steps with which the ranks last started from the top of the script."""
+        generation = self._generation
+        return 0 if generation is None else generation.start_step
+
+    @property
+    def to_load(self) -> Path | None:
+        """The checkpoint that this worker must load before it trains."""
+        generation = self._generation
+        if self._spec is None or generation is None or not (generation.fresh and generation.checkpoint):
+            return None
+        return self.directory / generation.checkpoint
+
+    def loaded(self, step: int, lineage: str) -> None:
+        """Continue from the verified checkpoint. Call it once the fresh generation is connected."""
+        session = self._session
+        session.dispatch(StateAdopted(step=step, lineage=Lineage(lineage, step)))
+        session.segment.step = session.segment.published = step
+        self._send(CheckpointRestored(worker=self._worker, step=step))
+
+    def reject(self, reason: str, *, damaged: bool) -> NoReturn:
+        """Give up loading. An older checkpoint is tried if this one is `damaged`, and otherwise the job ends."""
+        assert self._spec is not None and self.to_load is not None
+        name, reason = self.to_load.name, reason[:MAX_REASON_CHARS]
+        self._send(CheckpointRejected(worker=self._worker, name=name, reason=reason, damaged=damaged))
+        self._session.segment.enter(Phase.WAITING)
+        threading.Event().wait(self._spec.timeout_s + SLACK_S)
+        self._session.terminate(f"cannot load {name}: {reason}", status=EXIT_STRANDED)
+
+    # ---- the commit barrier ---------------------------------------------------------------------
+
+    def _on_request(self, request: SaveCheckpoint) -> None:
+        with self._session.lock:
+            if request.serial != self._serial:
+                self._serial, self._request = request.serial, request
+
+    def encode(self, pending: int, *, final: bool = False) -> int:
+        """Return this rank's contribution to the barrier. A `final` one follows the last step, and saves nothing."""
+        if self._spec is None:
+            return pending
+        machine, request = self._session.machine, self._request
+        self._barrier = machine.generation
+        assert self._barrier is not None
+        if request is None or final or (machine.step_count + 1) % request.multiple_of:
+            self._signaled, wanted = None, Request.NONE
+        else:
+            self._signaled, wanted = request, Request.SAVE_AND_STOP if request.stop else Request.SAVE
+        return barrier.encode(self._barrier.number, pending, wanted)
+
+    def decode(self, reduced: int) -> int:
+        """Note whether the barrier requests a save, and return the planned generation that it signals, or 0."""
+        if self._barrier is None:
+            return reduced
+        pending, self._due = barrier.decode(self._barrier.number, reduced)
+        if self._due:
+            with self._session.lock:
+                self._leads = self._signaled is not None
+                if self._request is self._signaled:
+                    self._request = None
+        return pending
+
+    @property
+    def due(self) -> bool:
+        """Whether the last barrier requested a save that has not begun. A recovery cancels it."""
+        return bool(self._due) and self._session.machine.generation is self._barrier
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the job stops after the save that is due or has just begun."""
+        return self._holds or (self.due and self._due is Request.SAVE_AND_STOP)
+
+    # ---- saving ---------------------------------------------------------------------------------
+
+    def begin(self, step: int, lineage: str) -> str:
+        """Start the save that is due, of `step` committed steps, and return the name of its directory."""
+        assert self._spec is not None and self._barrier is not None
+        name = self._spec.name(step, self._barrier.number)
+        self._holds, self._due = self._due is Request.SAVE_AND_STOP, Request.NONE
+        self._lineages[name] = (step, lineage, time.monotonic())
+        if self._leads:
+            self._send(CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds))
+        return name
+
+    def written(self, name: str, rank: int, *, bytes: int = 0, stall_s: float = 0.0, error: str = "") -> None:
+        """Report that this rank's part is durable, or the `error`. `stall_s` is the training time that it cost."""
+        step, lineage, began_s = self._lineages.pop(name)
+        self._send(
+            CheckpointWritten(
+                worker=self._worker,
+                name=name,
+                rank=rank,
+                step=step,
+                lineage=lineage,
+                bytes=bytes,
+                stall_s=stall_s,
+                seconds=time.monotonic() - began_s,
+                error=error[:MAX_REASON_CHARS],
+            )
+        )
+
+    def hold(self) -> None:
+        """Block if the job is stopping, so that it commits no step that the checkpoint lacks."""
+        if not self._holds:
+            return
+        assert self._spec is not None
+        session, until_s = self._session, time.monotonic() + self._spec.timeout_s + SLACK_S
+        session.segment.enter(Phase.WAITING)
+        machine = session.machine
+        while self._holds and time.monotonic() < until_s:
+            if machine.generation is not self._barrier or machine.next_generation is not None:
+                break  # the controller asks again in the new generation
+            self.serve_rescue()
+            with session.lock:
+                session.lock.wait_for(lambda: self.rescue_due or not self._holds, POLL_S)
+        self._holds = False
+
+    # ---- saving with ranks missing --------------------------------------------------------------
+
+    def _on_rescue(self, request: RescueCheckpoint) -> None:
+        if self.rescuer is None:
+            self._send(CheckpointOffered(worker=self._worker, step=None))
+            return
+        if not request.name:
+            reason = "the job is saving its last checkpoint"
+            self._fail(reason)
+            self._session.abort(reason)
+        with self._session.lock:
+            self._rescues.append(request)
+            self._session.lock.notify_all()
+
+    @property
+    def rescue_due(self) -> bool:
+        """Whether `serve_rescue` has work."""
+        return bool(self._rescues)
+
+    def serve_rescue(self) -> None:
+        """Answer the pending rescue requests. Call it at a safe point, without the session's lock."""
+        while (request := self._next_rescue()) is not None:
+            assert self.rescuer is not None
+            if not request.name:
+                self._position = self.rescuer.position(request.ranks)
+                step, lineage = self._position or (None, "")
+                self._send(CheckpointOffered(worker=self._worker, step=step, lineage=lineage))
+                continue
+            assert self._position is not None
+            for rank in request.ranks:
+                self._lineages[request.name] = (*self._position, time.monotonic())
+                try:
+                    size_bytes = self.rescuer.save(request.name, rank)
+                except Exception as error:  # the controller must learn why
+                    self.written(request.name, rank, error=describe_error(error))
+                    break
+                self.written(request.name, rank, bytes=size_bytes)
+
+    def _next_rescue(self) -> RescueCheckpoint | None:
+        with self._session.lock:
+            return self._rescues.popleft() if self._rescues else None
+
+    # ---- stop signals ---------------------------------------------------------------------------
+
+    def _on_sigterm(self) -> None:
+        assert self._spec is not None
+        if self._session.joined:
+            self._send(SignalDeferred(worker=self._worker))
+            threading.Event().wait(self._spec.timeout_s + SLACK_S)
+        stop_signal.deliver()
+
+    def _on_deliver(self, message: DeliverSignal) -> None:
+        if message.signal == "SIGTERM":
+            stop_signal.deliver()
+        if stop_signal.script_handles(message.signal):  # its handler may need another step
+            with self._session.lock:
+                self._holds = False
+                self._session.lock.notify_all()

@@ -1,0 +1,98 @@
+"""How a worker joins a job, in either mode: its session, NCCL settings, its rank, and a fresh generation."""
+
+from __future__ import annotations
+
+import math
+import os
+from typing import Any, Literal
+
+import torch._dynamo  # the first optimizer takes half a second to import it, which a spare does in advance
+import torch.distributed as dist
+
+from keepstep.core.actions import CheckSpare
+from keepstep.core.events import ModeChosen
+from keepstep.core.types import Generation
+from keepstep.core.worker.events import Connect
+from keepstep.errors import ProtectionError
+from keepstep.model_aware.collectives.registry import Place
+from keepstep.model_aware.loaders.loader_workers import configure_multiprocessing
+from keepstep.model_aware.recovery.recovery import connect_group, open_fabric, rendezvous
+from keepstep.wire.messages import DumpStacks
+from keepstep.worker.groups import nccl
+from keepstep.worker.process import devices
+from keepstep.worker.session.faults import read_check_faults
+from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.rank_environment import enter_init
+from keepstep.worker.session.session import Session
+from keepstep.worker.session.shutdown import ExitHooks
+from keepstep.worker.session.spare_check import SpareCheck
+from keepstep.worker.session.timeouts import timeout_s
+
+
+def start_session(
+    session: Session, progress: Progress, mode: Literal["model-aware", "transparent"]
+) -> SpareCheck:
+    """Install the exit hooks, start receiving messages and report the mode. Returns the spare check, not yet run."""
+    spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
+    exit_hooks = ExitHooks(session, progress)
+    session.on_device_error = exit_hooks.device_failed
+    session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
+    session.subscribe(CheckSpare, lambda _: spare_check.recheck())
+    session.start()
+    session.link.send(ModeChosen(worker=session.worker, mode=mode))
+    enter_init(session)
+    configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)
+    torch._dynamo.trace_rules.add("keepstep")  # compiled code calls Keepstep, which Dynamo must not trace
+    return spare_check
+
+
+def configure_nccl(session: Session) -> None:
+    """Export the NCCL settings that recovery requires."""
+    setup_s = math.ceil(timeout_s(session, "communicator"))
+    for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
+        session.log(notice)
+
+
+def connect_new_group(session: Session, group: Any) -> None:
+    """Connect a group that the script has just created."""
+    assert session.store is not None
+    try:
+        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
+        arrivals = f"arrived/{group.short_key}/"
+        session.store.set(f"{arrivals}{group.getRank()}", "1")
+        session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
+        connect_group(session, group)
+    except (RuntimeError, ProtectionError, TimeoutError) as error:
+        session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
+        if session.groups.place is not Place.SETUP:
+            raise
+        session.await_restart()
+
+
+def rank_in(session: Session, generation: Generation) -> int:
+    """Return this worker's rank in `generation`."""
+    rank = generation.rank_of(session.worker)
+    if rank is None:
+        raise ProtectionError(f"generation {generation.number} does not include worker {session.worker}")
+    return rank
+
+
+def start_fresh(session: Session, generation: Generation) -> None:
+    """Join a generation that starts from scratch.
+
+    Groups connect as the script creates them, because building a model runs collectives.
+    """
+    session.join()
+    action = session.next_action()
+    if not isinstance(action, Connect):
+        raise ProtectionError(f"expected Connect as the first action of a fresh generation, got {action}")
+    try:
+        open_fabric(session, generation)
+        rendezvous(session, generation)
+    except (ProtectionError, TimeoutError) as error:
+        session.groups.poison(f"setup: {error}")
+        session.await_restart()
+    groups = session.groups
+    groups.set_state(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
+    if groups.poisoned:
+        session.await_restart()

@@ -1,0 +1,77 @@
+"""Keep a worker's mirror on the node that the controller assigns, and report its coverage. For both modes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from typing import Any
+
+from keepstep.core.events import MirrorChanged
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.mirror import Coverage, Mirror
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.session import Session
+
+DECISION_WAIT_S = 1.0
+
+
+class MirrorAssignment:
+    """Owns the worker's `Mirror`. Call `follow` whenever the worker has started or stopped running a rank.
+
+    Args:
+        options: Passed to `Mirror`.
+
+    Attributes:
+        node: The node that the worker writes to, or "" if it has no mirror.
+    """
+
+    def __init__(self, session: Session, shard: Callable[[], Shard], **options: Any) -> None:
+        self._session = session
+        self._rank = -1
+        self.node = ""
+        self.mirror = Mirror(
+            session.mirrors,
+            shard,
+            CODEC,
+            collectives=lambda: session.groups.collectives,
+            on_change=self._report,
+            **options,
+        )
+        session.on_announce = self.follow
+        session.on_abort.append(self.mirror.wake)
+        self.follow()
+
+    def follow(self) -> None:
+        """Apply the latest announcement. Thread-safe.
+
+        Only a worker that runs its rank writes: not a spare, a migration's source after the switch, or a
+        replacement that has no state yet.
+        """
+        session = self._session
+        with session.lock:
+            generation, rank = session.machine.generation, session.rank
+            if generation is not None and rank is not None and session.live:
+                writes = session.worker in generation.ranks and (session.machine.has_state or self.node)
+                node = session.directory.mirror_node(rank) if writes else ""
+                if node or self.node:
+                    self._rank, self.node = rank, node
+                    self.mirror.assign(node, rank, generation.number)
+            session.lock.notify_all()
+
+    def await_decision(self) -> None:
+        """Wait briefly for the controller to choose the mirrors, so that no protected step goes uncovered.
+
+        Call once, after describing the state.
+        """
+        session = self._session
+        with session.lock:
+            session.lock.wait_for(
+                lambda: not session.directory.mirrors_pending or session.needs_recovery, DECISION_WAIT_S
+            )
+        self.follow()
+
+    def _report(self, coverage: Coverage) -> None:
+        session = self._session
+        session.link.send(
+            MirrorChanged(worker=session.worker, rank=self._rank, **dataclasses.asdict(coverage))
+        )

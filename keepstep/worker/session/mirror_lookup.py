@@ -1,0 +1,121 @@
+"""Find the mirrors of a worker's rank before it votes, and rebuild the rank from one. For both modes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from keepstep.core.types import Lineage
+from keepstep.errors import KeepstepError, ProtectionError
+from keepstep.worker.mirror.client import MirrorReader
+from keepstep.worker.mirror.codec import CODEC
+from keepstep.worker.mirror.rebuild import RebuildError, Rebuilt, reachable, rebuild
+from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.mirror_assignment import MirrorAssignment
+from keepstep.worker.session.session import Session
+
+
+class MirrorLookup:
+    """The mirrors that the worker found for the current vote. Runs on the training thread.
+
+    Args:
+        assignment: The worker's own mirror. With it, a worker that has state can go back to an earlier step.
+        usable: Returns the lineages to which this worker could rebuild from a mirror.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        assignment: MirrorAssignment | None = None,
+        usable: Callable[[MirrorReader], Iterable[Lineage]] = reachable,
+    ) -> None:
+        self._session = session
+        self._assignment = assignment
+        self._usable = usable
+        self._readers: list[MirrorReader] = []
+        self._found: dict[Lineage, MirrorReader] = {}
+        self._failed: set[tuple[str, Lineage]] = (
+            set()
+        )  # by node; never voted again, or recovery would not end
+        session.on_abort.append(self.close)
+
+    def before_vote(self, stash_rank: int | None = None) -> None:
+        """Set the lineages that the vote lists. Call before `Connected`.
+
+        Args:
+            stash_rank: Where to look if this rank has no mirror. All its replicas may read there.
+        """
+        session, rank = self._session, self._session.rank
+        self.close()
+        if session.machine.needs_mirror and rank is not None and session.directory.mirror_node(rank):
+            self._look_up(rank)
+            mirrored = tuple(self._found)
+        elif session.machine.needs_mirror and stash_rank is not None:
+            self._look_up(stash_rank, is_shared=True)
+            mirrored = tuple(self._found)
+        else:
+            mirrored = self.earlier_steps()
+        with session.lock:
+            session.machine.mirrored = mirrored
+
+    def earlier_steps(self) -> tuple[Lineage, ...]:
+        """Return the lineages before its own that this worker's mirror has acknowledged."""
+        own, step = self._assignment, self._session.machine.step_count
+        if own is None or not own.node:
+            return ()
+        return tuple(
+            one for one in own.mirror.reachable if one.step < step and (own.node, one) not in self._failed
+        )
+
+    def reader_for(self, lineage: Lineage) -> MirrorReader:
+        """Return the mirror that reaches `lineage`. Raises ProtectionError."""
+        if not self._readers and (rank := self._session.rank) is not None:
+            self._look_up(rank)
+        reader = self._found.get(lineage)
+        if reader is None:
+            self.reject(lineage)
+            raise ProtectionError(f"no mirror reaches step {lineage.step}")
+        return reader
+
+    def rebuild(self, lineage: Lineage, shard: Shard, **options: Any) -> Rebuilt:
+        """Rebuild `shard` in place. `options` are those of `rebuild`. Raises ProtectionError."""
+        reader = self.reader_for(lineage)
+        try:
+            return rebuild(reader, lineage, shard, CODEC, **options)
+        except RebuildError as error:
+            self.reject(lineage)
+            raise ProtectionError(f"cannot rebuild from the mirror on {reader.node}: {error}") from error
+
+    def reject(self, lineage: Lineage) -> None:
+        """Never vote for `lineage` from this mirror again, unless a newer generation explains the failure."""
+        if self._session.copying.is_set():
+            return
+        if (reader := self._found.get(lineage)) is not None:
+            self._failed.add((reader.node, lineage))
+        elif self._assignment is not None:
+            self._failed.add((self._assignment.node, lineage))
+
+    def close(self) -> None:
+        """Close all connections, which aborts a rebuild. Thread-safe."""
+        readers, self._readers, self._found = self._readers, [], {}
+        for reader in readers:
+            reader.close()
+
+    def _look_up(self, rank: int, *, is_shared: bool = False) -> None:
+        session = self._session
+        is_writer = self._assignment is not None and bool(self._assignment.node)  # must not fence itself
+        generation = None if is_writer or is_shared else session.generation_number
+        self._readers = session.mirrors.lookup(
+            rank, generation, near=session.identity.node if is_shared else ""
+        )
+        found: dict[Lineage, MirrorReader] = {}
+        for reader in self._readers:
+            try:
+                lineages = list(self._usable(reader))
+            except KeepstepError as error:
+                session.log(f"ignoring the mirror on {reader.node}: {error}")
+                continue
+            for lineage in lineages:
+                if (reader.node, lineage) not in self._failed:
+                    found.setdefault(lineage, reader)
+        self._found = found

@@ -1,0 +1,275 @@
+"""torchrun's rank variables in a worker that was started without a rank.
+
+A script must never keep a provisional value, so reads of these variables through `os.environ` are intercepted:
+
+- Before `keepstep.init()`, a read blocks until the worker is given a rank.
+- While a hot spare warms up as some other rank, a read makes it exit, and later spares wait in `init()`.
+
+This module is loaded before the script and must not import torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, NoReturn
+
+from keepstep.exit_codes import EXIT_RANK_READ
+from keepstep.worker.process import local_rank
+
+if TYPE_CHECKING:
+    from keepstep.worker.session.session import Session
+
+RANK_VARIABLES = frozenset({"RANK", "GROUP_RANK", "ROLE_RANK", "LOCAL_RANK"})
+_MAPPING_MODULES = ("os", "collections.abc", "_collections_abc", __name__)
+
+
+class _PendingRank:
+    """The rank variables of this process, from its start until they are final."""
+
+    def __init__(
+        self,
+        wait_for_rank: Callable[[], int],
+        *,
+        keep_local_rank: bool,
+        on_other_device: Callable[[int, int, int], bool] | None = None,
+    ) -> None:
+        self.session: Session | None = None
+        self.provisional: int | None = None
+        self.final: int | None = None
+        self.keep_local_rank = keep_local_rank
+        self.warning = ""
+        self.own_device: dict[str, str] = {}  # LOCAL_RANK -> device, once the devices have been reordered
+        self.read_by_child = mmap.mmap(-1, 1)  # shared with forked processes, such as DataLoader workers
+        self._wait_for_rank = wait_for_rank
+        self._on_other_device = on_other_device
+        self._slot = int(os.environ.get("LOCAL_RANK", "0"))
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+
+    def before_read(self, name: str) -> None:
+        """Block until the script may read the variable."""
+        may_differ = self._on_other_device is None or local_rank_is_virtual()
+        if name == "LOCAL_RANK" and may_differ and self._local_rank_is_fixed():
+            return
+        if os.getpid() != self._pid:
+            self.read_by_child[0] = 1
+            return
+        with self._lock:
+            if self.final is not None:
+                return
+            if self.session is None:
+                self.finalize(self._wait_for_rank())
+            elif self.provisional is not None:
+                if _assigned_rank(self.session) != self.provisional:
+                    _exit_as_spare(self.session, name)
+                self.finalize(self.provisional)
+
+    def finalize(self, rank: int) -> None:
+        """Set all variables to their final values."""
+        if self.final is not None:
+            return
+        _export(rank)
+        wanted = rank % _ranks_per_node()
+        if wanted != self._slot and not local_rank_is_virtual():
+            accepts = self._on_other_device
+            if self._move_device_to(wanted) or (accepts is not None and accepts(rank, self._slot, wanted)):
+                os.environ["LOCAL_RANK"] = str(wanted)
+            else:
+                self.warning = (
+                    f"rank {rank} now has LOCAL_RANK={self._slot} instead of {wanted}, because this worker's "
+                    f"devices cannot be reordered. Code under `if LOCAL_RANK == {wanted}` does not run here: "
+                    "select the process that writes checkpoints or logs by run.rank."
+                )
+        self.final = rank
+        if not self.own_device and self is _pending:
+            os.environ.__class__ = os._Environ  # nothing is left to intercept
+
+    def _local_rank_is_fixed(self) -> bool:
+        self.keep_local_rank = self.keep_local_rank or local_rank.device_order_is_fixed()
+        return self.keep_local_rank
+
+    def _move_device_to(self, index: int) -> bool:
+        if self._local_rank_is_fixed():
+            return False
+        devices = local_rank.cuda_devices()
+        if not devices:
+            return True
+        order = local_rank.reordered(devices, self._slot, index)
+        if order is not None:
+            os.environ["CUDA_VISIBLE_DEVICES"] = ",".join(order)
+            if order[index] != str(index):
+                self.own_device = {str(index): order[index]}
+        return order is not None
+
+
+_pending: _PendingRank | None = None
+
+
+class _GuardedEnviron(os._Environ):
+    """Replaces the class of `os.environ`, so that `os.getenv` and existing references are covered too.
+
+    A read that waits for the rank restores the original class, so it cannot use `super()` afterwards.
+    """
+
+    def __getitem__(self, name: str) -> str:
+        if name in RANK_VARIABLES and _pending is not None and _pending.final is None:
+            if _package(_caller()) != "keepstep":
+                _pending.before_read(name)
+            elif name == "LOCAL_RANK":  # Keepstep is selecting its device
+                _pending.keep_local_rank = True
+        return str(os._Environ.__getitem__(self, name))
+
+    def __setitem__(self, name: str, value: str) -> None:
+        if name == "CUDA_VISIBLE_DEVICES" and _pending is not None:
+            # A script that copies LOCAL_RANK here means its own device, not the lost worker's.
+            value = _pending.own_device.get(value, value)
+        super().__setitem__(name, value)
+
+    def __contains__(self, name: object) -> bool:
+        if name in RANK_VARIABLES and _pending is not None and _pending.final is None:
+            return True
+        return super().__contains__(name)
+
+    def __iter__(self) -> Iterator[str]:
+        if _pending is not None and _pending.final is None:
+            # Libraries copy the environment for subprocesses all the time, even on import.
+            if _is_library(_caller()):
+                return (name for name in super().__iter__() if name not in RANK_VARIABLES)
+            _pending.before_read("RANK")
+        return os._Environ.__iter__(self)
+
+
+def _caller() -> FrameType:
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__") in _MAPPING_MODULES:
+        frame = frame.f_back
+    return frame
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+def _is_library(frame: FrameType) -> bool:
+    package = _package(frame)
+    installed = any(part in frame.f_code.co_filename for part in ("/site-packages/", "/dist-packages/"))
+    return package != "__main__" and (
+        installed or package in sys.stdlib_module_names or package in ("keepstep", "torch")
+    )
+
+
+def _assigned_rank(session: Session) -> int | None:
+    generation = session.announced or session.plan
+    if generation is not None:
+        return generation.rank_of(session.worker)
+    return None if session.prepare is None else session.prepare.rank
+
+
+def _exit_as_spare(session: Session, name: str) -> NoReturn:
+    session.terminate(
+        f"the script reads {name}, and this spare's rank may still change", status=EXIT_RANK_READ
+    )
+
+
+def _ranks_per_node() -> int:
+    return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+
+
+def _export(rank: int) -> None:
+    """Set the variables. GROUP_RANK is the node on which the rank started, wherever it runs now."""
+    os.environ.update(RANK=str(rank), ROLE_RANK=str(rank), GROUP_RANK=str(rank // _ranks_per_node()))
+
+
+def local_rank_is_virtual() -> bool:
+    """Whether each worker sees only its own GPU, as LOCAL_RANK=0."""
+    return bool(os.environ.get("KEEPSTEP_LOCAL_RANK_IS_VIRTUAL"))
+
+
+def guard_rank_variables(
+    wait_for_rank: Callable[[], int],
+    *,
+    keep_local_rank: bool = False,
+    on_other_device: Callable[[int, int, int], bool] | None = None,
+) -> None:
+    """Intercept reads of the rank variables.
+
+    Args:
+        wait_for_rank: Blocks until this worker has a rank. Only called before `keepstep.init()`.
+        keep_local_rank: Never change LOCAL_RANK.
+        on_other_device: Called with the rank, the slot and the rank's LOCAL_RANK if that index cannot be made to
+            select the slot's device. Returns whether to use it all the same.
+    """
+    global _pending
+    keep_local_rank = keep_local_rank or local_rank_is_virtual()
+    _pending = _PendingRank(wait_for_rank, keep_local_rank=keep_local_rank, on_other_device=on_other_device)
+    os.environ.__class__ = _GuardedEnviron
+
+
+def await_final() -> None:
+    """Block until the rank variables are final, if they are guarded."""
+    if _pending is not None:
+        _pending.before_read("RANK")
+
+
+@contextlib.contextmanager
+def recording_rank_reads() -> Iterator[set[str]]:
+    """Collect the packages, other than torch, that look up a rank variable within the block."""
+    packages: set[str] = set()
+
+    class Recording(os._Environ):
+        def __getitem__(self, name: str) -> str:
+            if name in RANK_VARIABLES and (package := _package(_caller())) != "torch":
+                packages.add(package)
+            return str(super().__getitem__(name))
+
+    original, os.environ.__class__ = os.environ.__class__, Recording
+    try:
+        yield packages
+    finally:
+        os.environ.__class__ = original
+
+
+def enter_init(session: Session) -> None:
+    """Attach the session, which provides the rank from here on. Called early in `keepstep.init()`."""
+    # torchrun's default makes NCCL kill the process when a peer fails, which would prevent recovery.
+    defaulted = os.environ.pop("KEEPSTEP_NCCL_ERROR_HANDLING_DEFAULT", None)
+    if defaulted and os.environ.get("TORCH_NCCL_ASYNC_ERROR_HANDLING") == defaulted:
+        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
+    global _pending
+    if _pending is None and (fixed := os.environ.get("KEEPSTEP_FIXED_RANK")):  # started by a wrapper program
+        _pending = _PendingRank(lambda: int(fixed), keep_local_rank=True)
+        _pending.final = int(fixed)
+    if _pending is not None:
+        _pending.session = session
+
+
+def set_rank_environment(rank: int, *, provisional: bool = False) -> None:
+    """Export the variables of `rank`. Exits the worker if the script has already seen those of another rank."""
+    pending = _pending
+    if pending is None:
+        _export(rank)
+        return
+    if pending.session is not None:
+        child_has_stale_value = pending.read_by_child[0] and pending.provisional not in (None, rank)
+        if pending.final not in (None, rank) or child_has_stale_value:
+            _exit_as_spare(pending.session, "RANK")
+    if provisional:
+        pending.provisional = rank
+        _export(rank)
+        return
+    pending.finalize(rank)
+    if pending.warning:
+        print(f"keepstep: warning: {pending.warning}", file=sys.stderr, flush=True)
+        pending.warning = ""
+
+
+def exit_if_child_read_rank(session: Session) -> None:
+    """Exit if a child process has read a rank variable. Called before a hot spare reports that it is ready."""
+    if _pending is not None and _pending.read_by_child[0]:
+        _exit_as_spare(session, "a rank variable in a child process")

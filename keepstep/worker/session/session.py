@@ -1,0 +1,479 @@
+"""A worker's session: the driver of its protocol state machine.
+
+Two threads use it. The listener thread delivers announcements and performs urgent actions, such as aborting
+the old groups. The training thread performs all blocking actions, at safe points
+(`keepstep.model_aware.recovery.recovery`). One lock guards the state machine.
+
+The session does not import its users: `keepstep.model_aware.api` builds them and subscribes them to messages.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NoReturn, TypeVar
+
+import torch
+
+from keepstep.core.actions import (
+    Announce,
+    Prepare,
+    Release,
+    SetProtected,
+    StandBy,
+)
+from keepstep.core.events import FailureReported
+from keepstep.core.types import Generation, Lineage
+from keepstep.core.worker.events import (
+    AbortGroups,
+    ApplyUpdate,
+    CollectiveFailed,
+    Connect,
+    EnterBarrier,
+    Interrupted,
+    Leave,
+    PlanAnnounced,
+    Publish,
+    ReportFailure,
+    ServeState,
+    WorkerAction,
+    WorkerEvent,
+)
+from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
+from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
+from keepstep.model_aware.collectives.interrupt import EarlyExit
+from keepstep.model_aware.collectives.process_group import ElasticGroup
+from keepstep.model_aware.collectives.registry import GroupRegistry
+from keepstep.model_aware.loop.step_hooks import inside_optimizer_step
+from keepstep.model_aware.state.registry import Protected
+from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
+from keepstep.wire.messages import Fenced
+from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.wire.tls import TlsFiles
+from keepstep.worker.backup.client import BackupClient
+from keepstep.worker.groups.barriers import LocalBarrier
+from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.mirror.client import MirrorClient
+from keepstep.worker.process.agent_client import AgentClient, Identity
+from keepstep.worker.process.error_classifier import shorten_error
+from keepstep.worker.process.error_origin import at_script_line
+from keepstep.worker.process.peer_client import PeerDirectory
+from keepstep.worker.session.checkpoint_control import CheckpointControl
+from keepstep.worker.session.checks import LAST_REJECTED_STEP, Checks
+
+Message = TypeVar("Message")
+
+RESTART_TIMEOUT_S = 600.0
+FAILURE_REPORT_REPEAT_S = 5.0
+AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
+
+IN_OPTIMIZER = (
+    "{name} during optimizer.step() (in the optimizer or a step hook), after the step was committed: a failure there "
+    "could not be repaired exactly. For protection, communicate before optimizer.step(), or use "
+    "--redundancy mirror."
+)
+
+
+def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
+    """Create the flight recorder, or return None: full shared memory must not stop training."""
+    try:
+        return FlightRecorder.create(flight_recorder_path(identity.segment_path), identity.worker)
+    except OSError:
+        return None
+
+
+class Released(BaseException):
+    """Raised in a waiting worker when all ranks have finished."""
+
+
+class Session:
+    """State shared by the trainer's components: state machine, groups, shared memory and agent connection."""
+
+    def __init__(self, identity: Identity) -> None:
+        self.identity = identity
+        self._mutex = threading.RLock()
+        self.lock = threading.Condition(self._mutex)
+        self.machine = WorkerMachine(identity.worker)
+        self.todo: deque[WorkerAction] = deque()
+        self.serving: ServeState | None = None
+        self.announced: Generation | None = None
+        self.joined = False
+        self.standby: StandBy | None = None
+        self.prepare: Prepare | None = None  # a pending migration with this worker as its target
+        self.plan: Generation | None = None  # a planned generation that includes this spare
+        self.released = False
+        self._abort_requested = False
+        self._past_barriers = False
+        self.warming_up = False
+        self.device_type = "cpu"
+        # In transparent mode, the script's GPU. It has no index until the script has shown which one that is.
+        self.gpu: torch.device | None = None
+        self.on_device_error: Callable[[Exception], None] = lambda error: None  # this GPU is unusable
+        self.on_announce: Callable[[], None] = lambda: None  # runs on the listener thread
+        self.on_abort: list[Callable[[], None]] = []  # unblock other waits of the training thread
+        self._subscribers: dict[type, Callable[[Any], None]] = {}
+        self.fabric: GlooFabric | None = None
+        self.store: AgentStore | None = None
+        self.local_barrier: LocalBarrier | None = None  # only if all ranks are on this node
+        self.retired_stores: list[AgentStore] = []
+        self.copying = threading.Event()  # set to cancel state transfers
+        self.protected = Protected()
+        self.segment = WorkerSegment.open(identity.segment_path)
+        tls = TlsFiles.from_environment()
+        self.directory = PeerDirectory(identity, None if tls is None else tls.client())
+        self.link = self._connect_to_agent()
+        self.backup = BackupClient(
+            self,
+            self.segment,
+            self.link.welcome.record_ack_s,
+            lambda route, own: self.directory.dial(route, "keep", own),
+            self.link.send,
+        )
+        self.mirrors = MirrorClient(
+            self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data
+        )
+        self.groups: GroupRegistry[ElasticGroup] = GroupRegistry(self.link.welcome.world_size)
+        self.groups.on_failure = self._on_collective_failure
+        self.groups.on_setup_failure = self.await_restart
+        self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
+        self.groups.segment = self.segment
+        self.groups.flight_recorder = _make_flight_recorder(identity)
+        self.groups.observing = self.link.welcome.mode == "observe"
+        self.checks = Checks(identity.worker, self.link.send, self.log)
+        self.checks.on_disabled = self._stop_masking_failures
+        self.groups.on_unsupported = self.unsupported
+        self.groups.on_misplaced = self._on_misplaced_collective
+        self.job_protected = True  # as the controller last reported
+        self.checkpoints = CheckpointControl(
+            self, self.link.welcome.checkpoints, self.link.send, self.groups.poison
+        )
+
+    def _connect_to_agent(self) -> AgentClient:
+        return AgentClient(self.identity, self._on_message, self._orphaned)
+
+    def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
+        """Pass messages of type `kind` to `handler`, on the listener thread. Call before `start`."""
+        self._subscribers[kind] = handler
+
+    def start(self) -> None:
+        """Start receiving messages from the agent."""
+        self.checkpoints.start()
+        self.link.start()
+
+    # ---- properties -----------------------------------------------------------------------------
+
+    @property
+    def worker(self) -> int:
+        return self.identity.worker
+
+    @property
+    def world_size(self) -> int:
+        return self.link.welcome.world_size
+
+    @property
+    def generation_number(self) -> int:
+        generation = self.machine.generation
+        return -1 if generation is None else generation.number
+
+    @property
+    def rank(self) -> int | None:
+        """This worker's rank in its current generation, or None for a spare."""
+        generation = self.machine.generation
+        return None if generation is None else generation.rank_of(self.worker)
+
+    @property
+    def live(self) -> bool:
+        """Whether this process runs a rank. False during a warm-up."""
+        return self.joined and not self.warming_up
+
+    @property
+    def next_lineage(self) -> Lineage:
+        """The lineage after the current step's update is applied."""
+        return self.machine.next_lineage
+
+    @property
+    def interrupted(self) -> bool:
+        """Whether the groups have failed or were aborted, which ends any wait at the commit barrier."""
+        return self.groups.poisoned
+
+    @property
+    def needs_recovery(self) -> bool:
+        """Whether the training thread must run a recovery before anything else."""
+        return self.groups.poisoned or bool(self.todo)
+
+    def describe(self) -> str:
+        """Return this worker's identity and position, for log lines and errors."""
+        return (
+            f"job {self.identity.job}, rank {self.rank}, worker {self.worker}, "
+            f"generation {self.generation_number}, step {self.machine.step_count}"
+        )
+
+    def log(self, text: str) -> None:
+        """Write one line to this worker's log."""
+        sys.stderr.write(f"keepstep [{self.describe()}]: {text}\n")
+        sys.stderr.flush()
+
+    # ---- unsupported scripts --------------------------------------------------------------------
+
+    def unsupported(self, reason: str) -> None:
+        """Turn protection off because of what the script is doing.
+
+        Raises:
+            UsageError: Instead, in a spare or in the first steps.
+        """
+        if self.checks.disabled:
+            return
+        if not self.live or self.machine.step_count <= LAST_REJECTED_STEP:
+            raise UsageError(reason)
+        self.disable_protection(reason)
+
+    def disable_protection(self, reason: str) -> None:
+        """Turn protection off for the rest of the job, naming the script's current line."""
+        self.checks.disable(at_script_line(reason), self.machine.step_count)
+
+    def _on_misplaced_collective(self, name: str, reason: str) -> None:
+        if not self.checks.disabled and inside_optimizer_step():
+            self.disable_protection(IN_OPTIMIZER.format(name=name))  # often a library's: never rejected
+        else:
+            self.unsupported(reason)
+
+    def _stop_masking_failures(self) -> None:
+        """No step will be retried, so a failed collective must raise instead of returning placeholder values."""
+        self.groups.observing = True
+
+    def _is_recovering(self) -> bool:
+        generation = self.machine.next_generation or self.machine.generation
+        return generation is not None and not generation.planned
+
+    # ---- state machine --------------------------------------------------------------------------
+
+    def dispatch(self, event: WorkerEvent) -> list[WorkerAction]:
+        """Pass `event` to the state machine. Run urgent actions now, and queue the rest for the training
+        thread.
+        """
+        with self._mutex:  # faster than the condition's `with`; this runs three times per step
+            actions = self.machine.step(event)
+            for action in actions:
+                if type(action) is not EnterBarrier:  # the commit barrier reads it from the return value
+                    self._handle_action(action)
+            if self.todo:
+                self.lock.notify_all()
+        return actions
+
+    def _handle_action(self, action: WorkerAction) -> None:
+        match action:
+            case ApplyUpdate(roll=False):
+                pass  # the commit barrier reads it from the return value
+            case Publish(step=step):
+                self.segment.published = step
+            case AbortGroups() | Connect() if self.checks.disabled and self._is_recovering():
+                # The controller started this recovery before it learned that protection is off.
+                self.terminate("protection is off: this rank cannot recover", status=EXIT_PEER_LOST)
+            case AbortGroups():
+                self.abort(f"generation {self._newest_number()} was announced")
+            case ReportFailure(generation=generation, reason=reason):
+                self._report_failure(generation, reason)
+            case Leave(reason=reason):
+                self.terminate(reason)
+            case ServeState() if self.machine.phase is WorkerPhase.DONOR:
+                self.todo.append(action)  # a donor runs no steps, so it offers its state at once
+            case ServeState():
+                self.serving = action  # offered at the next step boundary
+            case Connect():
+                self.serving = None
+                self.todo.clear()  # pending actions belong to an older generation
+                self.todo.append(action)
+            case _:
+                self.todo.append(action)
+
+    def _report_failure(self, generation: int, reason: str) -> None:
+        self.link.send(
+            FailureReported(
+                worker=self.worker,
+                generation=generation,
+                reason=reason,
+                step=self.machine.step_count,
+                published=self.segment.published,
+            )
+        )
+
+    def _on_collective_failure(self, reason: str) -> None:
+        reason = shorten_error(reason)
+        if self.groups.observing:
+            self._report_failure(self.generation_number, reason)  # without waiting: no generation will follow
+        else:
+            self.dispatch(CollectiveFailed(reason=reason))
+
+    def _newest_number(self) -> int:
+        newest = self.machine.next_generation or self.machine.generation
+        return -1 if newest is None else newest.number
+
+    def abort(self, reason: str) -> None:
+        """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
+        self.groups.poison(reason, report=False)
+        self.copying.set()
+        if self.fabric is not None:
+            self.fabric.abort()
+        if self.store is not None:
+            self.store.abort()
+        self.backup.interrupt()
+        for callback in self.on_abort:
+            callback()
+
+    def next_action(self) -> WorkerAction:
+        """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
+        repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
+        while True:
+            self.checkpoints.serve_rescue()
+            with self.lock:
+                if self.released:
+                    raise Released
+                if self.todo:
+                    return self.todo.popleft()
+                if not self.checkpoints.rescue_due:
+                    self.lock.wait(1.0)
+                if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
+                    # Repeat the failure report, which may have been lost in a controller failure.
+                    repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
+                    self.dispatch(CollectiveFailed(reason="still waiting for a generation"))
+
+    def is_current(self, generation: Generation) -> bool:
+        """Return whether `generation` is still the latest. Hold the lock to act on the result."""
+        return self.generation_number == generation.number and self.machine.next_generation is None
+
+    # ---- incoming messages ----------------------------------------------------------------------
+
+    def _on_message(self, message: Any) -> None:
+        match message:
+            case Announce(generation=generation, ahead=ahead):
+                self.directory.note(message)
+                self.backup.set_routes(self.directory.backups)
+                self._on_plan(generation) if ahead else self._on_announce(generation)
+                self.on_announce()
+            case SetProtected(protected=protected):
+                self.job_protected = protected
+            case Prepare():
+                with self.lock:
+                    self.prepare = message
+                    self.lock.notify_all()
+            case StandBy():
+                with self.lock:
+                    self.standby = message
+                    self.lock.notify_all()
+            case Release(abort=abort):
+                with self.lock:
+                    self.released = True
+                    self._abort_requested |= abort
+                    self._abort_if_released()
+                    self.lock.notify_all()
+            case Fenced(reason=reason):
+                self.terminate(reason)
+            case _ if type(message) in self._subscribers:
+                self._subscribers[type(message)](message)
+            case _:
+                self.log(f"ignoring an unexpected message: {type(message).__name__}")
+
+    def _on_announce(self, generation: Generation) -> None:
+        with self.lock:
+            if self.joined:
+                self.dispatch(Interrupted(generation=generation))
+                return
+            older = self.announced
+            if older is not None and generation.number <= older.number:
+                return
+            if self.worker in generation.members:
+                self.announced = generation
+                self.copying.set()  # cancel any pre-copy, which is now obsolete
+                self.lock.notify_all()
+            elif older is not None:
+                self.terminate(f"generation {generation.number} no longer includes this spare")
+
+    def _on_plan(self, generation: Generation) -> None:
+        with self.lock:
+            if self.joined:
+                self.dispatch(PlanAnnounced(generation=generation))
+            elif self.worker in generation.members:
+                self.plan = generation
+                self.lock.notify_all()
+
+    def await_rank(self, *, symmetric: bool) -> Generation | None:
+        """Block until a generation includes this worker, and return it.
+
+        Returns None if the worker should warm up first: as a hot spare (`symmetric`), or as a migration
+        target.
+        """
+        with self.lock:
+            while (
+                self.announced is None
+                and self.prepare is None
+                and not (symmetric and self.standby is not None)
+            ):
+                if self.released:
+                    self.terminate("the job has finished", status=0)
+                self.lock.wait(1.0)
+            return self.announced
+
+    def join(self) -> None:
+        """Join the announced generation. Later announcements go straight to the state machine."""
+        with self.lock:
+            assert self.announced is not None
+            self.joined = True
+            self.dispatch(Interrupted(generation=self.announced))
+
+    # ---- setup ----------------------------------------------------------------------------------
+
+    def learn_shard(self) -> None:
+        """Derive this rank's shard identity from its protected parameters."""
+        shard = self.protected.identity()
+        with self.lock:
+            self.machine.shard = shard
+            if self.machine.has_state:
+                self.machine.held_shard = shard
+
+    # ---- exit -----------------------------------------------------------------------------------
+
+    def set_past_barriers(self, past: bool) -> None:
+        """Note whether the script is running its own code after the loop, with no commit barrier pending."""
+        with self.lock:
+            self._past_barriers = past
+            self._abort_if_released()
+
+    def _abort_if_released(self) -> None:
+        """Stop waiting for ranks that have exited. After the loop, the remaining ranks may still communicate."""
+        if self._abort_requested and not self._past_barriers:
+            self.abort("every rank has finished")
+
+    def terminate(self, reason: str, *, status: int = EXIT_FENCED) -> NoReturn:
+        """Log `reason` and exit the process immediately. Its worker id is never reused."""
+        try:
+            self.log(f"exiting: {reason}")
+            sys.stdout.flush()
+        finally:
+            self.exit_now(status)
+
+    def exit_now(self, status: int) -> NoReturn:
+        """Exit without logging. The status is saved in shared memory in case the agent is down."""
+        self.segment.exit_status = status
+        os._exit(status)
+
+    def _orphaned(self, alone_s: float) -> None:
+        reason = f"job {self.identity.job} has had no agent on this node for {alone_s:.0f} s"
+        self.terminate(reason, status=EXIT_ORPHANED)
+
+    def await_restart(self) -> None:
+        """Handle a failure during setup: wait to be killed, since all ranks restart.
+
+        Raises ConnectionError instead if the job is only observed.
+        """
+        if self.groups.observing:
+            raise ConnectionError(f"a peer failed during setup: {self.groups.failed}")
+        self.segment.enter(Phase.WAITING)
+        self.log("a peer failed during setup; all ranks will restart")
+        threading.Event().wait(RESTART_TIMEOUT_S)
+        self.terminate(f"the job was not restarted within {RESTART_TIMEOUT_S:.0f} s", status=EXIT_STRANDED)

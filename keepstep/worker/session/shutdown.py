@@ -1,0 +1,212 @@
+"""A worker's exit hooks: classify why the process ends, and report it to the agent first."""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import faulthandler
+import os
+import sys
+import threading
+import traceback
+from types import TracebackType
+from typing import Any, NoReturn, TextIO
+
+from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, WorkerFinished
+from keepstep.core.state.launch import TRANSPARENT
+from keepstep.errors import REFUSED, ProtectionError, UsageError
+from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
+from keepstep.model_aware.collectives.registry import Place
+from keepstep.wire.signals import STACKS_SIGNAL
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.process import error_classifier, mode
+from keepstep.worker.process.error_origin import at_script_line, is_internal
+from keepstep.worker.process.exit_status import install_status_writer
+from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.session import Released, Session
+from keepstep.worker.session.timeouts import timeout_s
+
+NO_LOOP = "the script ended without reaching run.steps(), so it ran unprotected"
+INTERNAL = "this is an error in Keepstep, not in the script. Please report it; KEEPSTEP_DISABLE=1 runs the script without Keepstep"
+STDERR = 2  # the descriptor, since sys.stderr may be replaced
+
+
+def _register_stacks() -> TextIO | None:
+    """Open the file for stack dumps, and register the signal that dumps an unresponsive process."""
+    path = os.environ.get("KEEPSTEP_STACKS")
+    if not path:
+        return None
+    file = open(path, "w", encoding="utf-8", errors="replace")  # noqa: SIM115 - it is used until the end
+    faulthandler.register(STACKS_SIGNAL, file=file, all_threads=True)
+    return file
+
+
+def _pending_exception() -> str:
+    """Describe the exception that the main thread is handling, as in a `finally` block. Each line starts with "| "."""
+    handled: Any = sys._current_exceptions().get(threading.main_thread().ident or 0)
+    error = handled[1] if isinstance(handled, tuple) else handled  # a tuple before Python 3.12
+    lines = [] if error is None else "".join(traceback.format_exception(error)).splitlines()
+    return "".join(f"| {line}\n" for line in lines)
+
+
+def _trace_crashes() -> None:
+    """Print a traceback to stderr on a fatal signal, unless the script has enabled faulthandler itself."""
+    if not faulthandler.is_enabled():
+        faulthandler.enable(file=STDERR)
+
+
+def has_invalid_results(session: Session, progress: Progress) -> bool:
+    """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
+    groups = session.groups
+    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.poisoned_collectives > 0)
+
+
+class ExitHooks:
+    """The exception hook and exit hook of a worker. Installed once per session."""
+
+    def __init__(self, session: Session, progress: Progress) -> None:
+        self._session = session
+        self._progress = progress
+        self._failed = False
+        self._previous_hook = sys.excepthook
+        sys.excepthook = self._on_exception
+        atexit.register(self._on_exit)
+        self._stacks = _register_stacks()
+        _trace_crashes()
+        install_status_writer(session.identity.segment_path)
+
+    def dump_stacks(self) -> None:
+        """Dump the stacks of all threads for diagnostics. The caller holds the GIL, so they are consistent."""
+        if self._stacks is not None:
+            with contextlib.suppress(OSError):
+                self._stacks.write(_pending_exception())
+                self._stacks.flush()
+            faulthandler.dump_traceback(self._stacks, all_threads=True)
+
+    def _on_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        # torch's hook, which calls this one, buffers stderr. That output would be lost if the process exited
+        # here.
+        with contextlib.redirect_stderr(sys.__stderr__):
+            self._handle_exception(kind, error, trace)
+
+    def _handle_exception(
+        self, kind: type[BaseException], error: BaseException, trace: TracebackType | None
+    ) -> None:
+        self._failed = True
+        session = self._session
+        if isinstance(error, Released):
+            self._failed = False
+            return
+        if isinstance(error, UsageError):
+            self._report_usage_error(error, trace)
+            return
+        groups = session.groups
+        if (
+            groups.place is Place.SETUP
+            and session.live
+            and not groups.observing
+            and (failure := error_classifier.lost_peer(error))
+        ):
+            groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
+            session.await_restart()
+        self._previous_hook(kind, error, trace)
+        hardware = error_classifier.is_hardware(error)
+        internal = not hardware and not session.groups.failed and is_internal(error)
+        if internal and not isinstance(error, ProtectionError):
+            session.log(INTERNAL)
+        sys.stderr.flush()
+        sys.stdout.flush()
+        if session.warming_up or session.rank is None:
+            # A failed spare is replaced without affecting training.
+            session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
+        if session.groups.failed:
+            session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
+        if session.groups.poisoned or self._progress.rewind_due:
+            reason = (
+                "Keepstep failed during a recovery"
+                if internal
+                else "user code outside a step raised an exception after a poisoned step"
+            )
+            session.terminate(reason, status=EXIT_PEER_LOST)
+        self._report(error, hardware=hardware, internal=internal)
+
+    def device_failed(self, error: Exception) -> NoReturn:
+        """Exit from any thread, because this process can no longer use its GPU."""
+        session = self._session
+        reason = "the GPU is unusable: " + str(error).partition("\n")[0]
+        if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
+            session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
+        self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
+        session.terminate(reason, status=1)
+
+    def _report(self, error: BaseException, *, hardware: bool, internal: bool) -> None:
+        session = self._session
+        ours = [note for note in getattr(error, "__notes__", ()) if str(note).startswith("Keepstep: ")]
+        session.link.deliver(
+            ScriptFailed(
+                worker=session.worker,
+                summary=". ".join([f"{type(error).__name__}: {error}"[:1000], *ours]),
+                traceback="".join(traceback.format_exception(error))[-60_000:],
+                hardware=hardware,
+                internal=internal,
+                step=session.segment.step,
+                published=session.segment.published,
+            )
+        )
+        if hardware:
+            session.exit_now(EXIT_HARDWARE)
+
+    def _report_usage_error(self, error: UsageError, trace: TracebackType | None) -> None:
+        text = at_script_line(str(error), trace)
+        sys.stderr.write(f"{REFUSED}{text}\n")
+        sys.stderr.flush()
+        sys.stdout.flush()
+        self._session.link.deliver(UsageRejected(worker=self._session.worker, message=text))
+        self._session.exit_now(EXIT_USAGE)
+
+    def _ended_early(self) -> None:
+        """Report a script that exits before its loop has finished. Python does not expose the exit status
+        here.
+        """
+        session = self._session
+        if has_invalid_results(session, self._progress):
+            session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
+        in_setup = session.groups.place is Place.SETUP and mode.chosen() != TRANSPARENT
+        if in_setup and session.rank == 0 and not session.checks.failing:
+            session.log(NO_LOOP)
+        session.link.deliver(
+            ScriptEnded(
+                worker=session.worker,
+                step=session.segment.step,
+                published=session.segment.published,
+            )
+        )
+
+    def _on_exit(self) -> None:
+        session = self._session
+        if not (self._failed or self._progress.final_barriers or session.released) and session.live:
+            self._ended_early()
+        if not self._failed and self._progress.final_barriers:
+            session.segment.finished_step = self._progress.final_step
+            session.link.send(
+                WorkerFinished(
+                    worker=session.worker,
+                    step=self._progress.final_step,
+                    generation=session.generation_number,
+                )
+            )
+        # gloo's threads must not outlive the interpreter's teardown.
+        with session.lock:
+            fabric = session.fabric
+        if isinstance(fabric, NcclFabric) and self._progress.final_barriers and session.store is not None:
+            limit_s = 0.0 if self._failed else timeout_s(session, "communicator")
+            fabric.wait_for_peers_to_exit(session.store, session.world_size, limit_s)
+        if fabric is not None:
+            fabric.abort()
+            fabric.wait_aborted()
+        session.groups.drain()
+        session.groups.detach()
+        if isinstance(fabric, NcclFabric):
+            fabric.groups.clear()

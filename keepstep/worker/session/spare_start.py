@@ -1,0 +1,172 @@
+"""Start the script in a worker that has no rank yet, and wait for one if it is needed before `keepstep.init()`.
+
+A Python script runs until it reads a rank variable (see `rank_environment`). The reads of any other program cannot
+be intercepted, so it starts only when the rank is known. This module must not import torch.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+from keepstep.core.actions import Announce, Prepare, Release
+from keepstep.core.events import WorkerIdle
+from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.types import Generation
+from keepstep.errors import WireError
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
+from keepstep.wire import codec, framing
+from keepstep.wire.messages import Fenced, Welcome
+from keepstep.wire.shared_memory import Phase, WorkerSegment
+from keepstep.worker.process import local_rank, script_runner
+from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
+from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
+
+RECONNECT_S = 0.2
+
+
+@contextlib.contextmanager
+def _connection(identity: Identity) -> Iterator[socket.socket]:
+    """Open a control connection, and ignore its failure."""
+    with contextlib.suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as agent:
+        agent.settimeout(HANDSHAKE_TIMEOUT_S)
+        agent.connect(identity.socket_path)
+        framing.send_frame(agent, codec.encode(identity.hello("control")))
+        yield agent
+
+
+def report_once(event_of: Callable[[int], object]) -> None:
+    """Send `event_of(worker)` from a worker that has no connection to its agent. It is lost if the agent is down."""
+    identity = Identity.from_environment()
+    with _connection(identity) as agent:
+        framing.send_frame(agent, codec.encode(event_of(identity.worker)))
+        agent.shutdown(socket.SHUT_WR)
+        while framing.recv_frame(agent) is not None:  # the agent closes its end once it has read the event
+            pass
+
+
+class RankWaiter:
+    """A temporary control connection. The agent repeats the assignment on the one that the session opens later.
+
+    `on_message` receives the messages that do not concern the wait. `migrating` tells afterwards whether the
+    rank's worker is still running, and `generation` and `welcome` are what the agent has sent.
+    """
+
+    def __init__(self, on_message: Callable[[Any], None] = lambda message: None) -> None:
+        self.migrating = False
+        self.generation: Generation | None = None
+        self.welcome: Welcome | None = None
+        self._on_message = on_message
+        self._sending = threading.Lock()
+        self._agent: socket.socket | None = None
+        self._last_sent: object | None = None
+        self._identity = Identity.from_environment()
+        self._segment = WorkerSegment.open(self._identity.segment_path)
+        self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
+        self._welcomed = False
+
+    def send(self, message: object) -> None:
+        """Send a message from any thread. The last one is sent again after a reconnect."""
+        with self._sending, contextlib.suppress(OSError):
+            self._last_sent = message
+            if self._agent is not None:
+                framing.send_frame(self._agent, codec.encode(message))
+
+    def wait(self) -> int:
+        """Report this worker as idle and return its rank. Exits the process if it will never get one."""
+        self._segment.enter(Phase.PARKED)
+        lost_s = time.monotonic()
+        while (rank := self._listen()) is None:
+            if self._welcomed:
+                self._welcomed, lost_s = False, time.monotonic()
+            if time.monotonic() - lost_s > self._orphan_timeout_s:
+                self._exit(f"no agent for {self._orphan_timeout_s:.0f} s", EXIT_ORPHANED)
+            time.sleep(RECONNECT_S)
+        self._segment.enter(Phase.SETUP)
+        self._segment.close()
+        return rank
+
+    def _listen(self) -> int | None:
+        """Return the assigned rank, or None if the connection ends first."""
+        worker = self._identity.worker
+        with _connection(self._identity) as agent:
+            while (frame := framing.recv_frame(agent)) is not None:
+                match codec.decode(frame):
+                    case Welcome(orphan_timeout_s=timeout_s) as welcome:
+                        self.welcome, self._welcomed, self._orphan_timeout_s = welcome, True, timeout_s
+                        idle = WorkerIdle(worker=worker, readiness=BEFORE_INIT, pid=os.getpid())
+                        framing.send_frame(agent, codec.encode(idle))
+                        agent.settimeout(None)
+                        self._agent = agent
+                        if self._last_sent is not None:
+                            self.send(self._last_sent)
+                    case Announce(generation=generation) if worker in generation.members:
+                        self.generation = generation
+                        return generation.rank_of(worker)
+                    case Prepare(rank=rank):
+                        self.migrating = True
+                        return rank
+                    case Release():
+                        self._exit("the job has finished", 0)
+                    case Fenced(reason=reason):
+                        self._exit(reason, EXIT_FENCED)
+                    case message:
+                        self._on_message(message)
+        return None
+
+    def _exit(self, reason: str, status: int) -> NoReturn:
+        print(f"keepstep: spare worker {self._identity.worker} exits: {reason}", file=sys.stderr, flush=True)
+        self._segment.exit_status = status
+        os._exit(status)
+
+
+def wait_for_rank() -> int:
+    """Report this worker as a spare and block until it has a rank. Exits the process if it will never get one."""
+    print("keepstep: the rank is needed before keepstep.init(): waiting for one", file=sys.stderr, flush=True)
+    return RankWaiter().wait()
+
+
+def python_arguments(command: list[str]) -> list[str] | None:
+    """Return the arguments if this interpreter can run the command itself, or None for any other program."""
+    program = os.path.abspath(shutil.which(command[0]) or "")
+    # The directory identifies the virtual environment, whose interpreter is only a link.
+    if os.path.dirname(program) != os.path.dirname(sys.executable) or not os.path.samefile(
+        program, sys.executable
+    ):
+        return None
+    words = command[2:] if command[1:2] == ["-u"] else command[1:]
+    runnable = words and (not words[0].startswith("-") or (words[0] in ("-m", "-c") and len(words) > 1))
+    return words if runnable else None
+
+
+def main() -> None:
+    """Run the command in `sys.argv[1:]`."""
+    command = sys.argv[1:]
+    if (arguments := python_arguments(command)) is not None:
+        with contextlib.suppress(OSError):  # only affects what `ps` shows
+            script_runner.set_proc_cmdline(command, os.environ)
+        guard_rank_variables(wait_for_rank)
+        script_runner.run([command[0], "-u", *arguments])
+    else:
+        execute(command)
+
+
+def execute(command: list[str]) -> NoReturn:
+    """Replace this process by any program, once it has a rank."""
+    if "RANK" not in os.environ:
+        # Wrapper scripts often derive CUDA_VISIBLE_DEVICES or a CPU binding from LOCAL_RANK.
+        guard_rank_variables(wait_for_rank, keep_local_rank=bool(local_rank.cuda_devices()))
+        rank = wait_for_rank()
+        set_rank_environment(rank)
+        os.environ["KEEPSTEP_FIXED_RANK"] = str(rank)
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and exec would keep that
+        signal.signal(number, signal.SIG_DFL)
+    os.execvp(command[0], command)

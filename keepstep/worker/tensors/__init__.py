@@ -1,0 +1,1 @@
+"""Tensor bytes, checksums, shards and generator state, and the serialization of values that contain tensors."""

@@ -1,0 +1,20 @@
+"""State transfer between workers: memory to memory, striped across all live sources, without pickle."""
+
+from __future__ import annotations
+
+from keepstep.worker.transfer.client import Received, fetch_manifest, notify_source, receive
+from keepstep.worker.transfer.errors import TransferCancelledError, TransferError
+from keepstep.worker.transfer.manifest import Manifest, TensorSpec
+from keepstep.worker.transfer.server import StateServer
+
+__all__ = [
+    "Manifest",
+    "Received",
+    "StateServer",
+    "TensorSpec",
+    "TransferCancelledError",
+    "TransferError",
+    "fetch_manifest",
+    "notify_source",
+    "receive",
+]

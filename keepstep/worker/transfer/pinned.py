@@ -1,0 +1,129 @@
+"""Read and write GPU tensors in chunks through a few pinned buffers, from any thread.
+
+Only memory copies run here, on a side stream. They need no kernel and no allocation, so training can continue.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+import os
+import queue
+import time
+from collections.abc import Iterator
+
+import torch
+
+from keepstep.worker.tensors.buffers import memory_of
+from keepstep.worker.transfer.protocol import CHUNK_BYTES
+
+BUFFERS = 4
+_POLL_S = 0.00002
+_CAPTURE_MODE_RELAXED = 2
+_READ_TIMEOUT_S = 4.0  # less than `StateServer.withdraw` waits for its readers
+_WRITE_TIMEOUT_S = 30.0
+
+
+class _Pool:
+    """The side stream and the pinned buffers of one device."""
+
+    def __init__(self, device: torch.device) -> None:
+        # PyTorch reuses streams of equal priority, and NCCL's have normal priority by default.
+        self.stream = torch.cuda.Stream(device, priority=-1)
+        self._free: queue.SimpleQueue[torch.Tensor] = queue.SimpleQueue()
+        self._failed = False
+        for _ in range(BUFFERS):
+            self._free.put(torch.empty(CHUNK_BYTES, dtype=torch.uint8, device="cpu", pin_memory=True))
+
+    @contextlib.contextmanager
+    def acquire(self, timeout_s: float) -> Iterator[torch.Tensor]:
+        try:
+            buffer = self._free.get(timeout=timeout_s)
+        except queue.Empty:
+            raise OSError("no pinned buffer became free in time") from None
+        try:
+            if self._failed:
+                raise OSError("an earlier copy between host and device failed")
+            yield buffer
+        finally:
+            self._free.put(buffer)
+
+    def copy(self, target: torch.Tensor, source: torch.Tensor, deadline_s: float) -> None:
+        try:
+            torch.cuda.set_device(self.stream.device)  # a new thread would create a context on GPU 0
+            with torch.cuda.stream(self.stream):
+                target.copy_(source, non_blocking=True)
+            done = self.stream.record_event()
+            while not done.query():
+                if time.monotonic() > deadline_s:
+                    raise RuntimeError("timed out")
+                time.sleep(_POLL_S)
+        except RuntimeError as error:
+            # The copy may still run: retire these buffers, and order later work after it.
+            self._failed = True
+            _pool.cache_clear()
+            if target.is_cuda:
+                torch.cuda.default_stream().wait_stream(self.stream)
+            raise OSError(f"a copy between host and {self.stream.device} failed: {error}") from error
+
+
+_pool = functools.cache(_Pool)
+
+
+class DeviceBuffer:
+    """The bytes of a contiguous CUDA tensor, accessed after all work queued on the current stream so far.
+
+    `read` and `write` take at most CHUNK_BYTES, and raise OSError if the device fails or does not respond.
+    """
+
+    readonly = False
+
+    def __init__(self, tensor: torch.Tensor) -> None:
+        self.nbytes = tensor.nbytes
+        # `.data` has its own version counter: like a write to CPU memory, this is invisible to autograd.
+        self.data = tensor.data.as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+        self._pool = _pool(tensor.device)
+        self._pool.stream.wait_stream(torch.cuda.current_stream(tensor.device))
+
+    def read(self, offset: int, into: memoryview) -> None:
+        size, deadline_s = len(into), time.monotonic() + _READ_TIMEOUT_S
+        with self._pool.acquire(_READ_TIMEOUT_S) as pinned:
+            self._pool.copy(pinned[:size], self.data[offset : offset + size], deadline_s)
+            into[:] = memory_of(pinned)[:size]
+
+    def write(self, offset: int, data: memoryview) -> None:
+        size, deadline_s = len(data), time.monotonic() + _WRITE_TIMEOUT_S
+        with self._pool.acquire(_WRITE_TIMEOUT_S) as pinned:
+            memory_of(pinned)[:size] = data
+            self._pool.copy(self.data[offset : offset + size], pinned[:size], deadline_s)
+
+
+def read_chunks(data: torch.Tensor) -> Iterator[memoryview]:
+    """Yield the bytes of a flat uint8 tensor that no kernel writes any more. Each chunk is valid until the next.
+
+    Raises:
+        OSError: If the device fails or does not respond.
+    """
+    pool = _pool(data.device)
+    with pool.acquire(_WRITE_TIMEOUT_S) as pinned:
+        for chunk in data.split(CHUNK_BYTES):
+            pool.copy(pinned[: len(chunk)], chunk, time.monotonic() + _WRITE_TIMEOUT_S)
+            yield memory_of(pinned)[: len(chunk)]
+
+
+Buffer = memoryview | DeviceBuffer
+
+
+def flat(buffer: Buffer) -> Buffer:
+    """Return the buffer as a flat sequence of bytes."""
+    if not buffer.nbytes:
+        return memoryview(b"")
+    return buffer.cast("B") if isinstance(buffer, memoryview) else buffer
+
+
+def tolerate_graph_capture() -> None:
+    """By default, an event query in this thread would invalidate a CUDA graph capture in any other."""
+    with contextlib.suppress(OSError, AttributeError):
+        mode = ctypes.c_int(_CAPTURE_MODE_RELAXED)
+        ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD).cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))

@@ -1,0 +1,139 @@
+"""A newer generation may be announced while a recovery is still connecting the previous one."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from keepstep.core.types import Generation, Lineage, Vote
+from keepstep.core.worker.events import (
+    AbortGroups,
+    Connected,
+    CopyCompleted,
+    CopyStarted,
+    Interrupted,
+    VotesCounted,
+    WorkerAction,
+    WorkerEvent,
+)
+from keepstep.core.worker.machine import WorkerMachine
+from keepstep.errors import UsageError
+from keepstep.model_aware.recovery import recovery
+from keepstep.worker.groups.store import StoreAborted
+from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.session import Session
+
+OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
+
+
+class SupersededSession:
+    """A fake session that connects for OLDER. `during_dial()` runs once the store's socket is registered."""
+
+    def __init__(self, during_dial: Callable[[], None] = lambda: None) -> None:
+        self.machine = WorkerMachine(1)
+        self.announce(OLDER)
+        self.lock = threading.RLock()
+        self.store: Any = None
+        self.local_barrier = None
+        self.retired_stores: list[Any] = []
+        self.segment, self.groups, self.copying, self.abort = Mock(), Mock(), threading.Event(), Mock()
+
+        def dial(own: Callable[[socket.socket], None]) -> socket.socket:
+            with socket.socket() as sock:
+                own(sock)
+                during_dial()
+                return sock
+
+        self.directory = SimpleNamespace(dial_store=lambda generation: dial)
+
+    def announce(self, generation: Generation) -> None:
+        self.machine.step(Interrupted(generation=generation))
+
+    @property
+    def generation_number(self) -> int:
+        assert self.machine.generation is not None
+        return self.machine.generation.number
+
+    def is_current(self, generation: Generation) -> bool:
+        return Session.is_current(self, generation)  # type: ignore[arg-type]
+
+
+def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
+    session: Any = SupersededSession()
+    session.announce(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
+    with pytest.raises(StoreAborted):
+        recovery.open_fabric(session, OLDER)
+
+
+def test_fabric_of_superseded_generation_is_aborted_on_creation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(recovery, "make_fabric", Mock())
+    session: Any = SupersededSession(lambda: session.announce(NEWER))
+    recovery.open_fabric(session, OLDER)
+    session.abort.assert_called_once()
+
+    baseline: Any = SupersededSession()
+    recovery.open_fabric(baseline, OLDER)
+    baseline.abort.assert_not_called()
+
+
+class ReceivingSession(SupersededSession):
+    """The same session, with a recovery plan to copy worker 0's state."""
+
+    def __init__(self) -> None:
+        self.fabric = None
+        super().__init__()
+        self.todo: deque[WorkerAction] = deque()
+        self.machine.shard = "s"
+        self.dispatch(Connected(generation=OLDER.number))
+        held = Vote(worker=0, rank=0, shard="s", held_shard="s", step=3, lineage=Lineage("a" * 32, 3))
+        empty = Vote(worker=1, rank=1, shard="s", held_shard=None, step=None, lineage=None)
+        self.todo.clear()
+        self.dispatch(VotesCounted(generation=OLDER.number, votes=(held, empty)))
+
+    def dispatch(self, event: WorkerEvent) -> None:
+        self.todo += [action for action in self.machine.step(event) if not isinstance(action, AbortGroups)]
+
+    def next_action(self) -> WorkerAction:
+        assert self.todo, "recovery would block forever"
+        return self.todo.popleft()
+
+
+def test_generation_announced_between_copy_and_its_report_is_joined(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The source dies after sending everything, so the store is aborted when the target already has the
+    state.
+    """
+    session: Any = ReceivingSession()
+    entered: list[Generation] = []
+
+    def receive(action: object) -> Any:
+        for event in (CopyStarted(), CopyCompleted(), Interrupted(generation=NEWER)):
+            session.dispatch(event)
+        raise StoreAborted("the store was aborted")
+
+    def connect(self: object, generation: Generation) -> None:
+        entered.append(generation)
+        raise UsageError("that is all of this test")
+
+    monkeypatch.setattr(recovery.Recovery, "_connect", connect)
+    with pytest.raises(UsageError):
+        recovery.Recovery(
+            session,
+            receive,
+            Mock(),
+            progress=Progress(),
+            faults=Mock(),
+            migration_source=Mock(),
+            rebuilding=Mock(),
+        ).run()
+    assert entered == [NEWER]

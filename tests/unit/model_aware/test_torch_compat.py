@@ -1,0 +1,147 @@
+"""The list of PyTorch internals is complete, matches the installed version and is cheap to check."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from keepstep.worker.process import torch_internals
+from tests.support.work import lines_run
+
+PACKAGE = Path(torch_internals.__file__).parents[2]
+SOURCES = [path for name in ("worker", "model_aware") for path in (PACKAGE / name).rglob("*.py")]
+
+# Private names that the trainer uses from Python, numpy and Keepstep's own modules.
+NOT_FROM_TORCH = {
+    *("_DummyThread", "_config", "_exit", "_fields", "_reader", "_registry", "_run_exitfuncs"),
+    *("_run_module_as_main", "_rand", "_getframe", "_Environ", "_interactive_cache", "_current_exceptions"),
+    *("_inheriting", "_keepstep", "_reduce", "_batches", "_own_rank"),
+    # Accelerate and torchdata
+    *("_drop_last", "_non_blocking", "_update_state_dict", "_models", "_optimizers", "_shared_state"),
+    "_initial_iter_for_state_dict",
+}
+# Attributes that PyTorch sets only on some objects, so their absence proves nothing.
+OPTIONAL_ATTRIBUTES = {
+    "_comm_ptr",
+    *("_C", "_cuda_hasPrimaryContext"),  # listed in CUDA builds only
+    "_in_backward_optimizers",
+    "_pin_memory_thread",
+    "_pin_memory_thread_done_event",
+    "_st_info",
+}
+
+
+def test_supported_pytorch_has_all_internals_and_the_check_is_fast() -> None:
+    torch_internals.missing()
+    assert torch_internals.missing() == []
+    assert lines_run(torch_internals.missing) < 15_000
+
+
+def test_every_imported_private_torch_module_is_listed() -> None:
+    listed = " ".join(torch_internals.INTERNALS)
+    for path in SOURCES:
+        for module in re.findall(
+            r"^\s*from (torch[\w.]*\._\w+[\w.]*) import", path.read_text(), re.MULTILINE
+        ):
+            assert module in listed, f"{path.name} imports {module}: add it to torch_internals.INTERNALS"
+
+
+def is_private(name: object) -> bool:
+    return isinstance(name, str) and name.startswith("_") and not name.startswith("__")
+
+
+def defined_in(module: ast.Module) -> set[str]:
+    """Return the names of the module's functions and classes, and the attributes that its classes define."""
+    names = set()
+    for node in ast.walk(module):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef):
+            names.add(node.name)
+        if isinstance(node, ast.ClassDef):
+            fields = [part for part in node.body if isinstance(part, ast.Assign | ast.AnnAssign)]
+            inside = [leaf for field in fields for leaf in ast.walk(field)]
+            names |= {leaf.id for leaf in inside if isinstance(leaf, ast.Name)}
+            names |= {str(leaf.value) for leaf in inside if isinstance(leaf, ast.Constant)}  # __slots__
+        if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+            stored = [leaf for leaf in ast.walk(node) if isinstance(leaf, ast.Attribute)]
+            names |= {leaf.attr for leaf in stored if isinstance(leaf.ctx, ast.Store)}
+    return names
+
+
+def foreign_private_names(module: ast.Module) -> set[str]:
+    """Return private names used but not defined here: `x._name`, `getattr(x, "_name")`,
+    `x.__dict__["_name"]`.
+    """
+    names: set[object] = set()
+    for node in ast.walk(module):
+        match node:
+            case ast.Attribute(attr=name):
+                names.add(name)
+            case ast.Call(
+                func=ast.Name(id="getattr" | "hasattr" | "setattr"), args=[_, ast.Constant(name), *_]
+            ):
+                names.add(name)
+            case ast.Subscript(value=ast.Attribute(attr="__dict__"), slice=ast.Constant(name)):
+                names.add(name)
+            case ast.ImportFrom(module=str(source), names=imported) if source.startswith("torch"):
+                names |= {alias.name for alias in imported}
+    return {str(name) for name in names if is_private(name)} - defined_in(module)
+
+
+def test_every_used_private_torch_name_is_listed() -> None:
+    known = {
+        part
+        for name in (torch_internals.INTERNALS | torch_internals.INSTANCE_ATTRIBUTES)
+        for part in name.split(".")
+    }
+    used = {
+        str(path.relative_to(PACKAGE)): foreign_private_names(ast.parse(path.read_text()))
+        - NOT_FROM_TORCH
+        - OPTIONAL_ATTRIBUTES
+        for path in SOURCES
+        # The first is the check itself. The second targets past releases, which no longer change.
+        if path.name not in ("torch_compat.py", "legacy_fsdp.py")
+    }
+    assert "_get_backend" in used["model_aware/collectives/ddp.py"]
+    assert "_send_idx" in used["model_aware/loaders/map_style.py"]
+    unlisted = {name: sorted(found - known) for name, found in used.items() if found - known}
+    assert not unlisted, (
+        f"add them to torch_internals.INTERNALS, or to INSTANCE_ATTRIBUTES with a smoke test: {unlisted}"
+    )
+
+
+def test_missing_internal_and_changed_signature_are_detected() -> None:
+    code = """
+import sys
+import torch, torch.distributed.fsdp, torch.distributed.tensor
+from keepstep.model_aware import torch_compat
+from keepstep.worker.process import torch_internals
+torch_internals.missing()
+
+iterator = torch.utils.data.dataloader._MultiProcessingDataLoaderIter
+begin = iterator.__init__
+def with_another_name(self, loader):
+    begin(self, loader)
+    self._batches_ahead = self.__dict__.pop("_prefetch_factor")
+iterator.__init__ = with_another_name
+for piece in torch_compat.run_smoke_tests():
+    print(piece.name, piece.detail, file=sys.stderr)
+del torch.nn.parallel.DistributedDataParallel._update_process_group
+torch.distributed.Backend.register_backend = classmethod(lambda cls, name, func: None)
+found = torch_internals.missing()
+for piece in found:
+    print(piece.name, piece.detail)
+print(torch_internals.explain(found))
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True
+    )
+    [used] = [line for line in done.stderr.splitlines() if "does not work" in line]
+    assert used.startswith("a DataLoader whose worker process dies does not work: AttributeError")
+    assert "has no attribute '_prefetch_factor'" in used
+    lines = done.stdout.splitlines()
+    assert lines[0].endswith("DistributedDataParallel._update_process_group is missing")
+    assert lines[1].endswith("Backend.register_backend takes no extended_api, devices")
+    assert "and 1 more; this PyTorch installation appears to be modified" in lines[2]

@@ -1,0 +1,105 @@
+"""Connecting a generation takes a constant number of store requests per rank."""
+
+from __future__ import annotations
+
+import threading
+from array import array
+from collections.abc import Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from keepstep.core.timeouts import Workload
+from keepstep.core.types import Generation
+from keepstep.model_aware.collectives.process_group import ElasticGroup
+from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.recovery import recovery
+from keepstep.worker.groups.gloo import GlooFabric, fold, unfold
+from tests.unit.worker.store_server import StoreServer
+
+# One write and one gather for the members, the same for gloo, and one lookup of the measured workload.
+REQUESTS_PER_RANK = 5
+
+
+@pytest.fixture
+def agent(tmp_path: Path) -> Iterator[StoreServer]:
+    served = StoreServer(tmp_path)
+    yield served
+    served.close()
+
+
+class Ranks:
+    """All ranks of a generation, each with its own node name and thread."""
+
+    def __init__(self, agent: StoreServer, size: int, number: int = 0) -> None:
+        workers = tuple(range(100, 100 + size))
+        self.generation = Generation(number=number, ranks=workers)
+        self.groups: list[ElasticGroup] = []
+        self.sessions: list[Any] = []
+        for rank, worker in enumerate(workers):
+            registry = GroupRegistry(size)
+            fabric = GlooFabric("127.0.0.1")
+            registry.follow(fabric)
+            self.groups.append(ElasticGroup(registry, "default", list(range(size)), rank, size))
+            registry.members.append(self.groups[-1])
+            self.sessions.append(
+                SimpleNamespace(
+                    worker=worker,
+                    store=agent.client(f"g{number}/"),
+                    fabric=fabric,
+                    local_barrier=None,
+                    identity=SimpleNamespace(node=f"node-{rank}", segment_path=""),
+                    segment=SimpleNamespace(generation=number, workload=Workload()),
+                    link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
+                )
+            )
+
+    def each(self, run_rank: Any) -> None:
+        threads = [threading.Thread(target=run_rank, args=(rank,)) for rank in range(len(self.groups))]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    def connect(self, rank: int) -> None:
+        recovery.rendezvous(self.sessions[rank], self.generation)
+        recovery.connect_group(self.sessions[rank], self.groups[rank])
+        self.groups[rank].registry.set_state(place=Place.STEP)
+
+    def close(self) -> None:
+        for session in self.sessions:
+            session.store.close()
+            session.fabric.abort()
+
+
+def test_store_requests_per_rank_are_constant(agent: StoreServer) -> None:
+    for number, size in enumerate((2, 5, 12)):
+        before, ranks = agent.requests, Ranks(agent, size, number)
+        ranks.each(ranks.connect)
+        assert agent.requests - before == REQUESTS_PER_RANK * size
+        sums = [torch.full((1,), float(rank)) for rank in range(size)]
+        ranks.each(lambda rank, ranks=ranks, sums=sums: ranks.groups[rank].allreduce([sums[rank]]).wait())
+        assert {float(total) for total in sums} == {size * (size - 1) / 2}
+        ranks.close()
+
+
+def test_address_compression_round_trips_and_drops_consecutive_numbers() -> None:
+    head = b"an address of some kind"
+    run, gap = array("q", range(70, 70 + 2000)), array("q", [*range(70, 70 + 1999), 3000])
+    assert len(fold(head + run.tobytes(), 2000)) < 64
+    for value, size in ((head + run.tobytes(), 2000), (head + gap.tobytes(), 2000), (head, 2000), (b"", 1)):
+        assert unfold(fold(value, size), size) == value
+
+
+def test_gather_timeout_names_the_missing_member(agent: StoreServer) -> None:
+    store = agent.client()
+    for part in (0, 1, 3):
+        store.set(f"member/{part}", b"here")
+    with pytest.raises(TimeoutError, match="member/2: timed out"):
+        store.gather("member/", 4, 0.1)
+    store.set("member/2", b"late")
+    assert store.gather("member/", 4) == (b"here", b"here", b"late", b"here")
+    store.close()

@@ -1,0 +1,49 @@
+"""Backend and device selection, with CUDA's availability mocked."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+import torch
+
+from keepstep.worker.groups import nccl
+from keepstep.worker.process import devices
+
+
+@pytest.mark.parametrize(
+    ("backend", "gpus", "resolved", "selected"),
+    [
+        ("auto", 0, "gloo", []),
+        ("auto", 2, devices.CUDA_BACKEND, [1]),
+        (None, 2, None, [1]),
+        ("gloo", 2, "gloo", []),
+        ("nccl", 1, "nccl", []),
+    ],
+)
+def test_local_rank_selects_the_device(
+    backend: str | None, gpus: int, resolved: str | None, selected: list[int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls: list[torch.device] = []
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: gpus > 0)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
+    monkeypatch.setattr(torch.cuda, "set_device", calls.append)
+    assert devices.resolve_backend(backend) == resolved
+    devices.select_cuda_device(resolved)
+    assert [device.index for device in calls] == selected
+
+
+def test_inherited_error_handling_is_overridden_and_tuning_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "environ", {"TORCH_NCCL_ASYNC_ERROR_HANDLING": "1", "NCCL_NVLS_ENABLE": "1"})
+    [notice] = devices.apply_nccl_settings(nccl.ENVIRONMENT)
+    assert "TORCH_NCCL_ASYNC_ERROR_HANDLING=1" in notice
+    assert os.environ == {**nccl.ENVIRONMENT, "NCCL_NVLS_ENABLE": "1"}
+
+
+def test_a_setting_in_nccls_own_file_is_kept(monkeypatch, tmp_path) -> None:
+    (tmp_path / "nccl.conf").write_text("# NCCL_RUNTIME_CONNECT=1\nNCCL_NVLS_ENABLE=1\n")
+    monkeypatch.setattr(os, "environ", {"NCCL_CONF_FILE": str(tmp_path / "nccl.conf")})
+    devices.apply_nccl_settings(nccl.ENVIRONMENT)
+    assert "NCCL_NVLS_ENABLE" not in os.environ and os.environ["NCCL_RUNTIME_CONNECT"] == "0"

@@ -1,0 +1,53 @@
+"""Exceptions are attributed to the script or to Keepstep by where their frames come from."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import keepstep
+from keepstep.worker.process.error_origin import at_script_line, is_internal
+
+IMPORTS = "import json, torch; from keepstep.model_aware import passthrough as plain; from keepstep.worker.process import devices; from keepstep.worker.session import checks\n"
+
+
+def raised_by(line: str, path: str = "/project/train.py") -> Exception:
+    with pytest.raises(Exception) as caught:
+        exec(compile(IMPORTS + line, path, "exec"), {})
+    return caught.value
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/pytorch/train.py",
+        "/torch/train_torch.py",
+        "/a/keepstep/train.py",
+        f"{Path(keepstep.__file__).parent}_x/a.py",
+    ],
+)
+@pytest.mark.parametrize("line", ["torch.nn.Linear(2, 2)(torch.ones(3))", "json.loads('')", "1 / 0"])
+def test_script_errors_keep_their_location_whatever_the_path(path: str, line: str) -> None:
+    error = raised_by(line, path)
+    assert at_script_line("why", error.__traceback__) == f"{path}:2: why"
+    assert not is_internal(error)
+
+
+@pytest.mark.parametrize(
+    ("line", "internal"),
+    [
+        ("checks.Checks(0, None, None).failed('a', 'b', 0)", True),
+        ("devices.apply_nccl_settings({'NOT_A_STRING': 1})", True),  # raised in the standard library
+        ("checks.Checks(0, None, lambda text: 1 / 0).failed('a', 'b', 0)", False),  # the script's callback
+        ("list(plain.PlainLoop(torch.utils.data.DataLoader([None]), 1, None))", False),
+    ],
+)
+def test_errors_below_keepstep_frames(line: str, internal: bool) -> None:
+    assert is_internal(raised_by(line)) is internal
+
+
+def test_a_message_has_no_location_if_no_frame_is_the_scripts() -> None:
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(at_script_line, "why").result() == "why"

@@ -1,0 +1,82 @@
+"""Validation of reported values, and report files on a temporarily full disk."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+import torch
+
+from keepstep.client.step_reports import HEADER_FIELDS, read_reports
+from keepstep.errors import UsageError
+from keepstep.worker.session.reports import Reports
+
+
+def test_line_after_partial_write_starts_on_a_new_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reports, write = Reports(str(tmp_path), 0), os.write
+    room = 0
+
+    def on_a_full_disk(descriptor: int, data: bytes) -> int:
+        nonlocal room
+        if not room:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        taken, room = data[:room], 0
+        return write(descriptor, taken)
+
+    reports.write(0, {"step": 0})
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "write", on_a_full_disk)
+        room = 10
+        for step in (1, 2):
+            reports.write(0, {"step": step})
+    reports.write(0, {"step": 3})
+    first, half, last = (tmp_path / "reports" / "rank-0.jsonl").read_text().splitlines()
+    assert '"step": 0' in first and len(half) == 10 and last.startswith('{"step": 3')
+
+
+@pytest.mark.parametrize("name", [*HEADER_FIELDS, "final", "fingerprint", "resumed"])
+def test_reserved_name_is_rejected(name: str, tmp_path: Path) -> None:
+    reports = Reports(str(tmp_path), 0)
+    with pytest.raises(UsageError, match=rf"run\.report\({name}=.*Choose another name"):
+        reports.add({"loss": 1.0, name: 1})
+    assert not reports.waiting
+
+
+@pytest.mark.parametrize(
+    ("value", "called"),
+    [
+        ("low", "str"),
+        ("3.5", "str"),
+        (None, "NoneType"),
+        ([1.0], "list"),
+        (torch.ones(2), r"a Tensor of shape \(2,\)"),
+        (numpy.ones(2), r"a ndarray of shape \(2,\)"),
+    ],
+)
+def test_non_number_is_rejected_when_reported(value: Any, called: str, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=rf"run\.report\(loss=\.\.\.\) takes a number, not {called}\. "):
+        Reports(str(tmp_path), 0).add({"loss": value})
+
+
+def test_all_numeric_types_are_reported(tmp_path: Path) -> None:
+    reports = Reports(str(tmp_path), 0)
+    reports.add(
+        {
+            "a": 1,
+            "b": torch.tensor(2.0),
+            "c": torch.ones(1),
+            "d": numpy.float32(4),
+            "e": True,
+        }
+    )
+    reports.flush(0, 7, 1)
+    [line] = read_reports(tmp_path).lines[0]
+    assert (line.step, line.values) == (7, {"a": 1, "b": 2, "c": 1, "d": 4, "e": 1})
+    assert json.loads((tmp_path / "reports" / "rank-0.jsonl").read_text())["generation"] == 1

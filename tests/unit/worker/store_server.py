@@ -1,0 +1,62 @@
+"""An agent's store server, run in a thread of the test process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from keepstep.agent.store import GenerationStore, StoreSession
+from keepstep.wire.codec import encode
+from keepstep.wire.framing import frame, read_frame
+from keepstep.worker.groups.store import AgentStore
+
+
+class StoreServer:
+    """Serves a store. `requests` counts the requests of all clients."""
+
+    def __init__(self, folder: Path) -> None:
+        self.requests = 0
+        self._path = str(folder / "store")
+        self._store = GenerationStore()
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever)
+        self._thread.start()
+        self._server = self._run(asyncio.start_unix_server(self._serve, self._path, backlog=4096))
+
+    def _run(self, work: object) -> asyncio.Server:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()  # type: ignore[arg-type, return-value]
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        session = StoreSession(self._store, lambda reply: writer.write(frame(encode(reply))))
+        while (data := await read_frame(reader)) is not None:
+            self.requests += 1
+            session.received(data)
+        writer.close()
+
+    def dial(self, own: Callable[[socket.socket], None]) -> socket.socket:
+        """Open a connection, for `AgentStore.connect`."""
+        sock = socket.socket(socket.AF_UNIX)
+        own(sock)
+        sock.connect(self._path)
+        return sock
+
+    def client(self, prefix: str = "g0/") -> AgentStore:
+        """Return a connected client for one rank."""
+        store = AgentStore(prefix)
+        store.connect(self.dial)
+        return store
+
+    def close(self) -> None:
+        """Stop the thread. Close the clients first."""
+
+        async def close() -> None:
+            self._server.close()
+            await asyncio.sleep(0)
+
+        self._run(close())
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
