@@ -1,6 +1,7 @@
 """Structural rules that the import-linter contracts in pyproject.toml cannot express."""
 
 import ast
+import collections
 import graphlib
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
+STANDALONE = {"keepstep.controller.verify_ledger"}  # a script at a published path, which imports nothing
 
 
 @pytest.fixture(scope="module")
@@ -27,14 +29,30 @@ def test_no_import_cycles(graph):
         pytest.fail(f"import cycle: {' <- '.join(error.args[1])}")
 
 
+def test_no_cycles_between_the_children_of_any_package(graph):
+    imports = collections.defaultdict(set)
+    for module in graph.modules:
+        for imported in graph.find_modules_directly_imported_by(module) - STANDALONE:
+            ours, theirs = module.split("."), imported.split(".")
+            depth = next((n for n, (a, b) in enumerate(zip(ours, theirs, strict=False), 1) if a != b), 0)
+            if depth > 1:
+                imports[".".join(ours[:depth])].add(".".join(theirs[:depth]))
+    assert "keepstep.worker.tensors" in imports["keepstep.worker.session"]
+    try:
+        graphlib.TopologicalSorter(imports).prepare()
+    except graphlib.CycleError as error:
+        pytest.fail(f"cycle: {' <- '.join(error.args[1])}")
+
+
 @pytest.mark.parametrize(
     ("package", "allowed"),
     [
         ("core", set()),
         ("wire", set()),
-        ("transfer", {"torch"}),
         ("checkpoint", {"torch"}),
-        ("trainer", {"torch", "numpy"}),
+        ("worker.transfer", {"torch"}),
+        ("worker", {"torch", "numpy"}),
+        ("model_aware", {"torch", "numpy"}),
     ],
 )
 def test_training_process_depends_only_on_torch(graph, package, allowed):
@@ -47,9 +65,9 @@ def test_training_process_depends_only_on_torch(graph, package, allowed):
 
 
 def test_numpy_is_imported_only_inside_functions(graph):
-    """The trainer records NumPy's random state if the script uses NumPy, but does not require it."""
+    """A worker records NumPy's random state if the script uses NumPy, but does not require it."""
     for module in graph.find_modules_that_directly_import("numpy"):
-        if module.startswith("keepstep.trainer."):
+        if module.startswith(("keepstep.model_aware.", "keepstep.worker.")):
             for detail in graph.get_import_details(importer=module, imported="numpy"):
                 lines = (ROOT / f"{module.replace('.', '/')}.py").read_text().splitlines()
                 assert lines[detail["line_number"] - 1].startswith(" "), module

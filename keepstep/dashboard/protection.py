@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.client.views.status import end_line, protection_line, risk_lines
-from keepstep.core.text import replica_line
+from keepstep.core.replicas.summary import replica_line
 from keepstep.dashboard.follower import Snapshot
 
 

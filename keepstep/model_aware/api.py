@@ -21,7 +21,6 @@ from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.model_aware import passthrough
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.process_group import BACKEND_NAME, register
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.loaders.factory import cursor_for
 from keepstep.model_aware.loop.loop import Loop
@@ -29,28 +28,23 @@ from keepstep.model_aware.loop.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.model_aware.parallel.pipelines import patch_pipeline_schedules
 from keepstep.model_aware.recovery.migration_source import MigrationSource
 from keepstep.model_aware.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
+from keepstep.model_aware.session import ModelAwareSession, connect_new_group
 from keepstep.model_aware.state.recorder import check_per_rank
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.unregistered.watch import watch_unregistered
 from keepstep.model_aware.validation.update_inputs import track_schedulers
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process import devices, mode, output, priority
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, unavailable
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.joining import (
-    configure_nccl,
-    connect_new_group,
-    rank_in,
-    start_fresh,
-    start_session,
-)
+from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
 from keepstep.worker.session.progress import Progress
 from keepstep.worker.session.rank_environment import set_rank_environment
 from keepstep.worker.session.reports import Reports
-from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import has_invalid_results
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
@@ -76,7 +70,7 @@ _current: Run | None = None
 class _Worker:
     """The components of a protected worker, built by `init`."""
 
-    session: Session
+    session: ModelAwareSession
     progress: Progress
     faults: Faults
     migration_source: MigrationSource
@@ -150,7 +144,7 @@ def init(
 def _init_protected(
     backend: str | None, symmetric: bool, on_rank_change: Callable[[int, int], None] | None
 ) -> Run:
-    session = Session(Identity.from_environment())
+    session = ModelAwareSession(Identity.from_environment())
     progress, faults, migration_source = (
         Progress(),
         Faults.from_environment(session),
@@ -198,7 +192,7 @@ def _init_protected(
     return Run(_Worker(session, progress, faults, migration_source, promotion, reports, unmanaged))
 
 
-def _warmup_rank(session: Session) -> int:
+def _warmup_rank(session: ModelAwareSession) -> int:
     if session.prepare is not None:
         priority.deprioritize()
         return session.prepare.rank
@@ -206,14 +200,14 @@ def _warmup_rank(session: Session) -> int:
     return session.standby.rehearse_rank
 
 
-def _end_setup(session: Session) -> None:
+def _end_setup(session: ModelAwareSession) -> None:
     """End the setup phase. From here on, collectives outside a step or an aside are rejected."""
     ddp.install_bucket_groups(with_wrappers(session.protected.modules.values()))
     session.groups.set_state(place=Place.OUTSIDE)
     protected = session.protected
     if warning := devices.other_gpu_warning({**protected.parameters(), **protected.buffers()}):
         session.log(f"warning: {warning}")
-        protected.mark_inexact(warning)
+        protected.inexact.mark(warning)
 
 
 class Run:

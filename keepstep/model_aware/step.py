@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
-from keepstep.model_aware.collectives.registry import Place
+from keepstep.worker.groups.status import Place
 
 
 class StepLoop(Protocol):

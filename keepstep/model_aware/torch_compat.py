@@ -88,7 +88,8 @@ def _use_loader() -> None:
 def _use_group() -> None:
     """Check that torch can construct Keepstep's process group and query its rank from C++."""
     from keepstep.model_aware.collectives.process_group import BACKEND_NAME, ElasticGroup, register
-    from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+    from keepstep.model_aware.collectives.registry import GroupRegistry
+    from keepstep.worker.groups.status import Place
 
     registry: GroupRegistry[ElasticGroup] = GroupRegistry(1)
     registry.set_state(place=Place.SETUP, solo=True)

@@ -12,8 +12,6 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course, Generation
 from keepstep.core.worker.events import BarrierPassed, BlockEnded, EnterBarrier, GradientsCompleted
 from keepstep.core.worker.phase import WorkerPhase
-from keepstep.model_aware.collectives.registry import Place
-from keepstep.model_aware.recovery.recovery import report_assumed, report_inexact, report_resumed
 from keepstep.transparent.backoff import CaptureBackoff
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import LIBRARY_STATE, Census
@@ -27,8 +25,10 @@ from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.status import Place
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
 from keepstep.worker.session.reports import Reports
 from keepstep.worker.session.session import Session
 

@@ -15,10 +15,10 @@ from keepstep.core.events import MigrationSourceReady, MigrationSourceStopped, M
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE
-from keepstep.model_aware.recovery.migration_source import all_sources_ready
 from keepstep.transparent.session import TransparentSession
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import priority
+from keepstep.worker.session.recovery_steps import all_sources_ready
 
 
 class MigrationSource:

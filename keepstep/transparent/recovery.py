@@ -26,7 +26,6 @@ from keepstep.core.worker.events import (
 )
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
-from keepstep.model_aware.recovery.recovery import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.migration import MigrationSource
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
@@ -35,6 +34,7 @@ from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
 
 

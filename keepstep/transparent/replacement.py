@@ -16,8 +16,6 @@ from keepstep.core.events import RestoreFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState, ReceiveState
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
-from keepstep.model_aware.collectives.registry import Place
-from keepstep.model_aware.recovery.recovery import report_inexact, report_received
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
@@ -28,7 +26,9 @@ from keepstep.transparent.records import Record, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.worker.groups.status import Place
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
+from keepstep.worker.session.recovery_steps import report_inexact, report_received
 
 
 class Replacement:
@@ -192,7 +192,7 @@ class Replacement:
                 return False
             session.segment.step = session.machine.step_count
         report_received(session, generation, result)
-        report_inexact(session, "; ".join(session.protected.inexact_reasons()))
+        report_inexact(session, "; ".join(session.inexact.reasons()))
         return True
 
     def _fetch(self, lineage: str | None) -> Record:

@@ -55,8 +55,6 @@ class TransparentSession(Session):
 
     def __init__(self, identity: Identity) -> None:
         super().__init__(identity)
-        # A survivor finishes its step, so do not interrupt it.
-        self.groups.on_poisoned = lambda poisoned: None
         atexit.register(await_background_threads)  # runs after the exit hooks, which wake some of them
         self.watchers: list[Callable[[Any], None]] = []
 

@@ -25,6 +25,7 @@ from keepstep.transparent import tensors
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import optimizers
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.worker.session.inexact import InexactReasons
 
 SMALL, LARGE = 8, 1030  # widths of a model that is always copied, and of one that is served live
 
@@ -52,7 +53,6 @@ class Store(dict):
 def _session(rank: int, store: Store) -> Any:
     welcome = SimpleNamespace(advertise="127.0.0.1", timeouts=dict.fromkeys(RULES, 30.0))
     sent: list[Any] = []
-    inexact: list[str] = []
     return SimpleNamespace(
         worker=rank,
         rank=rank,
@@ -70,7 +70,7 @@ def _session(rank: int, store: Store) -> Any:
         machine=SimpleNamespace(
             step_count=0, generation=Generation(number=1, ranks=(0, 1)), next_generation=None
         ),
-        protected=SimpleNamespace(inexact=inexact, mark_inexact=lambda reason, once: inexact.append(reason)),
+        inexact=InexactReasons(),
     )
 
 

@@ -132,7 +132,7 @@ def _fork_drill(server):
     os._exit(code)
 
 
-if sys.orig_argv[2:4] == ["-m", "keepstep.transparent.drill"] and "TEST_PREFORK_SOCKET" in os.environ:
+if sys.orig_argv[2:4] == ["-m", "keepstep.transparent.drill_main"] and "TEST_PREFORK_SOCKET" in os.environ:
     _fork_drill(os.environ["TEST_PREFORK_SOCKET"])
 if OPTIMIZER_MODULE in sys.modules:
     _instrument(sys.modules[OPTIMIZER_MODULE])

@@ -17,11 +17,11 @@ from keepstep.model_aware.checkpointing.optimizer_state import state_name, state
 from keepstep.model_aware.checkpointing.outline import Outline, TensorOutline
 from keepstep.model_aware.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
 from keepstep.model_aware.collectives import ddp
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.mirror.distribution import distribution_of
-from keepstep.worker.session.session import Session
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import local_part, storage_key
 
@@ -43,7 +43,7 @@ def state_path(owner: str, parameter: str, key: str, parameter_paths: Sequence[K
 class Capture:
     """Reads this worker's state. Create it before the first forward pass, which may hide parameters."""
 
-    def __init__(self, session: Session, recorder: Recorder) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: Recorder) -> None:
         self._session = session
         self._protected = session.protected
         self._recorder = recorder

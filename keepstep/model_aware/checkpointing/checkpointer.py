@@ -20,9 +20,9 @@ from keepstep.model_aware.mirroring.rank_mirror import RankMirror
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.recovery.warmup import steps_needed
 from keepstep.model_aware.replicas.checker import ReplicaChecker
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.session.session import Session
 from keepstep.worker.tensors.tensors import local_part
 
 POLL_S = 0.1
@@ -36,7 +36,7 @@ class Checkpointer:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         recorder: Recorder,
         replicas: ReplicaChecker,
         mirror: RankMirror,
@@ -77,7 +77,7 @@ class Checkpointer:
         except (CheckpointError, WireError) as error:
             control.reject(str(error), damaged=isinstance(error, DamagedError))
         control.loaded(reader.step, reader.lineage)
-        if reasons := "; ".join(session.protected.inexact_reasons()):
+        if reasons := "; ".join(session.protected.inexact.reasons()):
             session.log(f"warning: training resumes from {path.name}, but not bit-exactly: {reasons}")
         return True
 

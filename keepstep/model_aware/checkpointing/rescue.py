@@ -23,12 +23,12 @@ from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.mirroring.rank_mirror import RankMirror
 from keepstep.model_aware.mirroring.values import ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.wire.messages import WHOLE
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
 from keepstep.worker.session.fetch import fetch_record
-from keepstep.worker.session.session import Session
 
 
 class Rescue:
@@ -41,7 +41,7 @@ class Rescue:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         capture: Capture,
         replicas: ReplicaChecker,
         mirror: RankMirror,

@@ -50,14 +50,14 @@ def load_part(
     recorder.gradients.reused = saved.gradients is not None
     ddp.restore_layouts(saved.buckets)  # after the gradients, which this may turn into views of the buckets
     for reason in saved.inexact:
-        protected.mark_inexact(reason, once=True)
+        protected.inexact.mark(reason, once=True)
     if payload:
         record = recorder.load(payload)
         cursor, final_barriers, generators = record["cursor"], record["closed"], record["rng"]
         if saved.replica is not None:
             replicas.after_copy(reader.step, record["annex"], saved.replica)
     else:
-        protected.mark_inexact(RECORD_LOST, once=True)
+        protected.inexact.mark(RECORD_LOST, once=True)
         cursor, final_barriers, generators = saved.position
     recorder.first_step = reader.step
     replicas.after_load()

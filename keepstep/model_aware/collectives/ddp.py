@@ -23,9 +23,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.errors import StepInterrupted
 from keepstep.model_aware.collectives.process_group import ElasticGroup, byte_count
-from keepstep.model_aware.collectives.work import DoneWork, Operation
+from keepstep.model_aware.collectives.work import Operation
 from keepstep.wire.flight_recorder import CODES
 from keepstep.worker.groups import fake_collectives
+from keepstep.worker.groups.work import DoneWork
 from keepstep.worker.tensors.wrappers import find_wrappers, ordinal_of
 
 _ALLREDUCE = CODES["allreduce"]

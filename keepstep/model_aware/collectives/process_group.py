@@ -24,19 +24,16 @@ import torch.distributed.distributed_c10d as c10d
 
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.interrupt import interrupt_if_aborted
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.collectives.replay_log import (
     LogEntry,
     ReplayLog,
-    outputs_of,
     patch_broadcast_object_list,
     with_aliased_outputs,
 )
 from keepstep.model_aware.collectives.work import (
     AbandonedError,
     BackgroundWork,
-    BatchWork,
-    DoneWork,
     GuardedWork,
     Operation,
     result_of,
@@ -46,20 +43,16 @@ from keepstep.wire.flight_recorder import CODES, FIRST_P2P_CODE, GroupRecorder, 
 from keepstep.worker.groups import c10d_compat, fake_collectives
 from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
-from keepstep.worker.groups.forwarding import BACKEND_NAME, ForwardingGroup
+from keepstep.worker.groups.forwarding import BACKEND_NAME, IN_LOADER_WORKER, ForwardingGroup
 from keepstep.worker.groups.p2p import wrap_p2p
+from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
 from keepstep.worker.process import error_classifier
 
 _BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
 MAX_POISONED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
 
-
-IN_LOADER_WORKER = (
-    "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
-    "collective in the training process, and pass the result to the dataset before creating the "
-    "loader."
-)
 
 IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeout instead."
 RECOVERING = "{name}: the job is recovering from a failure; discard this thread's work."

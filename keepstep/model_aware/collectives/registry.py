@@ -1,24 +1,21 @@
 """The registry of a process's elastic groups and their pending collectives.
 
-The training thread's location determines whether a collective is allowed. The first failure poisons all
-groups at once. `keepstep.model_aware.collectives.process_group` defines how a poisoned group behaves.
+`keepstep.model_aware.collectives.process_group` defines how a poisoned group behaves.
 """
 
 from __future__ import annotations
 
-import enum
-import os
 import time
-import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from keepstep.errors import UsageError
 from keepstep.model_aware.collectives.replay_log import ReplayLog
-from keepstep.model_aware.collectives.work import Operation, WaitTimer
-from keepstep.wire.flight_recorder import FlightRecorder, GroupRecorder
-from keepstep.wire.shared_memory import WorkerSegment
+from keepstep.model_aware.collectives.work import Operation
+from keepstep.wire.flight_recorder import GroupRecorder
+from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.status import GroupStatus, Place
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -27,38 +24,9 @@ if TYPE_CHECKING:
     from keepstep.worker.groups.gloo import GlooFabric
 
 
-class Place(enum.StrEnum):
-    """The training thread's location in the script, which determines whether collectives are allowed."""
-
-    SETUP = "setup"
-    STEP = "step"
-    AFTER_BARRIER = "after the commit barrier"
-    ASIDE = "aside"
-    OUTSIDE = "outside a step"
-    FINISH = "run.finish()"
-    AFTER_BREAK = "after the loop"  # the script left it early, and has not passed the final barrier
-    CLOSING = "closing"
-
-
-ALLOWED = frozenset({Place.SETUP, Place.STEP, Place.ASIDE, Place.CLOSING})
-
-_registries: weakref.WeakSet[GroupRegistry[Any]] = weakref.WeakSet()
-
-
 def reject(reason: str) -> None:
     """Raise UsageError: the default way to handle what a recovery could not repeat."""
     raise UsageError(reason)
-
-
-def _disable_in_child() -> None:
-    """Disable the groups in a forked child (a DataLoader worker), which has neither their threads nor the
-    rank.
-    """
-    for registry in list(_registries):
-        registry.forked, registry.open = True, False
-
-
-os.register_at_fork(after_in_child=_disable_in_child)
 
 
 class Member(Protocol):
@@ -68,43 +36,26 @@ class Member(Protocol):
     flight_recorder: GroupRecorder | None
     inner: ProcessGroup | None
     network_barrier: NetworkBarrier | None
+    waiting: bool
 
 
 Group = TypeVar("Group", bound=Member)
 
 
-class GroupRegistry(Generic[Group]):
-    """All elastic groups of this process, and whether they may currently communicate."""
+class GroupRegistry(GroupStatus, Generic[Group]):
+    """All elastic groups of this process, and their running collectives."""
 
     def __init__(self, world_size: int) -> None:
-        self.world_size = world_size
+        super().__init__(world_size)
         self.members: list[Group] = []
-        self.place = Place.SETUP
-        self.solo = False
-        self.poisoned = False
-        self.observing = (
-            False  # observe mode, or protection off: failures reach the script, as without Keepstep
-        )
-        self.failed = ""  # what failed since the last commit, when observing
-        self.forked = False  # this is a child of the training process
-        self.open = False  # the fast path: live, healthy, and collectives are allowed here
-        self.collectives = self.poisoned_collectives = 0
-        self.faked_collectives = 0  # in transparent mode's warm-up
-        self.waits = WaitTimer()
         self.outstanding: deque[Operation] = deque()
         self.replay_log: ReplayLog | None = None
-        self.segment: WorkerSegment | None = None
-        self.flight_recorder: FlightRecorder | None = None
-        self.fabric: GlooFabric | None = None
         self.connect_new: Callable[[Group], None] | None = None
-        self.on_failure: Callable[[str], None] = lambda reason: None
         # These two raise UsageError, or turn protection off and return.
         self.on_unsupported: Callable[[str], None] = reject
         self.on_misplaced: Callable[[str, str], None] = lambda collective, reason: reject(reason)
         self.close_loop: Callable[[], None] = lambda: None
         self.on_setup_failure: Callable[[], None] = lambda: None
-        self.on_poisoned: Callable[[bool], None] = lambda lost: None
-        _registries.add(self)
 
     @property
     def in_aborted_step(self) -> bool:
@@ -119,33 +70,6 @@ class GroupRegistry(Generic[Group]):
     @property
     def in_aside(self) -> bool:
         return self.place is Place.ASIDE
-
-    def set_state(
-        self, *, place: Place | None = None, solo: bool | None = None, poisoned: bool | None = None
-    ) -> None:
-        """Update the given fields and recompute the fast-path flag."""
-        if place is not None:
-            self.place = place
-        if solo is not None:
-            self.solo = solo
-        if poisoned is not None:
-            self.poisoned = poisoned
-            self.on_poisoned(poisoned)
-            if not poisoned:
-                self.poisoned_collectives = 0
-        self.open = not self.solo and not self.poisoned and self.place in ALLOWED
-
-    def poison(self, reason: str, *, report: bool = True) -> None:
-        """Make collectives return without communicating. Notifies the session the first time."""
-        if self.observing and report:
-            if not self.failed:
-                self.failed = reason
-                self.on_failure(reason)
-            return
-        first = not self.poisoned
-        self.set_state(poisoned=True)
-        if first and report:
-            self.on_failure(reason)
 
     def add(self, group: Group) -> None:
         """Register a new group and connect it at once, because building a model runs collectives."""
@@ -196,26 +120,21 @@ class GroupRegistry(Generic[Group]):
         while self.outstanding:
             self.outstanding.popleft().drain()
 
-    def follow(self, fabric: GlooFabric) -> None:
-        """Switch to `fabric` for inner groups, and release their waiters once it has quiesced."""
-        if self.fabric is not None:
-            self.fabric.is_replaced = True
-        self.fabric = fabric
-        fabric.on_quiesced = lambda: self._free(fabric)
-        fabric.on_hangup = self._on_hangup
+    def _all_completed(self) -> bool:
+        return all(operation.is_completed() for operation in self.outstanding.copy())
 
-    def _on_hangup(self, host: str) -> bool:
-        """Handle a peer's hangup, and return False to be called again later.
+    def pending_on_device(self) -> int:
+        pending = 0
+        for operation in self.outstanding.copy():
+            if isinstance(work := operation.work, DeviceWork) and work.event is not None:
+                if work.event.query():
+                    operation.note_end()
+                else:
+                    pending += 1
+        return pending
 
-        A collective could block forever, so the groups are poisoned where one may run. Elsewhere a peer's
-        exit need not be a failure.
-        """
-        place = self.place
-        if place is Place.SETUP and all(one.is_completed() for one in self.outstanding.copy()):
-            return False  # a script with its own loop exits here, one rank at a time
-        if place in ALLOWED and place is not Place.CLOSING:
-            self.poison(f"lost the connection to a rank at {host}")
-        return place in ALLOWED
+    def host_waits(self) -> bool:
+        return any(group.waiting for group in self.members)
 
     def _free(self, fabric: GlooFabric) -> None:
         waiting = self.outstanding.copy()

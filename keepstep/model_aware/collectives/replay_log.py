@@ -68,19 +68,6 @@ def _in_object_collective() -> bool:
     return False
 
 
-def outputs_of(name: str, arguments: Sequence[Any]) -> list[torch.Tensor]:
-    """Return the tensors that collective `name` writes, flattened in argument order."""
-    if not arguments or name in ("send", "barrier"):
-        return []
-    first = arguments[0]
-    if isinstance(first, torch.Tensor):
-        return [first]
-    flat: list[torch.Tensor] = []
-    for item in first or []:
-        flat.extend([item] if isinstance(item, torch.Tensor) else item)
-    return flat
-
-
 def with_aliased_outputs(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return a collective's arguments, with its large outputs replaced by new tensors on the same memory.
 

@@ -9,26 +9,25 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
-import torch.distributed as dist
+from torch.distributed import Work
 
 from keepstep.model_aware.collectives.interrupt import StepStatus, interrupt_if_aborted
 from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.work import (
+    ABORTED_POLL_INTERVAL,
+    POLL_INTERVAL,
+    WaitTimer,
+    completed_future,
+    flattened,
+)
 
 if TYPE_CHECKING:
     from keepstep.model_aware.collectives.replay_log import LogEntry
     from keepstep.wire.flight_recorder import GroupRecorder
     from keepstep.worker.groups.gloo import GlooFabric
-
-_Work = dist.distributed_c10d.Work
-POLL_INTERVAL, ABORTED_POLL_INTERVAL = (
-    timedelta(seconds=0.05),
-    timedelta(seconds=0.005),
-)  # the faster one after an abort
 
 
 class AbandonedError(RuntimeError):
@@ -63,49 +62,6 @@ def result_of(arguments: tuple[Any, ...]) -> Any:
     return [arguments[0]] if isinstance(arguments[0], torch.Tensor) else arguments[0]
 
 
-def _flattened(result: Any) -> list[torch.Tensor]:
-    if isinstance(result, list | tuple):
-        return [tensor for item in result for tensor in _flattened(item)]
-    return [result] if isinstance(result, torch.Tensor) else []
-
-
-def completed_future(result: Any) -> torch.futures.Future[Any]:
-    """Return a completed future of `result`. Waiting for it orders CUDA streams after the current one."""
-    tensors = _flattened(result)
-    devices: list[Any] = list({tensor.device for tensor in tensors if tensor.is_cuda})
-    future: torch.futures.Future[Any] = torch.futures.Future(devices=devices)
-    future.set_result(tensors)
-    return future
-
-
-class WaitTimer:
-    """Measures how long the training thread waits for other ranks.
-
-    DDP waits in C++ after its last bucket, where no Python runs. So all time from the latest bucket to the
-    end of the next observed wait counts as waiting.
-    """
-
-    __slots__ = ("handed_ns", "spent_ns")
-
-    def __init__(self) -> None:
-        self.spent_ns = 0
-        self.handed_ns = 0  # when the latest bucket was handed to C++; 0 after an observed wait
-
-    def end(self, began_ns: int) -> None:
-        """Record the end of a wait that began at `began_ns` on CLOCK_MONOTONIC."""
-        self.spent_ns += time.monotonic_ns() - (self.handed_ns or began_ns)
-        self.handed_ns = 0
-
-    def on_stream(self, wait: Callable[[], None]) -> None:
-        """Call `wait`, which blocks the current CUDA stream but not the host."""
-        wait()
-
-    def take(self, spent_ns: int) -> int:
-        """Return the part of `spent_ns` not spent waiting, and reset the counter."""
-        waited_ns, self.spent_ns = self.spent_ns, 0
-        return max(0, spent_ns - waited_ns)
-
-
 class OperationContext(StepStatus, Protocol):
     """The registry of process groups, as a running collective uses it."""
 
@@ -133,30 +89,6 @@ class OperationOwner(Protocol):
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None: ...
 
     def save_in_replay_log(self, entry: LogEntry, name: str, arguments: tuple[Any, ...]) -> None: ...
-
-
-class DoneWork(_Work):
-    """A collective that was faked locally, in a warm-up or a poisoned step."""
-
-    def __init__(self, result: Any) -> None:
-        super().__init__()
-        self._future: torch.futures.Future[Any] = torch.futures.Future()
-        self._future.set_result(result)
-
-    def wait(self, timeout: Any = None) -> bool:
-        return True
-
-    def is_completed(self) -> bool:
-        return True
-
-    def is_success(self) -> bool:
-        return True
-
-    def get_future(self) -> torch.futures.Future[Any]:
-        return self._future
-
-    def result(self) -> list[torch.Tensor]:
-        return _flattened(self._future.value())
 
 
 class Operation:
@@ -280,7 +212,7 @@ class Operation:
             work.get_future().set_result(result_of(self._arguments))
 
 
-class BackgroundWork(_Work):
+class BackgroundWork(Work):
     """A collective of a thread that the script started. `wait` raises ConnectionError on a failure."""
 
     def __init__(self, work: Any, group: OperationOwner, name: str, result: Any = None) -> None:
@@ -307,10 +239,10 @@ class BackgroundWork(_Work):
         return self._work.get_future()
 
     def result(self) -> list[torch.Tensor]:
-        return _flattened(self._result)
+        return flattened(self._result)
 
 
-class GuardedWork(_Work):
+class GuardedWork(Work):
     """The script's handle of a running collective. In a step, `wait()` poisons the groups instead of raising."""
 
     def __init__(self, operation: Operation, waits: WaitTimer, result: Any = None) -> None:
@@ -333,7 +265,7 @@ class GuardedWork(_Work):
         return completed
 
     def result(self) -> list[torch.Tensor]:
-        return _flattened(self._result)
+        return flattened(self._result)
 
     def is_success(self) -> bool:
         return self._operation.failure() is None
@@ -349,29 +281,3 @@ class GuardedWork(_Work):
             return completed_future(self._result)
         self._waits.handed_ns = time.monotonic_ns()
         return future
-
-
-class BatchWork(_Work):
-    """The operations of one `batch_isend_irecv` or coalescing block."""
-
-    def __init__(self, works: list[Any]) -> None:
-        super().__init__()
-        self._works = works
-
-    def wait(self, timeout: Any = None) -> bool:
-        for work in self._works:
-            work.wait()
-        return True
-
-    def is_completed(self) -> bool:
-        return all(work.is_completed() for work in self._works)
-
-    def is_success(self) -> bool:
-        return all(work.is_success() for work in self._works)
-
-    def result(self) -> list[torch.Tensor]:
-        return [tensor for work in self._works for tensor in work.result()]
-
-    def get_future(self) -> Any:
-        self.wait()
-        return completed_future(self.result())

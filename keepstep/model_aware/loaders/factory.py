@@ -23,10 +23,10 @@ from keepstep.model_aware.loaders.prepared import DispatchCursor, ShardCursor
 from keepstep.model_aware.loaders.stream import StreamCursor
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 
-def cursor_for(session: Session, loader: Any, epochs: int | None) -> DataCursor:
+def cursor_for(session: ModelAwareSession, loader: Any, epochs: int | None) -> DataCursor:
     """Return a cursor that reports to `session`. Raises UsageError for data that cannot be resumed."""
     built_as_rank = dist.get_rank()
 
@@ -39,7 +39,7 @@ def cursor_for(session: Session, loader: Any, epochs: int | None) -> DataCursor:
                 f"{reason}"
             )
         session.log(f"This recovery is not bit-exact: {reason}.")
-        session.protected.mark_inexact(reason, once=True)
+        session.protected.inexact.mark(reason, once=True)
 
     return make_cursor(
         loader,

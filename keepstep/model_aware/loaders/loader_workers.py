@@ -15,17 +15,18 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
+from keepstep.worker.process.loader_processes import (
+    stop_workers,
+)
+
 _PINNED_POLL_S = 0.05  # a pinning thread's queue has no file descriptor to wait on
-_JOIN_S = 1.0
-_STOP_GRACE_S = 5.0  # as long as PyTorch waits before it terminates a worker
 _DEATH_GRACE_S = 5.0  # how long to wait for a worker to exit after a failed read, on a busy machine
 
 
@@ -43,19 +44,6 @@ class _SigchldState:
 
 
 _sigchld = _SigchldState()
-
-
-def configure_multiprocessing(sockets: str, page: str) -> None:
-    """Set the socket directory and the semaphore prefix that multiprocessing uses here and in child
-    processes.
-
-    By default each process uses its own directory and random names, which leak when it is killed. The agent
-    removes those named after its shared-memory segments (see `keepstep.agent.workers.cleanup`).
-    """
-    settings = getattr(multiprocessing.process.current_process(), "_config", None)
-    if settings is not None:
-        settings.setdefault("tempdir", sockets)
-        settings["semprefix"] = "/" + "-".join(Path(page).parts[-3:-1])
 
 
 def children_ended() -> int:
@@ -204,24 +192,3 @@ class WatchedIterator(_MultiProcessingDataLoaderIter):
         for queue in queues:
             queue.cancel_join_thread()
             queue.close()
-
-
-def stop_workers(done: Any, index_queues: Sequence[Any], workers: Sequence[Any]) -> None:
-    """Let the workers finish their current batch and exit, and kill those that take too long.
-
-    A killed worker would leave the dataset's cross-process locks held, and its successor would block on them.
-    Hugging Face datasets takes such a lock, tqdm's, for every batch.
-    """
-    deadline_s = time.monotonic() + _STOP_GRACE_S
-    setter = threading.Thread(target=done.set, daemon=True)
-    setter.start()
-    setter.join(_STOP_GRACE_S)
-    if not setter.is_alive():  # otherwise a dead worker holds the event's lock
-        for queue in index_queues:
-            queue.put(None)
-        for worker in workers:
-            worker.join(max(0.0, deadline_s - time.monotonic()))
-    for worker in workers:
-        worker.kill()
-    for worker in workers:
-        worker.join(timeout=_JOIN_S)

@@ -17,7 +17,6 @@ from keepstep.core.worker.events import ApplyUpdate, BarrierPassed, EnterBarrier
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.collectives.interrupt import install_backward_hooks
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.model_aware.loaders.cuda_prefetch import BufferPrefetch
 from keepstep.model_aware.loop.scalers import Scalers
 from keepstep.model_aware.loop.step_hooks import BarrierHook
@@ -26,15 +25,16 @@ from keepstep.model_aware.recovery.migration_source import MigrationSource
 from keepstep.model_aware.recovery.recovery import Outcome
 from keepstep.model_aware.recovery.state_sync import StateExchange
 from keepstep.model_aware.recovery.warmup import Warmup
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.model_aware.validation.late_backward import reject_late_backward
 from keepstep.model_aware.validation.update_inputs import RegistrationChecker
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.status import Place
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import Progress
-from keepstep.worker.session.session import Session
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.tensors.tensor_bytes import StartedCopy
 from keepstep.worker.tensors.zero import is_zero
@@ -62,7 +62,7 @@ class CommitBarrier:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         loop: BarrierLoop,
         *,
         progress: Progress,

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import torch
 
-from keepstep.model_aware.collectives.work import WaitTimer
+from keepstep.worker.groups.work import WaitTimer
 
 if TYPE_CHECKING:
     from keepstep.model_aware.loop.commit_barrier import CommitBarrier
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -133,7 +133,7 @@ class DeviceWaitTimer(WaitTimer):
         return max(0, round(own_ms * 1e6))
 
 
-def install(session: Session, barrier: CommitBarrier, device: Any = torch.cuda) -> None:
+def install(session: ModelAwareSession, barrier: CommitBarrier, device: Any = torch.cuda) -> None:
     """Measure all waits of this rank with device events from now on."""
     waits = DeviceWaitTimer(device, lambda: session.generation_number)
     session.groups.waits = waits

@@ -10,13 +10,13 @@ from keepstep.worker.session.reports import Reports
 from keepstep.worker.tensors import fingerprint
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 
 class DigestWriter:
     """Writes digests to the reports if KEEPSTEP_FINGERPRINT is set (to 1 or "steps")."""
 
-    def __init__(self, session: Session, reports: Reports) -> None:
+    def __init__(self, session: ModelAwareSession, reports: Reports) -> None:
         self._session = session
         self._reports = reports
         self._mode = os.environ.get("KEEPSTEP_FINGERPRINT", "")

@@ -19,31 +19,34 @@ from keepstep.core.worker.events import BlockEnded, ServeState, UpdateTorn
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.model_aware.loaders.base import DataCursor
 from keepstep.model_aware.loaders.batches import TrackedBatch, clone
 from keepstep.model_aware.loop import cuda_timing
 from keepstep.model_aware.loop.commit_barrier import CommitBarrier
 from keepstep.model_aware.loop.digests import DigestWriter
-from keepstep.model_aware.loop.state_report import FINGERPRINT_STEP, describe_state, is_due
+from keepstep.model_aware.loop.state_report import describe_state
 from keepstep.model_aware.loop.torn_updates import UpdateGuard
 from keepstep.model_aware.mirroring.rank_mirror import RankMirror
 from keepstep.model_aware.mirroring.rebuilding import Rebuilder
 from keepstep.model_aware.recovery.migration_source import MigrationSource
 from keepstep.model_aware.recovery.migration_target import MigrationTarget
-from keepstep.model_aware.recovery.recovery import Outcome, Recovery, report_resumed
+from keepstep.model_aware.recovery.recovery import Outcome, Recovery
 from keepstep.model_aware.recovery.state_sync import StateExchange
 from keepstep.model_aware.recovery.warmup import Warmup
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.accelerate_state import protect_accelerators
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process import error_classifier
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.recovery_steps import report_resumed
 from keepstep.worker.session.reports import Reports
-from keepstep.worker.session.session import Released, Session
+from keepstep.worker.session.session import Released
+from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.generators import is_generator, set_state_of, state_of
 from keepstep.worker.tensors.tensor_bytes import read_ahead
@@ -64,7 +67,7 @@ class Loop:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         reports: Reports,
         *,
         progress: Progress,

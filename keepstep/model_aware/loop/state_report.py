@@ -1,38 +1,21 @@
-"""Describe this rank's state to the controller, once, after two updates have created the optimizer state.
-
-In a dry run (`keepstep replicas --ranks N script.py`) the rank then waits to be killed, so that no script
-code runs after the second step.
-"""
+"""Describe this rank's state to the controller, once, after two updates have created the optimizer state."""
 
 from __future__ import annotations
 
-import os
-import threading
 from typing import TYPE_CHECKING
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.model_aware.recovery.promotion import send_replay_log
 from keepstep.model_aware.state.manifest import Manifest
 from keepstep.model_aware.state.recorder import Recorder
-from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session import timeouts
+from keepstep.worker.session.state_report import FINGERPRINT_STEP, end_dry_run
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
-
-FINGERPRINT_STEP = 2
-DRY_RUN_WAIT_S = 600.0
+    from keepstep.model_aware.session import ModelAwareSession
 
 
-def is_due(step: int, recovering: bool) -> bool:
-    """Return whether to report now: at FINGERPRINT_STEP, or on a later replacement once training has resumed.
-
-    `step` counts from the checkpoint that the job started from, if any.
-    """
-    return step == FINGERPRINT_STEP or (step > FINGERPRINT_STEP and not recovering)
-
-
-def describe_state(session: Session, recorder: Recorder) -> None:
+def describe_state(session: ModelAwareSession, recorder: Recorder) -> None:
     """Send the manifest and the complete replay log.
 
     Digests are only sent at FINGERPRINT_STEP, since a later replacement has no other rank's digests to
@@ -70,11 +53,3 @@ def describe_state(session: Session, recorder: Recorder) -> None:
         )
     )
     end_dry_run(session)
-
-
-def end_dry_run(session: Session) -> None:
-    """In a dry run, wait to be killed."""
-    if os.environ.get("KEEPSTEP_DRY_RUN") == "1":
-        session.segment.enter(Phase.WAITING)
-        threading.Event().wait(DRY_RUN_WAIT_S)
-        session.terminate("the dry run is over", status=0)

@@ -7,8 +7,6 @@ that make them run after the barrier, as part of the update.
 
 from __future__ import annotations
 
-import sys
-import traceback
 import weakref
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -23,14 +21,6 @@ from keepstep.worker.tensors.tensors import local_part, version
 # Hooks are observed in the steps that are never retried. A spare's warm-up has as many.
 OBSERVED_STEPS = 2
 _SAMPLED_VALUES = 16
-
-
-def inside_optimizer_step() -> bool:
-    """Whether the caller runs within `optimizer.step()` or one of its hooks."""
-    return any(
-        frame.f_globals.get("__name__") == Optimizer.__module__
-        for frame, _ in traceback.walk_stack(sys._getframe())
-    )
 
 
 class BarrierHook:

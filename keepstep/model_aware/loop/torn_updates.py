@@ -9,19 +9,18 @@ from __future__ import annotations
 
 from torch.distributed.tensor import DTensor
 
-from keepstep.model_aware.collectives.registry import Place
-from keepstep.model_aware.loop.step_hooks import inside_optimizer_step
 from keepstep.model_aware.loop.zero_broadcasts import ZeroBroadcasts
 from keepstep.model_aware.mirroring.rank_mirror import RankMirror
+from keepstep.model_aware.session import IN_OPTIMIZER, ModelAwareSession, inside_optimizer_step
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process.error_origin import at_script_line
-from keepstep.worker.session.session import IN_OPTIMIZER, Session
 
 
 class UpdateGuard:
     """Watches the collectives between the commit barrier and the end of the block."""
 
-    def __init__(self, session: Session, mirror: RankMirror) -> None:
+    def __init__(self, session: ModelAwareSession, mirror: RankMirror) -> None:
         self._session = session
         self._mirror = mirror
         self.zero = ZeroBroadcasts(session, self._confirm_broadcast)

@@ -16,12 +16,12 @@ from torch.distributed.algorithms.join import Join
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from keepstep.core.job.protection.self_checks import LOOP
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.model_aware.parallel import resets
+from keepstep.worker.groups.status import Place
 from keepstep.worker.session.reports import Reports
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 # A few updates may be a warm-up before run.steps(). After this many, the replay log stops growing.
 MAX_WARMUP_UPDATES = 1000
@@ -57,7 +57,7 @@ def track_joins() -> None:
 class UnmanagedUpdates:
     """Counts the optimizer updates that a rank makes outside the protected loop."""
 
-    def __init__(self, session: Session, reports: Reports) -> None:
+    def __init__(self, session: ModelAwareSession, reports: Reports) -> None:
         self._session = session
         self._reports = reports
         self._by_optimizer: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()

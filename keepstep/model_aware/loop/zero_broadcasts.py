@@ -17,8 +17,8 @@ from torch.utils._pytree import tree_leaves
 
 from keepstep.core.worker.machine import WorkerPhase
 from keepstep.errors import StepInterrupted
-from keepstep.model_aware.collectives.registry import Place
-from keepstep.worker.session.session import Session
+from keepstep.model_aware.session import ModelAwareSession
+from keepstep.worker.groups.status import Place
 from keepstep.worker.tensors import zero
 
 
@@ -32,7 +32,7 @@ class ZeroBroadcasts:
         due: The ranks must repeat the broadcasts before any other collective.
     """
 
-    def __init__(self, session: Session, confirm: Callable[[], None]) -> None:
+    def __init__(self, session: ModelAwareSession, confirm: Callable[[], None]) -> None:
         self._session = session
         self._confirm = confirm
         self._optimizers = session.protected.partitioned

@@ -13,12 +13,12 @@ from keepstep.core.types import Lineage
 from keepstep.model_aware.mirroring.job_facts import JobFacts
 from keepstep.model_aware.mirroring.values import Values, ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
-from keepstep.worker.session.session import Session
 from keepstep.worker.tensors import serialization, zero
 
 
@@ -39,7 +39,7 @@ class RankMirror:
         active: Whether the current step is mirrored.
     """
 
-    def __init__(self, session: Session, recorder: Recorder, replicas: ReplicaChecker) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: Recorder, replicas: ReplicaChecker) -> None:
         self.facts = JobFacts(replicas)
         self._session = session
         self._recorder = recorder

@@ -10,8 +10,8 @@ from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState
 from keepstep.errors import ProtectionError
 from keepstep.model_aware.mirroring.rank_mirror import RankMirror, values_key
 from keepstep.model_aware.mirroring.values import Values, predict
-from keepstep.model_aware.recovery.recovery import TransferResult
 from keepstep.model_aware.recovery.state_sync import SetPosition
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.recorder import Recorder, is_incomplete
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.client import MirrorReader
@@ -20,7 +20,7 @@ from keepstep.worker.mirror.rebuild import extras, reachable
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.mirror_lookup import MirrorLookup
-from keepstep.worker.session.session import Session
+from keepstep.worker.session.recovery_steps import TransferResult
 from keepstep.worker.tensors import rng, serialization
 
 _CANNOT_GO_BACK = "values/cannot-go-back"  # set if some rank cannot return to the previous step
@@ -35,7 +35,7 @@ class Rebuilder:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         mirror: RankMirror,
         recorder: Recorder,
         faults: Faults,
@@ -72,7 +72,7 @@ class Rebuilder:
             self._lookup.close()
         keeps, surprise = plan.courses[session.worker] is Course.KEEP, self._mirror.surprise
         if keeps and surprise and Course.REBUILD in plan.courses.values():
-            session.protected.mark_inexact(surprise, once=True)
+            session.protected.inexact.mark(surprise, once=True)
 
     def rebuild(self, action: RebuildState) -> TransferResult:
         """Restore the rank at the plan's step. Raises ProtectionError and the errors of agents."""
@@ -94,7 +94,7 @@ class Rebuilder:
         self._mirror.values.restore(values)
         self._mirror.adopt(rebuilt)
         if rebuilt.inexact:
-            session.protected.mark_inexact(rebuilt.inexact, once=True)
+            session.protected.inexact.mark(rebuilt.inexact, once=True)
         self._load_rank_state(lineage, values, record)
         session.dispatch(CopyCompleted())
         session.segment.step = session.machine.step_count
@@ -129,7 +129,7 @@ class Rebuilder:
             raise ProtectionError(f"no rank has the registered values of step {lineage.step}")
         values, uncertain = found
         if uncertain:
-            self._session.protected.mark_inexact(UNCERTAIN.format(names=list_names(uncertain)), once=True)
+            self._session.protected.inexact.mark(UNCERTAIN.format(names=list_names(uncertain)), once=True)
         return values
 
     def _find_values(self, reader: MirrorReader, lineage: Lineage) -> tuple[Values, list[str]] | None:

@@ -21,10 +21,10 @@ from keepstep.worker.transfer.device_copy import DeviceCopy
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 
-def uses_nccl(session: Session) -> bool:
+def uses_nccl(session: ModelAwareSession) -> bool:
     """Return whether to transfer state over NCCL. It is not encrypted, so a job with TLS must opt in."""
     transport = session.link.welcome.state_transport
     wanted = transport == "nccl" or (transport == "auto" and TlsFiles.from_environment() is None)
@@ -36,7 +36,11 @@ def chunk_checksum(chunk: torch.Tensor) -> int:
 
 
 def serve(
-    session: Session, faults: Faults, targets: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]
+    session: ModelAwareSession,
+    faults: Faults,
+    targets: Sequence[int],
+    manifest: Manifest,
+    buffers: Sequence[Buffer],
 ) -> None:
     """Send to the targets that pick this source, and wait until all targets have called `release_sources`."""
     store, limit_s = session.store, timeout_s(session, "offer") + timeout_s(session, "copy")
@@ -55,7 +59,11 @@ def serve(
 
 
 def fetch(
-    session: Session, faults: Faults, sources: Sequence[int], manifest: Manifest, buffers: Sequence[Buffer]
+    session: ModelAwareSession,
+    faults: Faults,
+    sources: Sequence[int],
+    manifest: Manifest,
+    buffers: Sequence[Buffer],
 ) -> set[int]:
     """Fill the buffers that are on a GPU at both ends, and return their indices. TCP must deliver the rest."""
     store, target = session.store, session.worker
@@ -78,7 +86,7 @@ def fetch(
     return set(pieces)
 
 
-def release_sources(session: Session) -> None:
+def release_sources(session: ModelAwareSession) -> None:
     assert session.store is not None
     session.store.set(f"device/{session.worker}/received", b"1")
 
@@ -87,7 +95,7 @@ def _on_device(buffers: Sequence[Buffer]) -> dict[int, torch.Tensor]:
     return {index: buffer.data for index, buffer in enumerate(buffers) if isinstance(buffer, DeviceBuffer)}
 
 
-def _copy(session: Session, faults: Faults, target: int) -> DeviceCopy:
+def _copy(session: ModelAwareSession, faults: Faults, target: int) -> DeviceCopy:
     assert session.store is not None
     place = "transfer_target" if target == session.worker else "transfer_source"
     return DeviceCopy(

@@ -14,7 +14,7 @@ import torch.distributed as dist
 from keepstep.worker.groups.cuda_group import NcclGroup
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 _KNOWN = "batched-sends/known"  # set by the ranks that survived
 
@@ -22,7 +22,7 @@ _KNOWN = "batched-sends/known"  # set by the ranks that survived
 class EagerSetup:
     """Tracks the groups on which any rank has used batched sends. If no rank survives, any group may need them."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ModelAwareSession) -> None:
         self._session = session
         self._keys: set[str] = set()
 

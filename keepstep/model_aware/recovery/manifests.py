@@ -17,11 +17,11 @@ from keepstep.worker.transfer.pinned import Buffer
 from keepstep.worker.transfer.staging import outgoing
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 
 def build_manifest(
-    session: Session,
+    session: ModelAwareSession,
     cursor: dict[str, Any] | None,
     final_barriers: int,
     *,
@@ -60,7 +60,7 @@ def build_manifest(
     return manifest, [outgoing(tensor, name) for name, tensor in held.items()]
 
 
-def state_checksums(session: Session) -> dict[str, int]:
+def state_checksums(session: ModelAwareSession) -> dict[str, int]:
     """Return a checksum of each protected tensor, and one of all non-tensor values under the key "".
 
     Parameters that other ranks broadcast are left out: a migration target receives them after it has joined.

@@ -14,39 +14,24 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.core.events import MigrationSourceReady
 from keepstep.core.scheduling.precopy import reason_to_skip
-from keepstep.core.types import Generation
 from keepstep.core.worker.events import PlanDue
-from keepstep.errors import ProtectionError
 from keepstep.model_aware.recovery.device_transfer import uses_nccl
 from keepstep.model_aware.recovery.manifests import build_manifest, state_checksums
 from keepstep.model_aware.state.gradients import gradients_of
+from keepstep.worker.session.recovery_steps import all_sources_ready
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.tensors.tensors import local_part
 from keepstep.worker.transfer import StateServer
 from keepstep.worker.transfer.pinned import Buffer
 
 if TYPE_CHECKING:
+    from keepstep.model_aware.session import ModelAwareSession
     from keepstep.model_aware.state.recorder import Recorder
-    from keepstep.worker.session.session import Session
 
 
 # How long, and in how many steps, a source waits at the commit barrier for a copy in progress.
 COPY_WAIT_S = 0.05
 MAX_COPY_WAITS = 3
-
-
-def all_sources_ready(session: Session, plan: Generation, step: int) -> bool:
-    """Publish that this source can switch after `step`, and return whether all sources of the plan can."""
-    store = session.store
-    if len(plan.donors) == 1:
-        return True
-    if store is None:
-        return False
-    try:
-        store.set(f"held/{plan.number}/{step}/{session.worker}", b"1")
-        return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
-    except (RuntimeError, OSError, ProtectionError):
-        return False  # the store was aborted; the cause is reported elsewhere
 
 
 class MigrationKeys:
@@ -61,7 +46,7 @@ class MigrationKeys:
 class MigrationSource:
     """Offers this rank's state to one target at a time. `begin` runs on the listener thread."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ModelAwareSession) -> None:
         self._session = session
         self._server: StateServer | None = None
         self.active = False  # whether a migration from this rank is in progress

@@ -22,6 +22,7 @@ from keepstep.errors import KeepstepError, ProtectionError, WireError
 from keepstep.model_aware.recovery.manifests import state_checksums
 from keepstep.model_aware.recovery.migration_source import MigrationKeys
 from keepstep.model_aware.recovery.state_sync import SetPosition, copy_in_place, load_shared_values
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients
 from keepstep.model_aware.state.recorder import Recorder
 from keepstep.model_aware.step import Step
@@ -31,7 +32,6 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.process import priority
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
-from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
 from keepstep.worker.transfer import Manifest, Received, TransferError, fetch_manifest, notify_source, receive
@@ -54,7 +54,7 @@ class MigrationTarget:
     """Follows one source until the switch. Runs entirely on the training thread."""
 
     def __init__(
-        self, session: Session, recorder: Recorder, faults: Faults, set_position: SetPosition
+        self, session: ModelAwareSession, recorder: Recorder, faults: Faults, set_position: SetPosition
     ) -> None:
         self._session = session
         self._recorder = recorder

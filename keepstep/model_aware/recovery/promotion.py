@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 from keepstep.core.events import WorkerIdle
 from keepstep.core.worker.events import CopyStarted
 from keepstep.errors import UsageError
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.loaders.samplers import set_sampler_rank
 from keepstep.model_aware.parallel import resets
 from keepstep.model_aware.parallel.rerank import Reranker
 from keepstep.wire.messages import WHOLE, ReplayLogStored
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process import priority
 from keepstep.worker.session.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.worker.session.spare_check import device_of, held_bytes
@@ -31,12 +31,12 @@ from keepstep.worker.tensors.tensors import storage_key
 from keepstep.worker.tensors.wrappers import with_wrappers
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 FIRST_POLL_S, LAST_POLL_S = 0.1, 2.0  # each poll may query every agent of the job
 
 
-def fetch_replay_log(session: Session, rank: int, *, whole: bool = False) -> ReplayLog:
+def fetch_replay_log(session: ModelAwareSession, rank: int, *, whole: bool = False) -> ReplayLog:
     """Fetch the replay log of `rank`, waiting until its setup is over, or with `whole` its first steps too."""
     limit_s = timeout_s(session, "setup")
     deadline_s, pause_s = time.monotonic() + limit_s, FIRST_POLL_S
@@ -52,7 +52,7 @@ def fetch_replay_log(session: Session, rank: int, *, whole: bool = False) -> Rep
         pause_s = min(2 * pause_s, LAST_POLL_S)
 
 
-def send_replay_log(session: Session, *, whole: bool = False) -> None:
+def send_replay_log(session: ModelAwareSession, *, whole: bool = False) -> None:
     """Send this rank's replay log to the agent: after setup, and again with `whole` after the first steps."""
     replay_log = session.groups.replay_log
     if replay_log is None:
@@ -72,7 +72,7 @@ def send_replay_log(session: Session, *, whole: bool = False) -> None:
         session.groups.replay_log = None
 
 
-def _names_of_parameters(session: Session) -> str:
+def _names_of_parameters(session: ModelAwareSession) -> str:
     """Return a digest of the parameter names. It differs between pipeline stages."""
     return hashlib.blake2b(
         "\n".join(sorted(session.protected.parameters())).encode(), digest_size=16
@@ -84,7 +84,7 @@ class Promotion:
 
     def __init__(
         self,
-        session: Session,
+        session: ModelAwareSession,
         warmup_rank: int,
         on_rank_change: Callable[[int, int], None] | None,
         *,

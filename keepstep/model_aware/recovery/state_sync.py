@@ -19,15 +19,15 @@ from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState
 from keepstep.errors import ProtectionError
 from keepstep.model_aware.recovery import device_transfer
 from keepstep.model_aware.recovery.manifests import build_manifest
-from keepstep.model_aware.recovery.recovery import TransferResult
 from keepstep.model_aware.replicas.checker import ReplicaChecker
+from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.recorder import Recorder, decode_record
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
-from keepstep.worker.session.session import Session
+from keepstep.worker.session.recovery_steps import TransferResult
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
@@ -50,7 +50,7 @@ class StateExchange:
     """Serves and receives state for one session."""
 
     def __init__(
-        self, session: Session, recorder: Recorder, faults: Faults, set_position: SetPosition
+        self, session: ModelAwareSession, recorder: Recorder, faults: Faults, set_position: SetPosition
     ) -> None:
         self._session = session
         self._faults = faults
@@ -210,7 +210,7 @@ class StateExchange:
         answer = fetch_record(session, rank, lineage)
         if answer.data is None:
             session.log(f"no per-rank state of rank {rank} for step {manifest.step}: {answer.detail}")
-            session.protected.mark_inexact("its per-rank state was lost", once=True)
+            session.protected.inexact.mark("its per-rank state was lost", once=True)
             self._set_position(manifest.step, shared["cursor"], shared["closed"], own=False)
             rng.restore(shared["rng"])
             return False
@@ -222,7 +222,7 @@ class StateExchange:
 
 
 def copy_in_place(
-    session: Session,
+    session: ModelAwareSession,
     faults: Faults,
     sources: list[str],
     key: str,
@@ -264,7 +264,7 @@ def copy_in_place(
     return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
-def load_shared_values(session: Session, recorder: Recorder, shared: dict[str, Any]) -> None:
+def load_shared_values(session: ModelAwareSession, recorder: Recorder, shared: dict[str, Any]) -> None:
     """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
     session.protected.modes.restore(shared["modes"])

@@ -169,7 +169,7 @@ class Annex:
         return packed
 
     def _encode(self, objects: dict[str, bytes], *, barrier: bool) -> bytes:
-        reasons = self._protected.inexact_reasons(lasting=True)
+        reasons = self._protected.inexact.reasons(lasting=True)
         if not (objects or self._sampled or reasons):
             return b""
         return serialization.to_bytes([barrier, objects, self._sampled, self._late, reasons])
@@ -198,7 +198,7 @@ class Annex:
             _, _, _, late, reasons = serialization.from_bytes(own)
             self._late.update(late)
             for reason in reasons:
-                self._protected.mark_inexact(reason)
+                self._protected.inexact.mark(reason)
 
     def apply(self, own: bytes, base: bytes, restored: Collection[str]) -> dict[str, bool]:
         """Correct state that was copied from a replica with the lost rank's snapshot.

@@ -23,16 +23,16 @@ from keepstep.errors import ProtectionError
 from keepstep.model_aware.replicas.annex import Annex
 from keepstep.model_aware.replicas.inventory import Inventory
 from keepstep.model_aware.replicas.sets import ReplicaSets
+from keepstep.worker.session.state_report import ROUNDS
 
 if TYPE_CHECKING:
+    from keepstep.model_aware.session import ModelAwareSession
     from keepstep.model_aware.state.recorder import Recorder
     from keepstep.worker.groups.store import AgentStore
-    from keepstep.worker.session.session import Session
 
 # The sets are fixed before step 2 commits, counted from the job's start or its checkpoint. Until then a failure
 # restarts all ranks, so none can miss them.
 CONTRIBUTE_STEP, DERIVE_STEP = 1, 2
-ROUNDS = 4  # per period; each covers a fixed share of the names
 MAX_PER_RANK_BYTES = 64 << 20
 FIX = "register it with run.protect(per_rank={...})"
 
@@ -42,7 +42,7 @@ class ReplicaChecker:
     check.
     """
 
-    def __init__(self, session: Session, recorder: Recorder) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: Recorder) -> None:
         self._session = session
         self._recorder = recorder
         self._protected = session.protected
@@ -110,7 +110,7 @@ class ReplicaChecker:
         return table
 
     def _warn(self, reason: str, *, once: bool = False) -> None:
-        self._protected.mark_inexact(reason, once=once)
+        self._protected.inexact.mark(reason, once=once)
         self._session.log(f"warning: {reason}")
 
     # ---- replica sets ---------------------------------------------------------------------------

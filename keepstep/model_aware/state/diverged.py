@@ -11,6 +11,7 @@ from torch import Tensor
 from keepstep.core.replicas.comparison import list_names
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.optimizers import Shape, fits
+from keepstep.worker.session.inexact import InexactReasons
 
 DIVERGED = "state that differs between ranks"  # its name among the per-rank objects
 
@@ -28,7 +29,8 @@ class StateRegistry(Protocol):
 
     def ensure(self, spec: Mapping[str, Shape], /) -> dict[str, Tensor]: ...
 
-    def mark_inexact(self, reason: str, /) -> None: ...
+    @property
+    def inexact(self) -> InexactReasons: ...
 
 
 class Diverged:
@@ -74,7 +76,7 @@ class Diverged:
         saved = {*spec, *state["objects"]}
         self.add(saved)
         if missing := sorted(saved - tensors.keys() - objects.keys()):
-            protected.mark_inexact(
+            protected.inexact.mark(
                 f"the replacement has not registered {list_names(missing)}: with init(symmetric=True), register it "
                 "on every rank"
             )

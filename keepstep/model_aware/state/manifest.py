@@ -5,8 +5,6 @@ Only the largest tensors are listed by name. Parts with equal identities on diff
 
 from __future__ import annotations
 
-import hashlib
-from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -17,14 +15,13 @@ from keepstep.core.replicas.table import BUFFERS, OPTIMIZER, PARAMETERS, PER_RAN
 from keepstep.core.types import StatePart
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.session.state_report import sample_ends, state_part
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.fingerprint import combine_digests, digest, digests
 from keepstep.worker.tensors.shard import shard_signature
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 
 OTHER_RANK_STATE = "random state and place in the data"
-MAX_NAMES = 24
-SAMPLED_BYTES = 64 << 10
 
 
 class Manifest:
@@ -135,43 +132,6 @@ class Manifest:
             data = torch.frombuffer(bytearray(packed), dtype=torch.uint8)
             found[VALUES] = combine_digests({"values": digest(data), "tensors": found.get(VALUES, "")})
         return found
-
-
-def state_part(
-    replica_set: str,
-    part: str,
-    descriptions: Mapping[str, str],
-    tensors: Mapping[str, Tensor],
-    extra_bytes: Mapping[str, int] = {},
-) -> StatePart:
-    """Summarize one part. Its identity depends on the replica set and on the `descriptions` of its tensors."""
-    hasher = hashlib.blake2b(b"" if part == PER_RANK else replica_set.encode(), digest_size=16)
-    for name in sorted(descriptions):
-        hasher.update(f"{name} {descriptions[name]}\n".encode())
-    sizes = {name: tensor.nbytes for name, tensor in tensors.items()} | dict(extra_bytes)
-    dtypes: Counter[str] = Counter()
-    for tensor in tensors.values():
-        dtypes[str(tensor.dtype).removeprefix("torch.")] += tensor.nbytes
-    if extra_bytes:
-        dtypes["other"] += sum(extra_bytes.values())
-    largest = sorted(sizes, key=lambda name: (-sizes[name], name))[:MAX_NAMES]
-    return StatePart(
-        part=part,
-        identity=hasher.hexdigest(),
-        tensors=len(tensors),
-        bytes=sum(sizes.values()),
-        dtypes=dict(dtypes),
-        largest={name[-200:]: sizes[name] for name in largest},
-    )
-
-
-def sample_ends(name: str, tensor: Tensor) -> dict[str, Tensor]:
-    """Return the first and last SAMPLED_BYTES of a tensor, by name."""
-    flat = tensor.reshape(-1)
-    count = max(1, SAMPLED_BYTES // max(1, flat.element_size()))
-    if flat.numel() <= 2 * count:
-        return {name: flat}
-    return {f"{name}/head": flat[:count], f"{name}/tail": flat[-count:]}
 
 
 def _parameter(name: str) -> str:

@@ -349,11 +349,11 @@ class Recorder:
             self._protected.load_per_rank_values(record["per_rank"])
             self._bindings = Bindings(record["assigned"])
         if "omitted" in record:
-            self._protected.mark_inexact(record["omitted"], once=True)
+            self._protected.inexact.mark(record["omitted"], once=True)
         if record["flags"] & _LATE:
             self._late.after_barrier = True
         if record["flags"] & _INCOMPLETE:
-            self._protected.mark_inexact(INCOMPLETE, once=True)
+            self._protected.inexact.mark(INCOMPLETE, once=True)
         return record
 
     def load_buffers(self, record: dict[str, Any]) -> None:

@@ -31,6 +31,7 @@ from keepstep.model_aware.state.optimizers import (
     optimizer_parts,
 )
 from keepstep.model_aware.state.parameter_names import ParameterNames
+from keepstep.worker.session.inexact import InexactReasons
 from keepstep.worker.tensors import zero
 from keepstep.worker.tensors.shard import describe, shard_identity
 from keepstep.worker.tensors.tensors import in_memory_order, local_part, storage_key, versions
@@ -42,13 +43,13 @@ _TENSORS = frozenset({Tensor})
 class Protected:
     """All state that the script has registered, under stable names."""
 
-    def __init__(self) -> None:
+    def __init__(self, inexact: InexactReasons | None = None) -> None:
         self.modules: dict[str, nn.Module] = {}
         self.optimizers: dict[str, Optimizer] = {}
         self.others: dict[str, Any] = {}  # replicated: the same on every rank
         self.per_rank: dict[str, Any] = {}  # saved in this rank's state record
         self.diverged = Diverged(self)
-        self._inexact: dict[str, bool] = {}  # reason -> whether it applies to one recovery only
+        self.inexact = inexact or InexactReasons()
         self._names = ParameterNames()
         self._shards: dict[str, Tensor] = {}  # a module may expose gathered parameters instead of these
         self._buffers: Buffers | None = None
@@ -127,27 +128,6 @@ class Protected:
             stateful.check_serializable(name, stateful.snapshot(value), per_rank=True)
         for name, optimizer in self.optimizers.items():
             stateful.check_serializable(f"param_groups of {name}", group_values(optimizer))
-
-    # ---- exactness ------------------------------------------------------------------------------
-
-    def mark_inexact(self, reason: str, *, once: bool = False) -> None:
-        """Prevent the recoveries that this worker takes part in from being reported as bit-exact.
-
-        Args:
-            reason: Describes the state that could not be restored or verified.
-            once: The reason applies only to the recovery in progress.
-        """
-        self._inexact[reason] = once
-
-    def inexact_reasons(self, *, lasting: bool = False) -> list[str]:
-        """Return why the current recovery may be inexact; with `lasting`, only reasons that outlast it."""
-        return [reason for reason, once in self._inexact.items() if not (once and lasting)]
-
-    def take_inexact(self) -> str:
-        """End the recovery in progress. Returns why it may be inexact, or an empty string."""
-        reasons = "; ".join(self._inexact)
-        self._inexact = dict.fromkeys(self.inexact_reasons(lasting=True), False)
-        return reasons
 
     # ---- tensors --------------------------------------------------------------------------------
 

@@ -14,14 +14,14 @@ from keepstep.model_aware.loaders.generators import PipelineGenerators
 from keepstep.model_aware.unregistered.detector import Detector, Suspect
 
 if TYPE_CHECKING:
+    from keepstep.model_aware.session import ModelAwareSession
     from keepstep.model_aware.step import Step
-    from keepstep.worker.session.session import Session
 
 FIRST_ITERATIONS = 4
 MAX_WARNINGS = 10  # per check
 
 
-def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> Iterator[Step]:
+def watch_unregistered(steps: Iterator[Step], session: ModelAwareSession, loader: Any) -> Iterator[Step]:
     """Yield `steps`, checking the caller's loop in the first iterations, at powers of two, and after recoveries."""
     detector: Detector | None = None
     restored = list(
@@ -43,12 +43,12 @@ def watch_unregistered(steps: Iterator[Step], session: Session, loader: Any) -> 
         yield step
 
 
-def _report(session: Session, suspects: list[Suspect]) -> None:
+def _report(session: ModelAwareSession, suspects: list[Suspect]) -> None:
     for suspect in sorted(suspects, key=lambda one: not one.affects_training)[:MAX_WARNINGS]:
         effect = "its value will be wrong after a recovery (it appears to be used only for logging)"
         if suspect.affects_training:
             effect = "a recovery can change the training result"
-            session.protected.mark_inexact(f"unregistered state: {suspect.name}")
+            session.protected.inexact.mark(f"unregistered state: {suspect.name}")
         session.log(
             f"warning: `{suspect.name}` carries state across iterations of the loop at {suspect.location} "
             f"but is not registered, so {effect}. {suspect.fix}"

@@ -20,7 +20,7 @@ from keepstep.model_aware.state.recorder import CHANGED_EARLY, STRICT_STEPS
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 
 if TYPE_CHECKING:
-    from keepstep.worker.session.session import Session
+    from keepstep.model_aware.session import ModelAwareSession
 
 SAMPLED_TENSORS = 2  # sampled per registered module, from both its trained and its untrained parameters
 SAMPLE_BYTES = 64  # per sampled tensor
@@ -40,7 +40,7 @@ CHANGED_BEFORE_RETRY = (
 class WeightMutationChecker:
     """Raises UsageError during the first steps. Later, a worker with modified weights exits and is replaced."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: ModelAwareSession) -> None:
         self._session = session
         self._sampled = [
             one for kind in session.protected.weights() for one in kind[:: -(-len(kind) // SAMPLED_TENSORS)]

@@ -12,7 +12,6 @@ from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError, DamagedEr
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.worker.events import Connected
 from keepstep.errors import KeepstepError
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.checkpointing import identity
@@ -27,6 +26,7 @@ from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.worker.groups.status import Place
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.tensors import serialization
 

@@ -18,12 +18,12 @@ import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks import default_hooks
 from torch.nn.parallel import DistributedDataParallel
 
-from keepstep.model_aware.collectives.work import DoneWork
 from keepstep.transparent.collectives.direct import DirectWork
 from keepstep.transparent.collectives.groups import LoggedGroup, Mode
 from keepstep.transparent.collectives.scratch import copy_all
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.worker.groups.forwarding import ForwardingGroup
+from keepstep.worker.groups.work import DoneWork
 
 Layout = list[list[int]]
 _LAYOUT_PARTS = 2  # the parameters' order with the number of buckets, then the buckets' sizes

@@ -19,10 +19,10 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from keepstep.model_aware.collectives.work import completed_future
 from keepstep.transparent.collectives.link import Link
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S
+from keepstep.worker.groups.work import completed_future
 
 
 class DirectWork(dist.Work):

@@ -14,8 +14,6 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
 from keepstep.errors import UsageError
-from keepstep.model_aware.collectives.process_group import IN_LOADER_WORKER
-from keepstep.model_aware.collectives.work import BatchWork, DoneWork
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import Agreement
 from keepstep.transparent.collectives.calls import MESSAGES, Call, is_replayable, tensors_in
@@ -33,7 +31,9 @@ from keepstep.worker.groups import fake_collectives
 from keepstep.worker.groups.barriers import BARRIER_TAG
 from keepstep.worker.groups.cuda_group import NcclGroup, first_tensor
 from keepstep.worker.groups.cuda_work import DeviceWork
+from keepstep.worker.groups.forwarding import IN_LOADER_WORKER
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process import error_classifier
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.session.session import Session

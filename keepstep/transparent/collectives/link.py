@@ -15,7 +15,6 @@ import torch.distributed as dist
 from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.collectives.work import POLL_INTERVAL
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import Call
 from keepstep.transparent.collectives.groups import GroupSpec
@@ -26,6 +25,7 @@ from keepstep.worker.groups.gloo import BACKEND, GlooFabric
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.p2p import ThreadedWork
 from keepstep.worker.groups.store import AgentStore, StoreAborted
+from keepstep.worker.groups.work import POLL_INTERVAL
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 

@@ -19,7 +19,6 @@ from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
 from keepstep.core.worker.replay_plan import ReplayPlan
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
-from keepstep.model_aware.collectives.work import BatchWork, DoneWork
 from keepstep.transparent.collectives import objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
 from keepstep.transparent.collectives.alignment import (
@@ -51,6 +50,7 @@ from keepstep.wire.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.gloo import wait_until_idle
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.session.session import Session
 from keepstep.worker.transfer.pinned import tolerate_graph_capture

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from keepstep.model_aware.collectives.work import WaitTimer
+from keepstep.worker.groups.work import WaitTimer
 
 _TIMEOUT_POLL_S = 0.05
 # Their callbacks only convert the result, so it does not matter when they run.

@@ -122,7 +122,7 @@ def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
     arguments = [str(descriptor), str(order.rank), order.address, *original.command]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
         return sandbox.start_outside(
-            [sys.executable, "-u", "-m", "keepstep.transparent.drill", *arguments],
+            [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments],
             env=original.environment,
             cwd=original.directory,
             stdin=subprocess.DEVNULL,

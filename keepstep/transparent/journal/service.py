@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Any
 
-from keepstep.model_aware.recovery.recovery import report_inexact
 from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
@@ -21,6 +20,7 @@ from keepstep.transparent.journal.replay import FileReplay, is_temporary
 from keepstep.transparent.records import Record, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
+from keepstep.worker.session.recovery_steps import report_inexact
 from keepstep.worker.session.session import Session
 
 MAX_FORGIVEN_REMOVALS = 100

@@ -12,8 +12,8 @@ from typing import Any
 import torch
 from torch.utils.data import _utils
 
-from keepstep.model_aware.loaders.loader_workers import stop_workers
 from keepstep.transparent.loaders.worker import run_worker
+from keepstep.worker.process.loader_processes import stop_workers
 
 _JOIN_S = 10.0
 _pinning: weakref.WeakSet[Processes] = weakref.WeakSet()

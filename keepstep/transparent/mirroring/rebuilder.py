@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.recovery.recovery import TransferResult, report_assumed
 from keepstep.transparent.mirroring.rank_mirror import RankMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
@@ -25,6 +24,7 @@ from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import retry_lookup
 from keepstep.worker.session.mirror_lookup import MirrorLookup
+from keepstep.worker.session.recovery_steps import TransferResult, report_assumed
 from keepstep.worker.session.session import Session
 
 STASHED_TENSORS = "parameters and optimizer state, where a custom kernel writes to them between two updates"
@@ -102,7 +102,7 @@ class Rebuilder:
         if not source.has_checksum:
             report_assumed(self._session, [STASHED_TENSORS])
         for reason in inexact:
-            self._session.protected.mark_inexact(reason, once=True)
+            self._session.inexact.mark(reason, once=True)
         return TransferResult(source.read_bytes, time.monotonic() - started_s, (), not inexact, reader.node)
 
     # ---- the training thread --------------------------------------------------------------------
@@ -130,7 +130,7 @@ class Rebuilder:
         try:
             self._tensors.after_update(optimizer)
             if inexact := source.verify(self._tensors.mirrored_optimizers()):
-                self._session.protected.mark_inexact(inexact, once=True)
+                self._session.inexact.mark(inexact, once=True)
             self._done.set_result(source.result())
         except Exception as error:
             self._done.set_exception(error)

@@ -9,13 +9,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
-from keepstep.model_aware.recovery.recovery import TransferResult
 from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.worker.mirror.attachments import read_attachment
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import Rebuilt, reachable, rebuild
 from keepstep.worker.mirror.shard import Shard
+from keepstep.worker.session.recovery_steps import TransferResult
 
 
 def restorable(reader: MirrorReader) -> list[Lineage]:

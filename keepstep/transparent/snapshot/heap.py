@@ -30,11 +30,11 @@ from keepstep.transparent.snapshot.image import (
     without_roots,
 )
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
+from keepstep.transparent.snapshot.kinds.referents import write_held
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
 from keepstep.transparent.snapshot.origins import assign_origins
 from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
 from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
-from keepstep.transparent.snapshot.referents import write_held
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore

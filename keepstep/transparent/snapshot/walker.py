@@ -17,10 +17,10 @@ from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Bulk
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Capture, Description, Kind, Scope, Validity
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
+from keepstep.transparent.snapshot.kinds.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
 from keepstep.transparent.snapshot.nodes import Node, split_children
 from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
-from keepstep.transparent.snapshot.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore

@@ -13,14 +13,19 @@ from torch.optim import Optimizer
 from keepstep.core.events import FingerprintTaken, ReplicaChecked, StateDescribed
 from keepstep.core.replicas.comparison import encode
 from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
-from keepstep.model_aware.loop.state_report import FINGERPRINT_STEP, end_dry_run, is_due
-from keepstep.model_aware.replicas.checker import ROUNDS
-from keepstep.model_aware.state.manifest import sample_ends, state_part
 from keepstep.transparent.tensors.layout import Layout, Region, Role, Values, has_storage, local_of
 from keepstep.transparent.tensors.peers import table_of
 from keepstep.transparent.tensors.state import TensorState
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.state_report import (
+    FINGERPRINT_STEP,
+    ROUNDS,
+    end_dry_run,
+    is_due,
+    sample_ends,
+    state_part,
+)
 from keepstep.worker.tensors import fingerprint, shard
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers

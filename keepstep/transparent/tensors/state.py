@@ -19,7 +19,6 @@ from torch.optim import Optimizer
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.recovery.recovery import TransferResult, report_inexact
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import interception, memory, optimizers, pages
 from keepstep.transparent.tensors.capture import Capture, Capturer
@@ -34,6 +33,7 @@ from keepstep.transparent.tensors.restore import Copied, Restore, advance_genera
 from keepstep.transparent.tensors.slots import Flag
 from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.session.recovery_steps import TransferResult, report_inexact
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import Manifest, TransferCancelledError, TransferError
@@ -412,7 +412,7 @@ class TensorState:
             if source in generation.ranks and (copied.unguarded or self._holdings.slots.held):
                 self._unverified = (source, address, copied.unguarded)
             for reason in copied.inexact:
-                session.protected.mark_inexact(reason, once=True)
+                session.inexact.mark(reason, once=True)
             return TransferResult(
                 copied.size_bytes, time.monotonic() - started_s, (source,), not copied.inexact
             )

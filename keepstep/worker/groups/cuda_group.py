@@ -21,8 +21,8 @@ import torch
 import torch.distributed as dist
 
 from keepstep.errors import ProtectionError, UsageError
-from keepstep.model_aware.collectives.replay_log import outputs_of
 from keepstep.worker.groups.cuda_work import Communicators, DeviceWork
+from keepstep.worker.groups.work import outputs_of
 
 CAPTURED = (
     "a collective is being captured in a CUDA graph, which could not be replayed after a recovery. "

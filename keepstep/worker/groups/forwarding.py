@@ -11,6 +11,12 @@ import torch.distributed as dist
 
 from keepstep.worker.groups import c10d_compat, fake_collectives
 
+IN_LOADER_WORKER = (
+    "{name} in a DataLoader's worker process, which has no rank and cannot communicate. Run the "
+    "collective in the training process, and pass the result to the dataset before creating the "
+    "loader."
+)
+
 BACKEND_NAME = "keepstep"
 _ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
 

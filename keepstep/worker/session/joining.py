@@ -4,25 +4,24 @@ from __future__ import annotations
 
 import math
 import os
-from typing import Any, Literal
+from typing import Literal
 
 import torch._dynamo  # the first optimizer takes half a second to import it, which a spare does in advance
-import torch.distributed as dist
 
 from keepstep.core.actions import CheckSpare
 from keepstep.core.events import ModeChosen
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.collectives.registry import Place
-from keepstep.model_aware.loaders.loader_workers import configure_multiprocessing
-from keepstep.model_aware.recovery.recovery import connect_group, open_fabric, rendezvous
 from keepstep.wire.messages import DumpStacks
 from keepstep.worker.groups import nccl
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process import devices
+from keepstep.worker.process.loader_processes import configure_multiprocessing
 from keepstep.worker.session.faults import read_check_faults
 from keepstep.worker.session.progress import Progress
 from keepstep.worker.session.rank_environment import enter_init
+from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.spare_check import SpareCheck
@@ -51,22 +50,6 @@ def configure_nccl(session: Session) -> None:
     setup_s = math.ceil(timeout_s(session, "communicator"))
     for notice in devices.apply_nccl_settings({**nccl.ENVIRONMENT, nccl.SETUP_TIMEOUT: str(setup_s)}):
         session.log(notice)
-
-
-def connect_new_group(session: Session, group: Any) -> None:
-    """Connect a group that the script has just created."""
-    assert session.store is not None
-    try:
-        # Connecting has a short timeout, and a rank may arrive late: after preparing data, for example.
-        arrivals = f"arrived/{group.short_key}/"
-        session.store.set(f"{arrivals}{group.getRank()}", "1")
-        session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
-        connect_group(session, group)
-    except (RuntimeError, ProtectionError, TimeoutError) as error:
-        session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
-        if session.groups.place is not Place.SETUP:
-            raise
-        session.await_restart()
 
 
 def rank_in(session: Session, generation: Generation) -> int:

@@ -19,7 +19,7 @@ from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import ProtectionError
 from keepstep.exit_codes import EXIT_PEER_LOST
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR, DeviceWork
+from keepstep.worker.groups.cuda_work import ASYNCHRONOUS_ERROR
 from keepstep.worker.groups.nccl import SETUP_TIMEOUT, NcclFabric
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.transfer.pinned import tolerate_graph_capture
@@ -105,12 +105,7 @@ class Monitor:
         fabric = self._fabric
         torch.cuda.set_device(fabric.device)
         before, self._pending = self._pending, fabric.polled
-        for operation in self._session.groups.outstanding.copy():
-            if isinstance(work := operation.work, DeviceWork) and work.event is not None:
-                if work.event.query():
-                    operation.note_end()
-                else:
-                    self._pending += 1
+        self._pending += self._session.groups.pending_on_device()
         stream_stalled = self._heartbeat is not None and not self._heartbeat.query()
         if not stream_stalled:
             stream = fabric.stream or torch.cuda.default_stream(fabric.device)
@@ -121,7 +116,7 @@ class Monitor:
     def _host_waits_for_peers(self) -> bool:
         return (
             self._session.segment.phase is Phase.GATE
-            or any(group.waiting for group in self._session.groups)
+            or self._session.groups.host_waits()
             or any(group.in_rendezvous for group in self._fabric.groups)
         )
 

@@ -1,10 +1,9 @@
 """A worker's session: the driver of its protocol state machine.
 
 Two threads use it. The listener thread delivers announcements and performs urgent actions, such as aborting
-the old groups. The training thread performs all blocking actions, at safe points
-(`keepstep.model_aware.recovery.recovery`). One lock guards the state machine.
+the old groups. The training thread performs all blocking actions. One lock guards the state machine.
 
-The session does not import its users: `keepstep.model_aware.api` builds them and subscribes them to messages.
+The session does not import its users: each mode extends it, builds them and subscribes them to messages.
 """
 
 from __future__ import annotations
@@ -46,11 +45,6 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_PEER_LOST, EXIT_STRANDED
-from keepstep.model_aware.collectives.interrupt import EarlyExit
-from keepstep.model_aware.collectives.process_group import ElasticGroup
-from keepstep.model_aware.collectives.registry import GroupRegistry
-from keepstep.model_aware.loop.step_hooks import inside_optimizer_step
-from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.flight_recorder import FlightRecorder, flight_recorder_path
 from keepstep.wire.messages import Fenced
 from keepstep.wire.shared_memory import Phase, WorkerSegment
@@ -58,6 +52,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.barriers import LocalBarrier
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.status import GroupStatus
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.process.agent_client import AgentClient, Identity
@@ -66,18 +61,13 @@ from keepstep.worker.process.error_origin import at_script_line
 from keepstep.worker.process.peer_client import PeerDirectory
 from keepstep.worker.session.checkpoint_control import CheckpointControl
 from keepstep.worker.session.checks import LAST_REJECTED_STEP, Checks
+from keepstep.worker.session.inexact import InexactReasons
 
 Message = TypeVar("Message")
 
 RESTART_TIMEOUT_S = 600.0
 FAILURE_REPORT_REPEAT_S = 5.0
 AWAITING = frozenset({WorkerPhase.WAIT, WorkerPhase.LOAD})
-
-IN_OPTIMIZER = (
-    "{name} during optimizer.step() (in the optimizer or a step hook), after the step was committed: a failure there "
-    "could not be repaired exactly. For protection, communicate before optimizer.step(), or use "
-    "--redundancy mirror."
-)
 
 
 def _make_flight_recorder(identity: Identity) -> FlightRecorder | None:
@@ -93,7 +83,7 @@ class Released(BaseException):
 
 
 class Session:
-    """State shared by the trainer's components: state machine, groups, shared memory and agent connection."""
+    """State shared by a worker's components: state machine, groups, shared memory and agent connection."""
 
     def __init__(self, identity: Identity) -> None:
         self.identity = identity
@@ -123,7 +113,7 @@ class Session:
         self.local_barrier: LocalBarrier | None = None  # only if all ranks are on this node
         self.retired_stores: list[AgentStore] = []
         self.copying = threading.Event()  # set to cancel state transfers
-        self.protected = Protected()
+        self.inexact = InexactReasons()
         self.segment = WorkerSegment.open(identity.segment_path)
         tls = TlsFiles.from_environment()
         self.directory = PeerDirectory(identity, None if tls is None else tls.client())
@@ -138,17 +128,13 @@ class Session:
         self.mirrors = MirrorClient(
             self.directory.dial_mirror, lambda rank: self.link.fetch("mirror", rank).data
         )
-        self.groups: GroupRegistry[ElasticGroup] = GroupRegistry(self.link.welcome.world_size)
+        self.groups = self._make_groups()
         self.groups.on_failure = self._on_collective_failure
-        self.groups.on_setup_failure = self.await_restart
-        self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
         self.groups.segment = self.segment
         self.groups.flight_recorder = _make_flight_recorder(identity)
         self.groups.observing = self.link.welcome.mode == "observe"
         self.checks = Checks(identity.worker, self.link.send, self.log)
         self.checks.on_disabled = self._stop_masking_failures
-        self.groups.on_unsupported = self.unsupported
-        self.groups.on_misplaced = self._on_misplaced_collective
         self.job_protected = True  # as the controller last reported
         self.checkpoints = CheckpointControl(
             self, self.link.welcome.checkpoints, self.link.send, self.groups.poison
@@ -156,6 +142,9 @@ class Session:
 
     def _connect_to_agent(self) -> AgentClient:
         return AgentClient(self.identity, self._on_message, self._orphaned)
+
+    def _make_groups(self) -> GroupStatus:
+        return GroupStatus(self.world_size)
 
     def subscribe(self, kind: type[Message], handler: Callable[[Message], None]) -> None:
         """Pass messages of type `kind` to `handler`, on the listener thread. Call before `start`."""
@@ -236,12 +225,6 @@ class Session:
     def disable_protection(self, reason: str) -> None:
         """Turn protection off for the rest of the job, naming the script's current line."""
         self.checks.disable(at_script_line(reason), self.machine.step_count)
-
-    def _on_misplaced_collective(self, name: str, reason: str) -> None:
-        if not self.checks.disabled and inside_optimizer_step():
-            self.disable_protection(IN_OPTIMIZER.format(name=name))  # often a library's: never rejected
-        else:
-            self.unsupported(reason)
 
     def _stop_masking_failures(self) -> None:
         """No step will be retried, so a failed collective must raise instead of returning placeholder values."""
@@ -425,16 +408,6 @@ class Session:
             assert self.announced is not None
             self.joined = True
             self.dispatch(Interrupted(generation=self.announced))
-
-    # ---- setup ----------------------------------------------------------------------------------
-
-    def learn_shard(self) -> None:
-        """Derive this rank's shard identity from its protected parameters."""
-        shard = self.protected.identity()
-        with self.lock:
-            self.machine.shard = shard
-            if self.machine.has_state:
-                self.machine.held_shard = shard
 
     # ---- exit -----------------------------------------------------------------------------------
 

@@ -16,9 +16,9 @@ from keepstep.core.events import ScriptEnded, ScriptFailed, UsageRejected, Worke
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
-from keepstep.model_aware.collectives.registry import Place
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process import error_classifier, mode
 from keepstep.worker.process.error_origin import at_script_line, is_internal
 from keepstep.worker.process.exit_status import install_status_writer

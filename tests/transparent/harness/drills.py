@@ -35,7 +35,7 @@ def waiting_drill(run_dir: Path) -> int | None:
     for process in psutil.process_iter():
         try:
             if (
-                "keepstep.transparent.drill" in process.cmdline()
+                "keepstep.transparent.drill_main" in process.cmdline()
                 and process.environ().get("KEEPSTEP_RUN_DIR") == str(run_dir)
                 and _has_tcp_socket(process.pid)
                 and any(link.status == "ESTABLISHED" for link in process.net_connections("tcp"))

@@ -10,12 +10,12 @@ from typing import Any
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.core.job.protection.mirror_table import coverage, mirror_summary
+from keepstep.core.replicas.summary import replica_line
 from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import ABOUT as MIRRORS_NOTE
 from keepstep.core.state.mirrors import Mirror, Mirrors
-from keepstep.core.text import replica_line
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
 

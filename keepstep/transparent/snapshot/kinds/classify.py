@@ -20,10 +20,10 @@ from keepstep.transparent.snapshot.kinds import (
     tensors,
 )
 from keepstep.transparent.snapshot.kinds.base import Kind, Marker, Scope
+from keepstep.transparent.snapshot.kinds.referents import has_hidden_items, is_autograd_node
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import per_class, type_name
 from keepstep.transparent.snapshot.pools import Content, Pool, UnpoolableError
-from keepstep.transparent.snapshot.referents import has_hidden_items, is_autograd_node
 from keepstep.transparent.snapshot.rules import rule_for
 
 _MAX_POOLED_TENSOR_BYTES = 1 << 20

@@ -39,6 +39,7 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_single
 from keepstep.transparent.snapshot.kinds.homes import home_of
+from keepstep.transparent.snapshot.kinds.referents import plain_fields
 from keepstep.transparent.snapshot.modules import (
     class_location,
     find,
@@ -49,7 +50,6 @@ from keepstep.transparent.snapshot.modules import (
 )
 from keepstep.transparent.snapshot.nodes import Node, is_inline
 from keepstep.transparent.snapshot.pools import Content, dumps, loads
-from keepstep.transparent.snapshot.referents import plain_fields
 from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
 
 _MAX_REDUCED_BYTES = 64 << 10

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from keepstep.agent.workers import cleanup
-from keepstep.model_aware.loaders.loader_workers import configure_multiprocessing
+from keepstep.worker.process.loader_processes import configure_multiprocessing
 
 
 @pytest.fixture

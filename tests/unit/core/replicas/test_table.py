@@ -8,8 +8,9 @@ from keepstep.core.actions import Log
 from keepstep.core.events import AgentJoined, FingerprintTaken, Progressed, StateDescribed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.job.protection.replica_rules import past_replicas
+from keepstep.core.replicas.summary import replica_line
 from keepstep.core.replicas.table import Holder, ReplicaTable
-from keepstep.core.text import numbers, replica_line, size
+from keepstep.core.text import numbers, size
 from keepstep.core.types import StatePart
 from tests.support.work import lines_run
 from tests.unit.core.harness import Job, of

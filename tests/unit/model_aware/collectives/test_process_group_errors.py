@@ -11,8 +11,9 @@ from torch.utils.data import DataLoader, Dataset
 
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.process_group import ElasticGroup
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.validation.late_backward import reject_late_backward
+from keepstep.worker.groups.status import Place
 
 
 class ReducingDataset(Dataset):

@@ -9,7 +9,7 @@ import torch
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.collectives.replay_log import ReplayLog
-from keepstep.model_aware.collectives.work import DoneWork
+from keepstep.worker.groups.work import DoneWork
 
 
 def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None:

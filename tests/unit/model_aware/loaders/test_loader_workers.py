@@ -179,7 +179,7 @@ def test_closing_a_cursor_lets_its_workers_release_shared_locks():
 
 
 def test_closing_a_cursor_kills_workers_that_cannot_stop(monkeypatch):
-    monkeypatch.setattr("keepstep.model_aware.loaders.loader_workers._STOP_GRACE_S", 0.2)
+    monkeypatch.setattr("keepstep.worker.process.loader_processes.STOP_GRACE_S", 0.2)
     cursor = Cursor(DataLoader(range(8), num_workers=1), 1)
     cursor.next_batch()
     [worker] = cursor._iterator._workers

@@ -8,8 +8,9 @@ import pytest
 import torch
 from torch.distributed.tensor import DTensor
 
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.loop.torn_updates import UpdateGuard
+from keepstep.worker.groups.status import Place
 
 
 class Rank:

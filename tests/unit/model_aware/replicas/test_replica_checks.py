@@ -90,7 +90,7 @@ def test_script_write_to_a_frozen_ddp_parameter_is_not_corruption():
 
 def test_replacement_inherits_lasting_reasons_for_inexactness():
     (lost, before), (replacement, after) = annex_of({}), annex_of({})
-    before.mark_inexact("lasting")
-    before.mark_inexact("past", once=True)
+    before.inexact.mark("lasting")
+    before.inexact.mark("past", once=True)
     replacement.apply(lost.at_boundary(), b"", ())
-    assert after.take_inexact() == after.take_inexact() == "lasting"
+    assert after.inexact.take() == after.inexact.take() == "lasting"

@@ -7,8 +7,8 @@ import logging
 import pytest
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot import Heap, Rule, decode, referents, register_rule
-from keepstep.transparent.snapshot.kinds import graphs
+from keepstep.transparent.snapshot import Heap, Rule, decode, register_rule
+from keepstep.transparent.snapshot.kinds import graphs, referents
 from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import PYTHONS, SCRIPTS, assert_restorable, record, write_script
 

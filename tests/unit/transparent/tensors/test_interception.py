@@ -89,7 +89,7 @@ def test_write_that_is_not_intercepted_is_inexact_and_repaired():
     job.offer()
     replacement = job.warm_up()
     assert not job.receive(replacement).bit_exact
-    assert "had overwritten optimizer0/params/0" in replacement.session.protected.inexact[0]
+    assert "had overwritten optimizer0/params/0" in replacement.session.inexact.reasons()[0]
     assert "copied again" in job.verify(replacement)
     assert torch.equal(replacement.script.model[0].weight, job.survivor.script.model[0].weight)
 

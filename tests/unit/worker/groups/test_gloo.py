@@ -23,9 +23,10 @@ import torch
 import torch.distributed as dist
 
 from keepstep.model_aware.collectives.process_group import ElasticGroup
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.worker.groups import gloo
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.status import Place
 from keepstep.worker.process.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.worker.groups.slow_broadcast import tensor_of

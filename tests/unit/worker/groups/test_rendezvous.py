@@ -15,9 +15,10 @@ import torch
 from keepstep.core.timeouts import Workload
 from keepstep.core.types import Generation
 from keepstep.model_aware.collectives.process_group import ElasticGroup
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.gloo import GlooFabric, fold, unfold
+from keepstep.worker.groups.status import Place
 from tests.unit.worker.store_server import StoreServer
 
 # One write and one gather for the members, the same for gloo, and one lookup of the measured workload.

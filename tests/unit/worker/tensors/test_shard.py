@@ -20,9 +20,10 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from keepstep.errors import UsageError
 from keepstep.model_aware.collectives import process_group
-from keepstep.model_aware.collectives.registry import GroupRegistry, Place
+from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.parallel.rerank import Reranker
 from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.groups.status import Place
 from keepstep.worker.tensors import fingerprint, wrappers
 from keepstep.worker.tensors.shard import _sharded_dims, _spec_of, describe, shard_identity
 from tests.support.work import lines_run

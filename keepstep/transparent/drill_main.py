@@ -1,4 +1,4 @@
-"""The drill process: `python -m keepstep.transparent.drill DESCRIPTOR RANK ADDRESS COMMAND...`.
+"""The drill process: `python -m keepstep.transparent.drill_main DESCRIPTOR RANK ADDRESS COMMAND...`.
 
 It runs the script as a spare with that rank would, and never leaves the sandbox. This module must not import torch.
 """

@@ -1,0 +1,251 @@
+"""The steps of a recovery that both modes take: reconnect, vote, and report to the controller."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed as dist
+
+from keepstep.core.events import (
+    RecoveryAssumed,
+    RecoveryInexact,
+    RecoveryPlanned,
+    Resumed,
+    StateReceived,
+)
+from keepstep.core.types import Course, Generation, Vote
+from keepstep.core.worker.events import (
+    CollectiveFailed,
+    VotesCounted,
+)
+from keepstep.errors import KeepstepError, ProtectionError, UsageError
+from keepstep.wire import codec
+from keepstep.worker.groups.barriers import LocalBarrier
+from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.nccl import NcclFabric
+from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.session import timeouts
+from keepstep.worker.session.nccl_monitor import monitored_fabric
+from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.session import Session
+
+if TYPE_CHECKING:
+    from keepstep.worker.session.session import Session
+
+
+@dataclass(frozen=True, slots=True)
+class TransferResult:
+    """The result of a state transfer, or of a rebuild that `replayed` updates from the node `mirror`."""
+
+    bytes: int
+    seconds: float
+    sources: tuple[int, ...]
+    bit_exact: bool
+    mirror: str = ""
+    replayed: int = 0
+
+
+def open_fabric(session: Session, generation: Generation) -> None:
+    """Create the store and the fabric of `generation`, replacing those of the previous one."""
+    older = session.store
+    store = AgentStore(f"g{generation.number}/")
+    with session.lock:
+        if older is not None:
+            older.close()
+            session.retired_stores.append(older)  # torch's C++ side may still hold it
+        session.store = store  # from here on, a newer generation aborts the connection attempt
+        if not session.is_current(generation):
+            store.abort()
+    store.connect(session.directory.dial_store(generation))
+    fabric = make_fabric(session)
+    with session.lock:
+        if session.local_barrier is not None:
+            session.local_barrier.close()
+            session.local_barrier = None
+        session.fabric = fabric
+        session.groups.follow(fabric)
+        session.segment.generation = generation.number
+        session.copying.clear()
+        if not session.is_current(generation):
+            session.abort("a newer generation was announced")
+
+
+def make_fabric(session: Session) -> GlooFabric:
+    """Create the transport for inner groups: gloo, plus NCCL if the script uses a GPU."""
+    host = session.link.welcome.advertise
+    if session.device_type == "cuda":
+        return monitored_fabric(session, host)
+    return GlooFabric(host)
+
+
+def rendezvous(session: Session, generation: Generation) -> None:
+    """Wait for all members and exchange their addresses. Store errors propagate."""
+    store, fabric, identity = session.store, session.fabric, session.identity
+    assert store is not None
+    assert fabric is not None
+    own = {"endpoints": fabric.endpoints, "node": identity.node, "page": identity.segment_path}
+    members = generation.members
+    timeouts.publish(session, store)
+    store.set(f"member/{members.index(session.worker)}", json.dumps(own))
+    segments = {}
+    for member, data in zip(members, timeouts.gather_members(session, store, len(members)), strict=True):
+        other = json.loads(data)
+        if member != session.worker:
+            fabric.add_peers([(str(host), int(port)) for host, port in other["endpoints"]])
+        if other["node"] == identity.node:
+            segments[member] = str(other["page"])
+    has_rank = session.worker in generation.ranks
+    if has_rank and segments.keys() >= set(generation.ranks):
+        others = [segments[worker] for worker in generation.ranks if worker != session.worker]
+        barrier = LocalBarrier(generation.number, identity.segment_path, others)
+        with session.lock:
+            session.local_barrier = barrier
+
+
+def connect_group(session: Session, group: Any) -> None:
+    """Give one elastic group an inner group of the session's generation."""
+    assert session.store is not None
+    assert session.fabric is not None
+    with session.store.connecting(f"group/{group.short_key}", group.size()) as store:
+        inner = session.fabric.connect(
+            store,
+            group.getRank(),
+            group.size(),
+            timeouts.timeout_s(session, "connect"),
+            group.backend_options,
+        )
+    group.connected(inner, session.segment.generation)
+    if session.local_barrier is None:  # on a single node, the agent sees every rank's exit
+        session.fabric.watch()
+
+
+def report_inexact(session: Session, reason: str) -> None:
+    """Withhold the bit-exact label from the open incident, if there is a reason."""
+    generation = session.machine.generation
+    if reason and generation is not None and not generation.fresh:
+        session.link.send(
+            RecoveryInexact(worker=session.worker, generation=generation.number, reason=reason[:2000])
+        )
+
+
+def report_assumed(session: Session, constant: Sequence[str], unverified: str = "") -> None:
+    """Tell the open incident which state a restore has taken on trust."""
+    generation = session.machine.generation
+    if generation is not None and not generation.fresh:
+        session.link.send(
+            RecoveryAssumed(
+                worker=session.worker,
+                generation=generation.number,
+                constant=tuple(constant),
+                unverified=unverified[:2000],
+            )
+        )
+
+
+def report_resumed(session: Session, reports: Reports) -> None:
+    """Report the first committed step of a generation to the controller and in the reports file."""
+    assert session.rank is not None
+    line = {
+        "resumed": True,
+        "step": session.machine.step_count - 1,
+        "generation": session.generation_number,
+    }
+    reports.write(session.rank, line)
+    report_inexact(session, session.inexact.take())
+    session.link.send(
+        Resumed(worker=session.worker, generation=session.generation_number, step=session.machine.step_count)
+    )
+
+
+def report_received(session: Session, generation: Generation, copied: TransferResult) -> None:
+    """Report a completed state transfer to the controller."""
+    session.link.send(
+        StateReceived(
+            worker=session.worker,
+            generation=generation.number,
+            transfer_s=copied.seconds,
+            bytes=copied.bytes,
+            sources=copied.sources,
+            bit_exact=copied.bit_exact,
+            mirror=copied.mirror,
+            replayed=copied.replayed,
+        )
+    )
+
+
+def attempt(session: Session, work: Callable[..., None], generation: Generation, *arguments: Any) -> bool:
+    """Run `work(generation, ...)` and return whether it succeeded.
+
+    A failure is reported, unless a newer generation explains it.
+    """
+    try:
+        work(generation, *arguments)
+    except UsageError:
+        raise  # a script error: retrying would not help
+    except (RuntimeError, OSError, KeepstepError, dist.DistStoreError) as error:
+        if isinstance(session.fabric, NcclFabric):
+            session.fabric.check_device()  # no new generation would repair this worker's own GPU
+        lines = str(error).splitlines()
+        reason = f"{type(error).__name__}: {lines[0] if lines else ''}"
+        with session.lock:
+            if session.is_current(generation):
+                session.log(f"recovery failed: {reason}")
+                session.dispatch(CollectiveFailed(reason=reason))
+        return False
+    return True
+
+
+def exchange_votes(
+    session: Session, generation: Generation, vote: Vote, *, connect_s: float, in_step: bool
+) -> bool:
+    """Vote, compute the recovery plan and report it. Returns False if a newer generation has been announced."""
+    store = session.store
+    assert store is not None
+    started_s = time.monotonic()
+    members = generation.members
+    store.set(f"vote/{members.index(session.worker)}", codec.encode(vote))
+    votes, limit_s = [], timeouts.timeout_s(session, "vote")
+    for member, data in zip(members, store.gather("vote/", len(members), limit_s), strict=True):
+        other = codec.decode(data)
+        if not isinstance(other, Vote) or other.worker != member:
+            raise ProtectionError(f"invalid vote from member {member}: {type(other).__name__}")
+        votes.append(other)
+    session.dispatch(VotesCounted(generation=generation.number, votes=tuple(votes)))
+    recovery_plan = session.machine.recovery_plan
+    if recovery_plan is None or not session.is_current(generation):
+        return False
+    recomputed = 0 if generation.planned and not in_step else None
+    if recovery_plan.courses[session.worker] is Course.REBUILD and recovery_plan.target is not None:
+        # A live rank may go back a step. A replacement repeats at least the step that its rank was in.
+        recomputed = max(1, session.machine.step_count - recovery_plan.target + in_step)
+    session.link.send(
+        RecoveryPlanned(
+            worker=session.worker,
+            generation=generation.number,
+            target=recovery_plan.target,
+            course=recovery_plan.courses[session.worker].value,
+            reason=recovery_plan.reason,
+            connect_s=connect_s,
+            vote_s=time.monotonic() - started_s,
+            recomputed=recomputed,
+        )
+    )
+    return True
+
+
+def all_sources_ready(session: Session, plan: Generation, step: int) -> bool:
+    """Publish that this source can switch after `step`, and return whether all sources of the plan can."""
+    store = session.store
+    if len(plan.donors) == 1:
+        return True
+    if store is None:
+        return False
+    try:
+        store.set(f"held/{plan.number}/{step}/{session.worker}", b"1")
+        return store.check([f"held/{plan.number}/{step}/{donor}" for donor in plan.donors])
+    except (RuntimeError, OSError, ProtectionError):
+        return False  # the store was aborted; the cause is reported elsewhere
