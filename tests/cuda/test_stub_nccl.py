@@ -103,7 +103,7 @@ def only_host_waits_are_counted() -> None:
         work = dist.all_reduce(tensor, async_op=True)
         while not work.is_completed():
             time.sleep(0.001)
-    assert ordered == control.Counters(nccl_operations=1), ordered
+    assert ordered == control.Counters(nccl_operations=1, kernels=1), ordered
     assert polled == control.Counters(nccl_operations=1, host_waits=1), polled
     assert tensor.item() == 6
     dist.destroy_process_group()

@@ -105,7 +105,7 @@ def reads_from_the_device_are_counted() -> None:
         assert (counted.host_copies, counted.synchronizations) == (1, 1), (read, counted)
     with control.count() as counted:
         (tensor * 2).clone().sum()
-    assert counted == control.Counters()
+    assert counted == control.Counters(kernels=3), counted
 
 
 def a_cuda_error_persists() -> None:

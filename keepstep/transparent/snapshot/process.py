@@ -40,31 +40,34 @@ class ProcessState:
             "<environment>": self._changes(),
             "<settings>": self._settings.capture(),
         }
-        if sys.getrefcount(decimal.getcontext()) > 2:  # a variable holds it, and must still be the thread's
-            state["<decimal>"] = decimal.getcontext()
+        # If a variable holds the context, that must remain the thread's. An asyncio task may hold it for a while too.
+        is_held = sys.getrefcount(decimal.getcontext()) > 2
+        bookkeeping: dict[str, Any] = {"decimal": decimal.getcontext() if is_held else None}
         if (legacy := sys.modules.get("numpy.random.mtrand")) is not None:
             state["<numpy.random>"] = legacy._rand
         if (torch := sys.modules.get("torch")) is not None:
             state["<torch.random>"] = torch.default_generator
-            hook_id = torch.utils.hooks.RemovableHandle.next_id
-            state["<torch>"] = Scope(BOOKKEEPING, {"hook id": hook_id, "compiler": self.compiler.capture()})
+            bookkeeping["hook id"] = torch.utils.hooks.RemovableHandle.next_id
+            bookkeeping["compiler"] = self.compiler.capture()
             if torch.cuda.is_initialized():
                 state["<torch.cuda.random>"] = to_bytes(torch.cuda.get_rng_state())
             if captures := graph_captures():
                 state["<CUDA graphs>"] = captures
+        state["<bookkeeping>"] = Scope(BOOKKEEPING, bookkeeping)
         return state
 
     def restore(self, state: dict[str, Any]) -> None:
         """Take on a result of `capture`. The generators among it have been restored in place."""
         assert self._settings is not None
-        if "<decimal>" in state:
-            decimal.setcontext(state["<decimal>"])
+        values = state["<bookkeeping>"].values if "<bookkeeping>" in state else {}
+        if (context := values.get("decimal")) is not None:
+            decimal.setcontext(context)
         # Release 0.2.0 stored all of torch's flags, with None for those that it could not read.
         flags = {name: value for name, value in state.get("<torch flags>", {}).items() if value is not None}
         self._settings.restore(state.get("<settings>", flags))
-        if "<torch>" in state:
+        if "hook id" in values:
             # Hooks are keyed by this counter, so a new one would otherwise replace one that was restored.
-            handles, values = sys.modules["torch"].utils.hooks.RemovableHandle, state["<torch>"].values
+            handles = sys.modules["torch"].utils.hooks.RemovableHandle
             handles.next_id = max(handles.next_id, values["hook id"])
             self.compiler.restore(values["compiler"])
         elif "torch" in sys.modules:

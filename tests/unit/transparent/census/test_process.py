@@ -1,9 +1,14 @@
 """Native settings and counters that a script changes after its first commit point reach a replacement."""
 
 import ast
+import decimal
 
 import pytest
 
+from keepstep.transparent.drill.verdict import matters
+from keepstep.transparent.snapshot import Heap, compare, decode
+from keepstep.transparent.snapshot.process import ProcessState
+from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import record, restore, write_script
 
 pytestmark = pytest.mark.slow
@@ -94,3 +99,12 @@ def test_each_function_continues_with_the_graph_that_the_lost_rank_used(tmp_path
     )
     assert restored[0] == original[0] == [1, 0, 1]
     assert restored[1].startswith("torch.compile had compiled just_changed again")
+
+
+def test_decimal_context_that_an_asyncio_task_holds_does_not_fail_a_drill():
+    heap = Heap(InlineStorages(), isolated=True)
+    process = ProcessState()
+    before = decode(heap.capture((), process.capture()).pages)
+    _held = decimal.getcontext()
+    found = compare(before, decode(heap.capture((), process.capture()).pages))
+    assert found and not any(map(matters, found))

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.model_aware.collectives.registry import GroupRegistry
+from keepstep.worker.groups.status import GroupStatus
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.groups import LoggedGroup
 from keepstep.worker.groups.gloo import GlooFabric
@@ -31,7 +31,7 @@ class Rank:
         self.session: Any = SimpleNamespace(
             worker=rank,
             lock=threading.Condition(threading.RLock()),
-            groups=GroupRegistry(len(shards)),
+            groups=GroupStatus(len(shards)),
             segment=SimpleNamespace(workload=Workload(), collectives=0),
             link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
             directory=SimpleNamespace(dial_store=lambda _: server.dial),
