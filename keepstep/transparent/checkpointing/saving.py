@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import sys
-import time
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Any
 
 import torch
 
-from keepstep.checkpoint.background import BackgroundWriter, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
-from keepstep.checkpoint.writer import write_part
+from keepstep.checkpoint.writer import Part, write_part
 from keepstep.core.replicas.comparison import list_names
-from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.transparent import launch
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
@@ -34,6 +30,7 @@ from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import stop_signal
 from keepstep.worker.session.fetch import fetch_record
+from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors import serialization
 
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
@@ -49,7 +46,7 @@ class Saver:
     def __init__(self, session: TransparentSession, script: ScriptState, census: Census, rank: int) -> None:
         self._session, self._script, self._census, self._rank = session, script, census, rank
         self._control = session.checkpoints
-        self._writer = BackgroundWriter()
+        self._writer = PartWriter(session, Phase.WAITING)
         self._models = Models()
         self._record: Record | None = None  # of the last commit point whose barrier was passed
         self._doubts: list[str] = []
@@ -58,11 +55,6 @@ class Saver:
         if self._control.enabled:
             self._control.rescuer = self
             self.observer.note_modules(is_user_module)
-
-    @property
-    def _timeout_s(self) -> float:
-        spec = self._session.link.welcome.checkpoints
-        return 0.0 if spec is None else spec.timeout_s
 
     # ---- the training thread --------------------------------------------------------------------
 
@@ -88,58 +80,18 @@ class Saver:
 
     def updated(self) -> None:
         """Call right after an update. Starts the save that is due, and blocks if the job stops after it."""
-        session, control = self._session, self._control
-        if not control.due:
-            return
-        name = control.begin(session.machine.step_count, session.machine.lineage.digest)
-        with self._waiting():
-            try:
-                self._start(name)
-            except Exception as error:
-                control.written(name, self._rank, error=describe_error(error))
-            control.hold()
+        if self._control.due:
+            self._writer.save(self._stage_own)
 
     def finish(self) -> None:
         """Wait for the last write, at the end of the script."""
-        if self._writer.busy:
-            with self._waiting():
-                self._writer.wait(self._timeout_s)
+        self._writer.wait()
 
-    @contextlib.contextmanager
-    def _waiting(self) -> Iterator[None]:
-        """Keep a long copy or write from looking like a hang."""
-        segment, phase = self._session.segment, self._session.segment.phase
-        segment.enter(Phase.WAITING)
-        try:
-            yield
-        finally:
-            segment.enter(phase)
-
-    def _start(self, name: str) -> None:
-        """Copy the state and write it in the background. Without room for a copy, wait for the write instead."""
-        control, started_s = self._control, time.monotonic()
-        if control.stopping:
-            self._writer.wait(self._timeout_s)
-        if self._writer.busy:
-            raise CheckpointError("the previous checkpoint is still being written")
+    def _stage_own(self, should_copy: Callable[[int], bool]) -> Callable[[], Part]:
         with self._script.tensors.offering() as offering:
-            size_bytes = sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0
-            copy = not control.stopping and has_room_for_copies(size_bytes)
+            copy = should_copy(sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0)
             staged = self._stage(self._rank, self._record, offering, copy=copy)
-        staged_s = time.monotonic()
-
-        def report(size_bytes: int, error: str) -> None:
-            now_s = time.monotonic()
-            if not copy and now_s - staged_s >= self._timeout_s:
-                error = error or "training went on before the write had ended"
-            stall_s = (staged_s if copy else now_s) - started_s
-            control.written(name, self._rank, bytes=size_bytes, stall_s=stall_s, error=error)
-
-        self._writer.start(
-            control.directory / name, functools.partial(staged.part, control.directory), report
-        )
-        if not copy:
-            self._writer.wait(self._timeout_s)
+        return functools.partial(staged.part, self._control.directory)
 
     def _stage(
         self, rank: int, record: Record | None, offering: Offering | None, *, copy: bool
@@ -182,7 +134,7 @@ class Saver:
         """Return the committed steps and their lineage, if this worker can save them."""
         session, machine = self._session, self._session.machine
         with session.lock:
-            session.lock.wait_for(lambda: not machine.masked, self._timeout_s)
+            session.lock.wait_for(lambda: not machine.masked, self._control.timeout_s)
             record, lineage = self._record, machine.lineage
             if record is None or not machine.has_state or record.state.step + 1 != lineage.step:
                 return None
@@ -191,7 +143,7 @@ class Saver:
     def save(self, name: str, rank: int) -> int:
         """Write the part of `rank`, which is this worker's or that of a rank which cannot write its own."""
         directory, tensors = self._control.directory, self._script.tensors
-        self._writer.wait(self._timeout_s)
+        self._writer.join()
         record = self._record if rank == self._rank else self._fetch(rank)
         assert record is not None  # `position` has found it
         with tensors.offering() as offering:

@@ -14,10 +14,10 @@ import torch.distributed as dist
 
 from keepstep.core.timeouts import Workload
 from keepstep.core.worker.replay_plan import ReplayPlan
-from keepstep.worker.groups.status import GroupStatus
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.collectives.groups import LoggedGroup
 from keepstep.worker.groups.gloo import GlooFabric
+from keepstep.worker.groups.status import GroupStatus
 from tests.unit.worker.store_server import StoreServer
 
 DEADLINE_S = 30.0
