@@ -16,18 +16,16 @@ import sys
 import time
 from pathlib import Path
 
-import keepstep
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.log_files import tail
 from keepstep.agent.workers.pool import Worker
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
 
 REQUEST_WAIT_S, HANDLER_WAIT_S = 1.0, 0.5  # a healthy process on a busy machine must not be signalled
 MAX_DUMP_BYTES = 1 << 20
 
-_PACKAGE = str(Path(keepstep.__file__).resolve().parent) + os.sep
-_FOREIGN = ("/site-packages/", "/dist-packages/", "/lib/python3", "<frozen")
 _DUMPED_FRAME = re.compile(r'^\s*File "(?P<file>[^"]+)", line (?P<line>\d+) in (?P<name>.+)$')
 _PY_SPY_FRAME = re.compile(r"^\s+(?P<name>\S+) \((?P<file>[^()]+):(?P<line>\d+)\)$")
 
@@ -110,12 +108,12 @@ def pending_exception(stacks: str) -> str:
 
 def is_own_code(file: str) -> bool:
     """Return whether a frame's file is one of Keepstep's."""
-    return file.startswith(_PACKAGE)
+    return origin_of(file) is CodeOrigin.KEEPSTEP
 
 
 def is_user_code(file: str) -> bool:
     """Return whether a frame's file belongs to the script, as opposed to Keepstep, Python or a library."""
-    return not is_own_code(file) and not any(part in file for part in _FOREIGN)
+    return origin_of(file) is CodeOrigin.SCRIPT
 
 
 async def wait_for_dump(file: Path, before: int, deadline: float) -> bytes:

@@ -6,7 +6,6 @@ import argparse
 import functools
 import inspect
 import io
-import os
 import random
 import re
 import sys
@@ -33,6 +32,7 @@ from torch.jit import ScriptModule
 from torch.optim import Optimizer
 from torch.quasirandom import SobolEngine
 
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.worker.tensors import generators
 
 MAX_OBJECTS = 2000
@@ -42,7 +42,6 @@ MAX_CHECKSUM_BYTES = 16 << 20
 SCALARS = (int, float, str, bytes, type(None))
 CONTAINERS = (dict, list, tuple, deque, set)
 INSTRUMENTS = re.compile(r"(timer|clock)s?$|stopwatch|progress_?bar|profiler|tqdm", re.IGNORECASE)
-_STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _DYNAMIC_ACCESS = frozenset(
     ("__dict__", "__getstate__", "__slots__", "vars", "getattr", "setattr", "asdict", "fields", "pickle")
@@ -273,11 +272,9 @@ class Walker:
 
     def is_user_code(self, module: str) -> bool:
         if module not in self._user_modules:
-            file = attributes(sys.modules.get(module)).get("__file__") or _STANDARD_LIBRARY
+            file = attributes(sys.modules.get(module)).get("__file__")
             top = str(module).partition(".")[0]
-            library = (
-                file.startswith(_STANDARD_LIBRARY) or "-packages/" in file or top in ("keepstep", "torch")
-            )
+            library = not file or origin_of(file) is not CodeOrigin.SCRIPT or top == "torch"
             self._user_modules[module] = top == self._package or not library
         return self._user_modules[module]
 

@@ -9,6 +9,7 @@ from array import array
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions, objects
 from keepstep.transparent.census.objects import Kind, Probe
@@ -338,7 +339,7 @@ class Inventory:
 
 def _is_installed(variables: dict[str, Any]) -> bool:
     path = variables.get("__file__")
-    return type(path) is str and ("/site-packages/" in path or "/dist-packages/" in path)
+    return type(path) is str and origin_of(path) is CodeOrigin.INSTALLED
 
 
 def _resolve(module: str, name: str) -> object:

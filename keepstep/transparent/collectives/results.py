@@ -23,7 +23,7 @@ from typing import NamedTuple
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-import keepstep
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
 from keepstep.transparent.problems import Problem
 from keepstep.worker.process.error_origin import at_script_line
@@ -32,7 +32,6 @@ from keepstep.worker.tensors.tensor_bytes import host_bytes
 SMALL_BYTES = 4 << 10  # flags, counts and sizes, which bulk data must not displace
 ALLOWANCE_BYTES = 32 << 20  # once for small results, and once for bulk data
 
-_OWN_FILES = os.path.dirname(keepstep.__file__) + os.sep
 # Bulk tensors that these send are model state, which a replacement receives from a replica.
 _MODEL_FILES = tuple(
     os.path.join(os.path.dirname(torch.__file__), part)
@@ -103,7 +102,7 @@ class Results:
                 if code.co_filename.startswith(_MODEL_FILES):
                     return None
                 may_be_model_state = not code.co_name.endswith(_OBJECT_COLLECTIVES)
-            if not code.co_filename.startswith(_OWN_FILES):  # Keepstep's frames differ in a warm-up
+            if origin_of(code.co_filename) is not CodeOrigin.KEEPSTEP:  # those differ in a warm-up
                 stack += (code.co_name, frame.f_lineno)
                 if code.co_name == "<module>" and frame.f_globals.get("__name__") == "__main__":
                     break

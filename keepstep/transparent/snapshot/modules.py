@@ -6,12 +6,11 @@ import functools
 import importlib
 import os
 import sys
-import sysconfig
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
 
-import keepstep
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
 
@@ -25,23 +24,11 @@ _LIBRARIES = frozenset(
     transformers transformers_modules triton trl usercustomize wandb xformers _remote_module_non_scriptable""".split()  # noqa: SIM905
 )
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
-_PACKAGE_FOLDERS = (f"{os.sep}site-packages{os.sep}", f"{os.sep}dist-packages{os.sep}")
-
-
-@functools.cache
-def _library_folders() -> tuple[str, ...]:
-    folders = (sysconfig.get_path("stdlib"), os.path.dirname(keepstep.__file__))
-    return tuple(os.path.realpath(folder) + os.sep for folder in folders)
 
 
 @functools.cache
 def _is_user_file(path: str) -> bool:
-    path = os.path.realpath(path)
-    return (
-        path.endswith(".py")
-        and not any(folder in path for folder in _PACKAGE_FOLDERS)
-        and not path.startswith(_library_folders())
-    )
+    return os.path.realpath(path).endswith(".py") and origin_of(path) is CodeOrigin.SCRIPT
 
 
 def per_class(function: Callable[[Any], _T]) -> Callable[[Any], _T]:

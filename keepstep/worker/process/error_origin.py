@@ -9,7 +9,7 @@ from types import FrameType, TracebackType
 
 import torch
 
-import keepstep
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 
 # These forward a call for the script, so their exceptions would also be raised without Keepstep. So does every
 # wrapper of a library function, which by convention holds that function in a variable of this name.
@@ -33,9 +33,7 @@ _DATA_LOADING_PACKAGES = ("keepstep.model_aware.loaders.", "keepstep.transparent
 # The script's data errors pass through these only below a cursor, whose frame identifies them.
 _DATA_HELPERS = frozenset({"batches", "indices", "samplers", "loader_workers"})
 
-_KEEPSTEP = os.path.dirname(keepstep.__file__) + os.sep
 _TORCH = os.path.dirname(torch.__file__) + os.sep
-_STDLIB = os.path.dirname(os.__file__) + os.sep
 
 
 def at_script_line(text: str, trace: TracebackType | None = None) -> str:
@@ -87,12 +85,9 @@ def _module(frame: FrameType) -> str:
 
 
 def _is_keepstep(frame: FrameType) -> bool:
-    return frame.f_code.co_filename.startswith(_KEEPSTEP)
+    return origin_of(frame.f_code.co_filename) is CodeOrigin.KEEPSTEP
 
 
 def _is_dependency(frame: FrameType) -> bool:
     path = frame.f_code.co_filename
-    if path.startswith((_TORCH, "<frozen ")):
-        return True
-    # site-packages may be inside the standard library's directory.
-    return path.startswith(_STDLIB) and _module(frame).partition(".")[0] in sys.stdlib_module_names
+    return path.startswith(_TORCH) or origin_of(path) is CodeOrigin.STANDARD_LIBRARY

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
 from keepstep.exit_codes import EXIT_RANK_READ
+from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.worker.process import local_rank
 
 if TYPE_CHECKING:
@@ -158,9 +159,9 @@ def _package(frame: FrameType) -> str:
 
 def _is_library(frame: FrameType) -> bool:
     package = _package(frame)
-    installed = any(part in frame.f_code.co_filename for part in ("/site-packages/", "/dist-packages/"))
+    is_script = origin_of(frame.f_code.co_filename) is CodeOrigin.SCRIPT
     return package != "__main__" and (
-        installed or package in sys.stdlib_module_names or package in ("keepstep", "torch")
+        not is_script or package in sys.stdlib_module_names or package == "torch"
     )
 
 
