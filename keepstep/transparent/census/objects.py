@@ -20,7 +20,7 @@ from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import class_location
-from keepstep.transparent.tensors.memory import host_memory
+from keepstep.worker.tensors.buffers import host_memory
 
 Probe = Callable[[Any], object]  # returns a plain value that changes with the object's native state
 

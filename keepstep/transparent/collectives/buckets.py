@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from keepstep.inputs.host_memory import has_room_for_copies
-from keepstep.worker.tensors.tensor_checksum import as_bytes
+from keepstep.worker.tensors.checksums import as_bytes
 
 
 class BucketResult(NamedTuple):

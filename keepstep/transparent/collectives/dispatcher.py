@@ -34,8 +34,8 @@ from keepstep.transparent.problems import Problem
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.process import error_classifier
+from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.device_budget import budget_of
-from keepstep.worker.tensors.tensor_checksum import as_bytes
 
 # Beyond this, a replay only runs entries at the same time that originally did, and needs no more memory.
 REPLAY_WINDOW_BYTES, REPLAY_WINDOW_ENTRIES = 64 << 20, 64

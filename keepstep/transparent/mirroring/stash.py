@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import TensorState, memory
+from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.holdings import Offering
 from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.mirror.codec import CODEC
@@ -24,6 +24,7 @@ from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.transfer import Manifest, TensorSpec
 
 _PREFIX = "stash/"
@@ -63,7 +64,7 @@ def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, digest: s
     writer.drop([_INDEX])
     for index, data in enumerate(offering.pieces.values()):
         host = data.cpu()  # on this thread, whose stream does not wait for the script's
-        parts = [memory.host_memory(host.data_ptr(), host.numel())]
+        parts = [host_memory(host.data_ptr(), host.numel())]
         ticket = writer.put(f"{_PREFIX}{index}", parts, step=lineage.step)
         if not writer.wait(ticket, limit_s):
             writer.close()  # before the memory that it reads is freed
@@ -109,7 +110,7 @@ class Stash:
             if data.numel() != spec.bytes:
                 raise RestoreError(f"{spec.name} has {data.numel()} bytes here, but had {spec.bytes}")
             host = data if data.is_cpu else torch.empty_like(data, device="cpu")
-            self._reader.read(f"{_PREFIX}{index}", memory.host_memory(host.data_ptr(), spec.bytes))
+            self._reader.read(f"{_PREFIX}{index}", host_memory(host.data_ptr(), spec.bytes))
             if host is not data:
                 data.copy_(host)
             self.read_bytes += spec.bytes

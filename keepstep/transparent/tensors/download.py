@@ -16,6 +16,7 @@ from keepstep.transparent.tensors.source import DIFFERED, VERIFY, verification_k
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
+from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.transfer import Manifest, TransferError, fetch_manifest, notify_source, receive
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer
 
@@ -80,7 +81,7 @@ class Connection:
                 )
             else:
                 buffers.append(
-                    DeviceBuffer(data) if data.is_cuda else memory.host_memory(data.data_ptr(), spec.bytes)
+                    DeviceBuffer(data) if data.is_cuda else host_memory(data.data_ptr(), spec.bytes)
                 )
         session = self._session
         return receive(

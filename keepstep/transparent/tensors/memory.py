@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from keepstep.inputs.host_memory import room_for_copies_bytes
+from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import checksums
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.tensors.tensor_bytes import device_bytes
@@ -32,8 +33,6 @@ _WHOLE_BYTES = 64  # the sample of a smaller tensor is the tensor
 _CHUNKS_PER_CALL = 1024  # bounds the scratch memory of a checksum
 _ALWAYS_GRANTED_BYTES = 64 << 10  # a copy of this size is made however little host memory is free
 _READING_LASTS_S = 1.0
-
-_Memory = ctypes.c_ubyte * (1 << 46)  # one type for all sizes, because creating a ctypes type is slow
 
 
 class Geometry(NamedTuple):
@@ -107,11 +106,6 @@ def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_(list(targets), list(sources))
 
 
-def host_memory(address: int, size_bytes: int) -> memoryview:
-    """Return a view of host memory. The caller keeps the memory alive."""
-    return memoryview(_Memory.from_address(address))[:size_bytes] if size_bytes else memoryview(b"")
-
-
 def write(storage: UntypedStorage, content: bytes) -> None:
     """Give a storage these bytes. Host memory that already has them is not written: it may be read-only."""
     if not content:
@@ -154,7 +148,7 @@ class Reading:
     def __init__(self, selection: Selection) -> None:
         self._values: list[Segment] = [b""] * selection.count
         for index, data, stride in selection.on_host:
-            memory = memoryview(_Memory.from_address(data.data_ptr()))[: data.nbytes : stride]
+            memory = host_memory(data.data_ptr(), data.nbytes)[::stride]
             self._values[index] = memory.tobytes() if selection.is_sampled else memory
         self._pending = [(torch.cat(parts), places) for parts, places in selection.on_device]
 

@@ -36,6 +36,7 @@ from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.recovery_steps import TransferResult, report_inexact
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng
+from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.transfer import Manifest, TransferCancelledError, TransferError
 from keepstep.worker.transfer.pinned import Buffer
 
@@ -302,7 +303,7 @@ class TensorState:
             and device_type == "cpu"
             and key not in self._holdings.gradients.storages
         ):
-            return ("bytes", memory.host_memory(storage.data_ptr(), size_bytes).tobytes())
+            return ("bytes", host_memory(storage.data_ptr(), size_bytes).tobytes())
         if restore is not None or not self._capturer.active:
             entry = slots.find(storage)
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard import Address
+from keepstep.worker.tensors.tensors import dtype_named
 
 _LENGTH = struct.Struct("<I")
 _ALIGNMENT = 16  # the widest dtype
@@ -76,13 +77,6 @@ def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[Par
             raise ValueError(f"a part of {name} exceeds its entry")
         yield Part((name, owner, key), start, entry[offset : offset + size].view(dtype))
         offset += _aligned(size)
-
-
-def dtype_named(name: str) -> torch.dtype:
-    dtype = getattr(torch, name.removeprefix("torch."), None)
-    if not isinstance(dtype, torch.dtype):
-        raise ValueError(f"unknown dtype {name!r:.40}")
-    return dtype
 
 
 def _aligned(size: int) -> int:

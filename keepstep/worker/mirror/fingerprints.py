@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard import Codec, Contents
-from keepstep.worker.tensors.tensor_checksum import device_checksums
+from keepstep.worker.tensors.checksums import device_checksums
 
 _SMALL_BYTES = 32 << 10  # up to this size, a CRC is faster than calling operators
 

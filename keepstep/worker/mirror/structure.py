@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
-from keepstep.worker.mirror.entries import dtype_named
 from keepstep.worker.mirror.shard import Address, Contents, Shard, is_bulk, local
+from keepstep.worker.tensors.tensors import dtype_named
 
 Description = tuple[Any, ...]
 

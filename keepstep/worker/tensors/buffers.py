@@ -6,7 +6,7 @@ import ctypes
 
 import torch
 
-_Memory = ctypes.c_char * (1 << 46)  # one type for all sizes: only the garbage collector frees a type
+_Memory = ctypes.c_ubyte * (1 << 46)  # one type for all sizes: only the garbage collector frees a type
 
 
 def view(tensor: torch.Tensor, name: str = "tensor") -> memoryview:
@@ -39,3 +39,8 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
     memory = _Memory.from_address(tensor.data_ptr())
     memory.owner = tensor.untyped_storage()  # type: ignore[attr-defined]
     return memoryview(memory).cast("B")[:size]
+
+
+def host_memory(address: int, size_bytes: int) -> memoryview:
+    """Return a view of host memory. The caller keeps the memory alive."""
+    return memoryview(_Memory.from_address(address))[:size_bytes] if size_bytes else memoryview(b"")

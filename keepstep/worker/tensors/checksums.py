@@ -1,17 +1,27 @@
-"""Checksums of named tensors, read with one copy to the host per device."""
+"""64-bit tensor checksums, reduced on the tensors' device and equal on every device.
+
+A tensor's bytes are laid out as rows of 64-bit words and summed by column; the column sums are then mixed and
+added with distinct odd weights. Any change within one word changes the result. This detects faults, not forgery.
+"""
 
 from __future__ import annotations
 
+import functools
+import random
 import struct
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 
 import torch
 from torch import Tensor
 
 from keepstep.worker.tensors.tensor_bytes import device_bytes
-from keepstep.worker.tensors.tensor_checksum import as_bytes, device_checksums
 
-__all__ = ["as_bytes", "checksums", "is_plain"]
+_COLUMNS = 509  # prime, so that faults at power-of-two strides fall into different columns
+_ROW_BYTES = 8 * _COLUMNS
+_BLOCK_ROWS = 16  # a CPU sums this many rows at the speed of its memory, and more at half of it
+_CHUNK_BYTES = 16384 * _ROW_BYTES  # bounds the copy of an unaligned tensor
+_BATCH_BYTES = 32 << 20  # on a GPU, small tensors are packed: launching a kernel takes longer than running it
 
 
 def is_plain(tensor: Tensor) -> bool:
@@ -40,3 +50,74 @@ def _to_integers(values: Tensor) -> list[int]:
         return values.tolist()
     [data] = device_bytes([values])  # between steps, this copy also fetches what the record needs
     return list(struct.unpack(f"={values.numel()}q", data))
+
+
+def as_bytes(tensor: Tensor) -> Tensor:
+    """Return a flat uint8 view of a contiguous tensor, or a flat uint8 copy of any other."""
+    return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
+
+
+def device_checksums(tensors: Iterable[Tensor], count: int, device: torch.device) -> Tensor:
+    """Return the checksums of `count` plain tensors on `device`, as a tensor there. The host does not wait."""
+    rows = torch.zeros(count, _ROW_BYTES, dtype=torch.uint8, device=device)
+    batches: defaultdict[torch.dtype, dict[int, Tensor]] = defaultdict(dict)
+    batched_bytes = 0
+    for index, tensor in zip(range(count), tensors, strict=True):
+        if not tensor.is_cuda or tensor.nbytes > _BATCH_BYTES // 4 or tensor.itemsize > 8:
+            _sum_columns(as_bytes(tensor), rows[index])
+            continue
+        if tensor.nbytes:
+            batches[tensor.dtype][index] = tensor
+        batched_bytes += tensor.nbytes + _ROW_BYTES
+        if batched_bytes > _BATCH_BYTES:
+            batched_bytes = 0
+            while batches:
+                _sum_batch(batches.popitem()[1], rows)
+    for batch in batches.values():
+        _sum_batch(batch, rows)
+    sums = rows.view(torch.int64)
+    sums ^= (sums >> 31) & ((1 << 33) - 1)  # otherwise two flipped sign bits would cancel
+    return sums.mul_(_weights(device)).sum(1)
+
+
+def _sum_batch(batch: dict[int, Tensor], rows: Tensor) -> None:
+    """Do what `_sum_columns` does for each tensor, with three kernels in all. The tensors share a dtype."""
+    first = next(iter(batch.values()))
+    sizes = [tensor.nbytes for tensor in batch.values()]
+    try:
+        zeros = first.new_zeros(_ROW_BYTES // first.itemsize)
+        padding = {size: zeros[: -size % _ROW_BYTES // first.itemsize] for size in set(sizes)}
+        padded = [one for tensor in batch.values() for one in (tensor, padding[tensor.nbytes])]
+        words = torch._utils._flatten_dense_tensors(padded).view(torch.uint8).view(torch.int64)
+        counts = torch.tensor([-(-size // _ROW_BYTES) for size in sizes], device="cpu")
+        owners = torch.tensor(list(batch), device="cpu").repeat_interleave(counts).pin_memory()
+        owners = owners.to(rows.device, non_blocking=True)
+        rows.view(torch.int64).index_add_(0, owners, words.view(len(owners), _COLUMNS))
+    except torch.OutOfMemoryError:
+        for index, tensor in batch.items():
+            _sum_columns(as_bytes(tensor), rows[index])
+
+
+def _sum_columns(data: Tensor, row: Tensor) -> None:
+    size = data.numel()
+    if size < _ROW_BYTES:
+        row[:size] = data
+        return
+    if tail := size % _ROW_BYTES:
+        row[:tail] = data[size - tail :]
+    sums = row.view(torch.int64)
+    for start in range(0, size - tail, _CHUNK_BYTES):
+        chunk = data[start : min(start + _CHUNK_BYTES, size - tail)]
+        if chunk.storage_offset() % 8:
+            chunk = chunk.clone()
+        words = chunk.view(torch.int64).view(-1, _COLUMNS)
+        if words.is_cpu and (rows := words.shape[0] // _BLOCK_ROWS * _BLOCK_ROWS) > _BLOCK_ROWS:
+            blocks = words[:rows].view(-1, _BLOCK_ROWS, _COLUMNS).sum(1)
+            words = torch.cat((blocks, words[rows:]))
+        sums.add_(words.sum(0))
+
+
+@functools.cache
+def _weights(device: torch.device) -> Tensor:
+    generator = random.Random(0)
+    return torch.tensor([generator.getrandbits(63) | 1 for _ in range(_COLUMNS)], device=device)

@@ -60,8 +60,8 @@ def versions(tensors: list[Tensor], *, plain: bool) -> list[int]:
 
 
 def dtype_named(name: str) -> torch.dtype:
-    """Return the dtype for a name like `float32` or `torch.float32`. Raises KeyError if there is none."""
+    """Return the dtype for a name like `float32` or `torch.float32`. Raises ValueError if there is none."""
     dtype = getattr(torch, name.removeprefix("torch."), None)
     if not isinstance(dtype, torch.dtype):
-        raise KeyError(name)
+        raise ValueError(f"unknown dtype {name!r:.40}")
     return dtype
