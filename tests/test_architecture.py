@@ -37,7 +37,7 @@ def test_no_cycles_between_the_children_of_any_package(graph):
             depth = next((n for n, (a, b) in enumerate(zip(ours, theirs, strict=False), 1) if a != b), 0)
             if depth > 1:
                 imports[".".join(ours[:depth])].add(".".join(theirs[:depth]))
-    assert "keepstep.worker.tensors" in imports["keepstep.worker.session"]
+    assert "keepstep.worker.groups" in imports["keepstep.worker.session"]
     try:
         graphlib.TopologicalSorter(imports).prepare()
     except graphlib.CycleError as error:

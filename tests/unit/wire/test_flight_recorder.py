@@ -22,6 +22,7 @@ from keepstep.wire.flight_recorder import (
     read,
     waited_ns,
 )
+from keepstep.worker.groups import fake_collectives
 from tests.support.work import lines_run
 
 

@@ -27,6 +27,7 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import UsageError
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.store import StoreAborted
+from keepstep.worker.session import recovery_steps
 from keepstep.worker.session.progress import Progress
 from keepstep.worker.session.session import Session
 
@@ -69,19 +70,19 @@ def test_store_of_superseded_generation_is_aborted_on_creation() -> None:
     session: Any = SupersededSession()
     session.announce(NEWER)  # while the old groups are being released, so nothing of OLDER exists to abort
     with pytest.raises(StoreAborted):
-        recovery.open_fabric(session, OLDER)
+        recovery_steps.open_fabric(session, OLDER)
 
 
 def test_fabric_of_superseded_generation_is_aborted_on_creation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(recovery, "make_fabric", Mock())
+    monkeypatch.setattr(recovery_steps, "make_fabric", Mock())
     session: Any = SupersededSession(lambda: session.announce(NEWER))
-    recovery.open_fabric(session, OLDER)
+    recovery_steps.open_fabric(session, OLDER)
     session.abort.assert_called_once()
 
     baseline: Any = SupersededSession()
-    recovery.open_fabric(baseline, OLDER)
+    recovery_steps.open_fabric(baseline, OLDER)
     baseline.abort.assert_not_called()
 
 

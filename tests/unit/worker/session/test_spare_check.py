@@ -43,6 +43,7 @@ def run_initial_check(*, observing: bool) -> list[SpareChecked]:
         worker=4,
         identity=SimpleNamespace(slot=2),
         device_type="cpu",
+        gpu=None,
         groups=SimpleNamespace(observing=observing),
         link=SimpleNamespace(send=events.append),
         log=print,
