@@ -22,7 +22,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.permit import permit_steps
 from keepstep.client.job import request
-from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s
+from keepstep.client.step_reports import RunReports, compare, kill_to_next_new_step_s
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from tests.support.cluster import Cluster
@@ -60,7 +60,7 @@ def arguments(*more: str) -> list[str]:
     return ["--parallel", "ddp", "--steps", str(STEPS), *more]
 
 
-def run_baseline(folder: Path) -> Reports:
+def run_baseline(folder: Path) -> RunReports:
     with LaunchedJob(
         JOB, arguments(), ranks=2, spares=0, run_dir=folder / "baseline", environment=ENVIRONMENT
     ) as job:
@@ -70,7 +70,7 @@ def run_baseline(folder: Path) -> Reports:
         return job.reader.reports
 
 
-def measure(kind: Scenario, folder: Path, baseline: Reports) -> None:
+def measure(kind: Scenario, folder: Path, baseline: RunReports) -> None:
     folder.mkdir()
     permit = folder / "permit"
     permit_steps(permit, PAUSE_STEP)

@@ -33,7 +33,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.permit import permit_steps
 from keepstep.client.job import request
-from keepstep.client.step_reports import Line, compare
+from keepstep.client.step_reports import StepReport, compare
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 
@@ -195,11 +195,11 @@ def move(job: LaunchedJob, size: Size, permit: Path, choice: random.Random, earl
     )
 
 
-def after_switch(job: LaunchedJob, rank: int, generation: int) -> list[Line]:
+def after_switch(job: LaunchedJob, rank: int, generation: int) -> list[StepReport]:
     return [line for line in job.reader.reports.lines[rank] if line.generation >= generation]
 
 
-def steps_of(lines: Sequence[Line], first: int) -> list[tuple[float, float]]:
+def steps_of(lines: Sequence[StepReport], first: int) -> list[tuple[float, float]]:
     """Return the start and end time of each step in a burst, except the first, which includes the pause."""
     ordered = sorted((line for line in lines if line.step > first), key=lambda line: line.time_s)
     return [(line.time_s, later.time_s) for line, later in itertools.pairwise(ordered)]

@@ -31,7 +31,7 @@ from benchmarks.support.common import Options, start, table, write_results
 from benchmarks.support.node_loss import CUTS, NODES, NodeKill, NodePartition, lose_nodes, nodes_job
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
-from keepstep.client.step_reports import Reports, compare, kill_to_next_new_step_s, recomputation
+from keepstep.client.step_reports import RunReports, compare, kill_to_next_new_step_s, recomputation
 from keepstep.ledger.incidents import read_incidents
 from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal
 from tests.support.cluster import Cluster
@@ -173,7 +173,7 @@ def measure_nodes(job: Cluster, series: Series, choice: random.Random) -> Result
     return result
 
 
-def record_lost_steps(result: Result, reports: Reports, incidents: Sequence[Mapping[str, Any]]) -> None:
+def record_lost_steps(result: Result, reports: RunReports, incidents: Sequence[Mapping[str, Any]]) -> None:
     """Record lost and recomputed steps, taking the worse count of the step reports and the ledger."""
     twice = recomputation(line for lines in reports.lines.values() for line in lines)
     lost = sum(int(incident["steps_lost"]) for incident in incidents)
@@ -359,7 +359,7 @@ def await_first_pause(job: LaunchedJob | Cluster, series: Series) -> None:
         node_loss.await_quiet(job, series.burst_steps)
 
 
-def reports_of(job: LaunchedJob | Cluster) -> Reports:
+def reports_of(job: LaunchedJob | Cluster) -> RunReports:
     return job.reader.reports if isinstance(job, LaunchedJob) else job.reports()
 
 

@@ -25,7 +25,7 @@ sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 from benchmarks.support.common import Options, start, table, write_results
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.tensors.checksum import checksum
-from keepstep.worker.transfer import Manifest, StateServer, TensorSpec, fetch_manifest, receive
+from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest, fetch_manifest, receive
 from keepstep.worker.transfer.protocol import CHUNK_BYTES
 
 TOKEN = "benchmark"
@@ -54,12 +54,12 @@ def make_state(total_bytes: int, fill: bool) -> list[torch.Tensor]:
     return tensors
 
 
-def manifest_of(tensors: list[torch.Tensor]) -> Manifest:
+def manifest_of(tensors: list[torch.Tensor]) -> TransferManifest:
     specs = [
         TensorSpec(f"t{index}", "int32", tuple(tensor.shape), tensor.nbytes)
         for index, tensor in enumerate(tensors)
     ]
-    return Manifest(tensors=tuple(specs), values=b"", step=1, lineage="")
+    return TransferManifest(tensors=tuple(specs), values=b"", step=1, lineage="")
 
 
 def source(total_bytes: int) -> None:

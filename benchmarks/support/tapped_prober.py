@@ -12,7 +12,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))  # the repository root
 
-from keepstep.monitor.network.messages import Endpoint, Inbound
+from keepstep.monitor.network.messages import Inbound, ProberEndpoint
 from keepstep.monitor.network.probing import child, receiver
 from keepstep.monitor.network.probing.statistics import Arrivals, summarise
 from tests.support.skewed_prober import Skew
@@ -20,7 +20,10 @@ from tests.support.skewed_prober import Skew
 
 def main(skew: str, path: str) -> int:
     def record(
-        peer: Endpoint, arrivals: Arrivals, sent_ns: Mapping[int, tuple[int, int]], drift_ppb: float | None
+        peer: ProberEndpoint,
+        arrivals: Arrivals,
+        sent_ns: Mapping[int, tuple[int, int]],
+        drift_ppb: float | None,
     ) -> Inbound:
         probes = [
             (sent_ns[pair][second], received_ns - sent_ns[pair][second], flow)

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from keepstep.core.network.findings import Link
+from keepstep.core.network.findings import FabricLink
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
 
 USUAL_SHARE = 0.01  # 007 names links until the next has less than this share of all votes
 
 
-def ranking(flows: Iterable[FlowWindow]) -> list[tuple[Link, float, float]]:
+def ranking(flows: Iterable[FlowWindow]) -> list[tuple[FabricLink, float, float]]:
     """Return the blamed links in order, each with its votes and their share of all votes.
 
     A flow with any loss splits one vote among its links. The flows that cross a blamed link then withdraw theirs.
@@ -20,7 +20,7 @@ def ranking(flows: Iterable[FlowWindow]) -> list[tuple[Link, float, float]]:
     total = len(paths)
     ranked = []
     while paths:
-        votes: dict[Link, float] = defaultdict(float)
+        votes: dict[FabricLink, float] = defaultdict(float)
         for path in paths:
             for link in path:
                 votes[link] += 1 / len(path)

@@ -72,7 +72,7 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
 
     from keepstep.model_aware.recovery.device_transfer import chunk_checksum
     from keepstep.worker.tensors.fingerprint import digest
-    from keepstep.worker.transfer import Manifest, StateServer, TensorSpec, receive
+    from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest, receive
     from keepstep.worker.transfer.device_copy import DeviceCopy
     from keepstep.worker.transfer.staging import ReceiveBuffers, outgoing
 
@@ -81,7 +81,7 @@ def _run_role(role: str, state_mb: int, folder: Path) -> None:
     # A single tensor is the worst case for staging.
     state = torch.empty((state_mb << 20) // 8, dtype=torch.int64, device="cuda")
     spec = TensorSpec("state", "int64", tuple(state.shape), state.nbytes)
-    manifest = Manifest(tensors=(spec,), values=b"", step=0, lineage="")
+    manifest = TransferManifest(tensors=(spec,), values=b"", step=0, lineage="")
     if role == "source":
         store.set("digest", digest(torch.arange(state.numel(), out=state)))
         store.set("token", secrets.token_hex())

@@ -14,9 +14,9 @@ from typing import Any
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.workers import cleanup, state_file
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import WorkerPool
-from keepstep.agent.workers.state_file import SavedState, StateFile
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers
+from keepstep.agent.workers.state_file import SavedAgentState, StateFile
 from keepstep.wire.messages import JobSpec
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,11 @@ class Adoption:
     """Restores the previous agent's state and saves this agent's state for the next one."""
 
     def __init__(
-        self, config: AgentConfig, workers: WorkerPool, announcements: Membership, peers: PeerService
+        self,
+        config: AgentConfig,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
+        peers: PeerService,
     ) -> None:
         self._config = config
         self._run_dir = config.run_dir.absolute()
@@ -36,7 +40,7 @@ class Adoption:
         self._state_file: StateFile | None = None
         self._lock: int | None = None
 
-    def adopt_previous(self) -> SavedState | None:
+    def adopt_previous(self) -> SavedAgentState | None:
         """Adopt the workers of this node's previous agent. Raises UsageError if it is still running, or
         OSError.
         """

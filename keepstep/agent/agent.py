@@ -36,8 +36,8 @@ from keepstep.agent.watchdog.suspects import SuspectReporter
 from keepstep.agent.worker_service import WorkerService
 from keepstep.agent.workers import cleanup, procfs
 from keepstep.agent.workers.backfill import BackfillRunner
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.agent.workers.runtime_dirs import RuntimeDirs
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.core import actions as act
@@ -83,14 +83,14 @@ class Agent:
         self.ended: Stop | None = None  # the controller's message that ended the job
 
         run_dir = config.run_dir.absolute()
-        self._announcements = Membership()
+        self._announcements = AnnouncedMembership()
         self._console_router = ConsoleRouter(config, self._announcements)
         self.rpc_handlers = RpcHandlers()
         BandwidthService(config.advertise, config.tls).answer(self.rpc_handlers)
         if config.prober is not None:
             serve_prober(config.prober, self.rpc_handlers)
         self._store = GenerationStore()
-        self._workers = WorkerPool(
+        self._workers = NodeWorkers(
             node=config.node,
             token=config.token,
             run_dir=run_dir,
@@ -396,12 +396,12 @@ class Agent:
         self._adoption.save()
         self._console_router.on_hello(worker)
 
-    def _suspect(self, worker: Worker, suspicion: Suspicion) -> None:
+    def _suspect(self, worker: WorkerProcess, suspicion: Suspicion) -> None:
         self._tasks.spawn(self._suspects.report(worker, suspicion))
 
     # ---- worker exit ----
 
-    def _worker_exited(self, worker: Worker, event: WorkerExited) -> None:
+    def _worker_exited(self, worker: WorkerProcess, event: WorkerExited) -> None:
         self._controller.send(event)
         failed = event.status not in (0, EXIT_RESTART_IN_PLACE) and not self._stopping
         expected = worker.killed_on_purpose or self._announcements.exit_expected(worker.number)
@@ -462,7 +462,7 @@ class Agent:
             self._follower.resign(over=False)
             self._controller.leave(reason)
 
-    def _forward(self, worker: Worker, number: int, grace_s: float) -> None:
+    def _forward(self, worker: WorkerProcess, number: int, grace_s: float) -> None:
         wrapper = self._spec is not None and self._spec.launch == "program"
         if self._checkpoints.enabled:
             self._workers.send_to(

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from keepstep.agent.health import HealthWatch
 from keepstep.agent.metrics_listener import MetricsAddress
-from keepstep.agent.network import Prober
+from keepstep.agent.network import ProberApi
 from keepstep.core.detection.hangs import HangConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.framing import MAX_FRAME_BYTES
@@ -90,7 +90,7 @@ class AgentConfig:
     log_line: Callable[[str, str], None] | None = None
     metrics: MetricsAddress | None = None
     health: HealthWatch | None = None
-    prober: Prober | None = None
+    prober: ProberApi | None = None
     host_controller: Callable[[Path], Awaitable[None]] | None = None
 
     @property

@@ -10,8 +10,8 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers
 from keepstep.core.events import LeaveAnnounced
 from keepstep.core.timeouts import DRAIN
 
@@ -23,8 +23,8 @@ class NodeDrainer:
 
     def __init__(
         self,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         send: Callable[[LeaveAnnounced], None],
         leave: Callable[[str], None],
     ) -> None:

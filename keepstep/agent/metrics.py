@@ -19,8 +19,8 @@ from keepstep.agent.control.client import ControllerConnection
 from keepstep.agent.metrics_listener import MetricsListener
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
@@ -37,8 +37,8 @@ class NodeMetrics:
         self,
         node: str,
         slots: int,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         controller: ControllerConnection,
         mirror_usage: MirrorUsage = dict,
     ) -> None:
@@ -89,11 +89,11 @@ class NodeMetrics:
             peak.add_metric([str(rank)], peak_bytes)
         yield from (held, peak)
 
-    def _labels(self, worker: Worker) -> list[str]:
+    def _labels(self, worker: WorkerProcess) -> list[str]:
         rank = self._announcements.rank_of(worker.number)
         return [str(worker.number), "" if rank is None else str(rank)]
 
-    def _segment_metrics(self, living: list[Worker]) -> Iterator[Metric]:
+    def _segment_metrics(self, living: list[WorkerProcess]) -> Iterator[Metric]:
         steps = GaugeMetricFamily(
             "keepstep_worker_step", "Steps that the worker has committed.", labels=WORKER
         )
@@ -133,7 +133,7 @@ class NodeMetrics:
             record.add_metric(labels, sums.record_bytes)
         yield from (steps, generation, collectives, phase, step_s, gate_s, record)
 
-    def _process_metrics(self, living: list[Worker]) -> Iterator[Metric]:
+    def _process_metrics(self, living: list[WorkerProcess]) -> Iterator[Metric]:
         cpu = CounterMetricFamily(
             "keepstep_worker_cpu_seconds", "CPU time of the worker's process.", labels=WORKER
         )
@@ -153,8 +153,8 @@ class NodeMetrics:
 
 def create_metrics_listener(
     config: AgentConfig,
-    workers: WorkerPool,
-    announcements: Membership,
+    workers: NodeWorkers,
+    announcements: AnnouncedMembership,
     controller: ControllerConnection,
     mirror_usage: MirrorUsage,
 ) -> MetricsListener:

@@ -11,7 +11,7 @@ from keepstep.agent.rpc import RpcHandlers
 EXCHANGE = "net.exchange"
 
 
-class Prober(Protocol):
+class ProberApi(Protocol):
     """The part of `keepstep.monitor.network.probing.process.ProberProcess` that the agent uses."""
 
     async def exchange(self, plan: bytes) -> bytes: ...
@@ -24,7 +24,7 @@ def exchange_request(plan: bytes) -> dict[str, Any]:
     return {"plan": base64.b64encode(plan).decode()}
 
 
-def serve_prober(prober: Prober, handlers: RpcHandlers) -> None:
+def serve_prober(prober: ProberApi, handlers: RpcHandlers) -> None:
     """Answer the controller's plans. The prober starts with the first one, so it costs nothing otherwise."""
 
     async def exchange(about: Mapping[str, Any]) -> bytes:

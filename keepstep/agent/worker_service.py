@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 from keepstep.agent.peers.service import PeerService
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import WorkerPool
-from keepstep.agent.workers.server import Link
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers
+from keepstep.agent.workers.server import WorkerConnection
 from keepstep.core.events import (
     Event,
     FailureReported,
@@ -35,8 +35,8 @@ class WorkerService:
     def __init__(
         self,
         advertise: str,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         peers: PeerService,
         *,
         send: Callable[[Event], None],
@@ -63,7 +63,7 @@ class WorkerService:
             return f"worker {hello.worker} is already connected"
         return None
 
-    def connected(self, link: Link) -> None:
+    def connected(self, link: WorkerConnection) -> None:
         """Send Welcome, followed by the messages that the worker missed."""
         worker, spec = self._workers.get(link.worker), self.spec
         assert worker is not None and spec is not None
@@ -85,7 +85,7 @@ class WorkerService:
         for message in self._announcements.missed_messages(link.worker):
             link.send(message)
 
-    def received(self, link: Link, message: Any) -> None:
+    def received(self, link: WorkerConnection, message: Any) -> None:
         """Reply to a worker's message or forward it. Raises WireError if a worker may not send it."""
         self._validate(link.worker, message)
         if isinstance(message, WorkerIdle) and (worker := self._workers.get(link.worker)) is not None:
@@ -133,7 +133,7 @@ class WorkerService:
         """Report a worker that violated the protocol, so that the controller fences it."""
         self._send(WorkerSuspected(worker=worker, reason=f"protocol violation: {reason}"))
 
-    def disconnected(self, link: Link) -> None:
+    def disconnected(self, link: WorkerConnection) -> None:
         """Forget the connection. This does not imply an exit, which is detected through the pidfd."""
         worker = self._workers.get(link.worker)
         if worker is not None and worker.link is link:

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from keepstep.checkpoint.manifest import CheckpointError
-from keepstep.checkpoint.writer import Part, write_part
+from keepstep.checkpoint.writer import CheckpointPart, write_part
 
 Done = Callable[[int, str], None]  # receives the bytes written and the error, which is empty on success
 
@@ -20,8 +20,8 @@ def describe_error(error: BaseException) -> str:
     return text if isinstance(error, CheckpointError) else f"{type(error).__name__}: {text}"
 
 
-def _made(part: Part | Callable[[], Part]) -> Part:
-    return part if isinstance(part, Part) else part()
+def _made(part: CheckpointPart | Callable[[], CheckpointPart]) -> CheckpointPart:
+    return part if isinstance(part, CheckpointPart) else part()
 
 
 class BackgroundWriter:
@@ -36,7 +36,7 @@ class BackgroundWriter:
         """Whether a write is running. It is false by the time that the write's `done` is called."""
         return self._writing
 
-    def start(self, path: Path, part: Part | Callable[[], Part], done: Done) -> None:
+    def start(self, path: Path, part: CheckpointPart | Callable[[], CheckpointPart], done: Done) -> None:
         """Start to write `part`, or what it returns on the thread. `done` is called exactly once in any case."""
         if self._writing:
             done(0, "the previous checkpoint is still being written")
@@ -58,7 +58,9 @@ class BackgroundWriter:
             self._thread.join(timeout_s)
         return self._thread is None or not self._thread.is_alive()
 
-    def _run(self, path: Path, parts: list[Part | Callable[[], Part]], done: Done) -> None:
+    def _run(
+        self, path: Path, parts: list[CheckpointPart | Callable[[], CheckpointPart]], done: Done
+    ) -> None:
         try:
             result = (
                 write_part(path, _made(parts.pop())),

@@ -13,7 +13,7 @@ import torch
 from keepstep.checkpoint import layout
 from keepstep.checkpoint.data_files import Range
 from keepstep.checkpoint.export import Export
-from keepstep.checkpoint.manifest import CheckpointError, FileSum, Manifest
+from keepstep.checkpoint.manifest import CheckpointError, CheckpointManifest, FileSum
 
 _SHARED = ("step", "lineage", "world_size", "mode")
 
@@ -55,7 +55,7 @@ def complete_if_last(path: Path, world_size: int) -> None:
     files[layout.DCP_METADATA] = _sum_of((path / layout.DCP_METADATA).read_bytes())
     sums = "".join(f"{file.sha256}  {name}\n" for name, file in sorted(files.items()))
     layout.write_atomically(path / layout.SUMS, sums.encode())
-    draft = Manifest(torch=str(torch.__version__), files=dict(sorted(files.items())), **shared)
+    draft = CheckpointManifest(torch=str(torch.__version__), files=dict(sorted(files.items())), **shared)
     layout.write_atomically(path / layout.DRAFT, draft.encode())
     layout.sync(path)
 

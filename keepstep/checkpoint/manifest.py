@@ -48,7 +48,7 @@ class FileSum:
 
 
 @dataclass(frozen=True, slots=True)
-class Manifest:
+class CheckpointManifest:
     """The description of a complete checkpoint.
 
     Attributes:
@@ -79,7 +79,7 @@ class Manifest:
         return json.dumps(content | {_CHECKSUM_KEY: _checksum(content)}, indent=1).encode() + b"\n"
 
 
-def read_manifest(path: Path, name: str = layout.MANIFEST) -> Manifest:
+def read_manifest(path: Path, name: str = layout.MANIFEST) -> CheckpointManifest:
     """Read the manifest of the checkpoint at `path`.
 
     Raises:
@@ -122,7 +122,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(content, sort_keys=True, separators=(",", ":")).encode()).hexdigest()
 
 
-def _validated(content: Mapping[str, Any], file: Path) -> Manifest:
+def _validated(content: Mapping[str, Any], file: Path) -> CheckpointManifest:
     def field(entries: Any, key: str, kind: type) -> Any:
         value = entries.get(key) if isinstance(entries, dict) else None
         if type(value) is not kind or (isinstance(value, int) and value < 0):
@@ -136,7 +136,7 @@ def _validated(content: Mapping[str, Any], file: Path) -> Manifest:
             raise DamagedError(f"{file}: the entry of {name!r:.60} is invalid")
     numbers = {key: field(content, key, int) for key in ("step", "world_size", "sequence")}
     texts = {key: field(content, key, str) for key in ("lineage", "mode", "torch", "job", "created")}
-    return Manifest(files=files, **numbers, **texts)
+    return CheckpointManifest(files=files, **numbers, **texts)
 
 
 def read_verified(path: Path, name: str, files: Mapping[str, FileSum]) -> bytes:

@@ -16,7 +16,7 @@ KeyPath = tuple[str, ...]  # nested keys in a state dict, such as ("model", "fc.
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class ShardPosition:
     """Where a shard lies in its whole tensor.
 
     Attributes:
@@ -42,7 +42,7 @@ class Piece:
     tensor: Tensor
     paths: tuple[KeyPath, ...] = ()
     group: str = ""
-    position: Position | None = None
+    position: ShardPosition | None = None
 
 
 def stage(
@@ -103,7 +103,7 @@ def on_host(tensor: Tensor, *, copy: bool = False) -> Tensor:
     return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu").copy_(tensor)
 
 
-def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> Position | None:
+def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> ShardPosition | None:
     """Return the position of a rank's shard, or None unless it is one block of `shape` in a DTensor.
 
     PyTorch's own helpers are private and only answer for the calling rank.
@@ -132,7 +132,7 @@ def locate(whole: Tensor, shape: Sequence[int], rank: int | None = None) -> Posi
         sizes[one.dim] = min(chunk, sizes[one.dim] - start)
     if sizes != list(shape) and (math.prod(sizes) or math.prod(shape)):
         return None
-    return Position(tuple(spec.shape), tuple(offsets), min(ranks))
+    return ShardPosition(tuple(spec.shape), tuple(offsets), min(ranks))
 
 
 def _coordinate(rank: int, ranks: list[int], shape: Sequence[int]) -> list[int] | None:

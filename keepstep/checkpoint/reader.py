@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
     from keepstep.checkpoint.data_files import Range
-    from keepstep.checkpoint.pieces import Position
+    from keepstep.checkpoint.pieces import ShardPosition
 
 
 class PartReader:
@@ -81,12 +81,12 @@ class PartReader:
             offset, length = self._blobs[name]
             return self._state[offset : offset + length]
 
-    def position(self, name: str) -> Position | None:
+    def position(self, name: str) -> ShardPosition | None:
         """Return where a tensor lies in its whole tensor, or None if it was not saved as a shard."""
-        from keepstep.checkpoint.pieces import Position
+        from keepstep.checkpoint.pieces import ShardPosition
 
         found = self._tensors[name]["position"]
-        return found and Position(tuple(found["size"]), tuple(found["offsets"]), found["mesh"])
+        return found and ShardPosition(tuple(found["size"]), tuple(found["offsets"]), found["mesh"])
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """Yield every tensor with its name, reading each file once."""

@@ -21,7 +21,7 @@ Buffer = bytes | bytearray | memoryview
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class CheckpointPart:
     """Everything that one rank needs to resume.
 
     Attributes:
@@ -39,7 +39,7 @@ class Part:
     info: Mapping[str, Any] = dataclasses.field(default_factory=dict)
 
 
-def write_part(path: Path, part: Part) -> int:
+def write_part(path: Path, part: CheckpointPart) -> int:
     """Write a part durably into the checkpoint at `path`, and return the number of bytes written.
 
     Data that another rank has claimed is not written again. The checkpoint is complete once this function has
@@ -63,7 +63,7 @@ def write_part(path: Path, part: Part) -> int:
 
 
 class _PartWriter:
-    def __init__(self, path: Path, part: Part) -> None:
+    def __init__(self, path: Path, part: CheckpointPart) -> None:
         self._path = path
         self._part = part
         self.created: list[Path] = []

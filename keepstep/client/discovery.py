@@ -14,12 +14,12 @@ from keepstep.controller.failover import apply_membership_change
 from keepstep.core.failover.election import Quorum
 from keepstep.core.failover.messages import ControllerMoved, LeaderQuery
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
-from keepstep.ledger.store import Entry
+from keepstep.ledger.store import LedgerEntry
 
 CALL_TIMEOUT_S = 2.0
 
 
-def quorum_from_ledger(entries: Sequence[Entry]) -> Quorum:
+def quorum_from_ledger(entries: Sequence[LedgerEntry]) -> Quorum:
     """Rebuild the failover membership from ledger entries."""
     quorum = Quorum()
     for entry in entries:
@@ -29,7 +29,7 @@ def quorum_from_ledger(entries: Sequence[Entry]) -> Quorum:
     return quorum
 
 
-def peers_from_ledger(entries: Sequence[Entry]) -> dict[str, str]:
+def peers_from_ledger(entries: Sequence[LedgerEntry]) -> dict[str, str]:
     """Return each agent's listening address by node, from ledger entries."""
     found = {}
     for entry in entries:
@@ -39,7 +39,7 @@ def peers_from_ledger(entries: Sequence[Entry]) -> dict[str, str]:
     return found
 
 
-def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, Any]:
+def failover_status(run: RunDirectory, entries: Sequence[LedgerEntry]) -> dict[str, Any]:
     """Return the failover fields of the status of an unresponsive controller.
 
     `fields` lists the nodes that can replace it. `goes_on_at` is the new controller's URL, if one of them
@@ -60,7 +60,7 @@ def failover_status(run: RunDirectory, entries: Sequence[Entry]) -> dict[str, An
 
 
 def successor_from_ledger(
-    entries: Sequence[Entry], quorum: Quorum, job: str, trust: Credentials
+    entries: Sequence[LedgerEntry], quorum: Quorum, job: str, trust: Credentials
 ) -> ControllerMoved | None:
     """Ask the followers listed in a ledger for a newer controller."""
     peers = peers_from_ledger(entries)

@@ -21,7 +21,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.incidents import IncidentIndex
 from keepstep.ledger.rundir import AccessDeniedError, Address, RunDirectory, newest_run
 from keepstep.ledger.status import past_status
-from keepstep.ledger.store import Entry, LedgerReader
+from keepstep.ledger.store import LedgerEntry, LedgerReader
 
 REQUEST_TIMEOUT_S = 5.0
 MAX_RESPONSE_BYTES = 64 << 20
@@ -204,7 +204,7 @@ def replicas_of(job: Job) -> dict[str, Any]:
     return {**past_replicas((entry.kind, entry.value()) for entry in entries), "live": False}
 
 
-def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[Entry], str | None]:
+def _query_or_read(job: Job, path: str) -> tuple[Any, Sequence[LedgerEntry], str | None]:
     """Query the controller, and fall back to the ledger.
 
     Returns `(response, (), None)`, or `(None, ledger entries, reason)`. The reason says why a controller that

@@ -19,7 +19,7 @@ from keepstep.errors import KeepstepError, UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.times import readings
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
-from keepstep.ledger.store import Entry, LedgerReader, row_of
+from keepstep.ledger.store import LedgerEntry, LedgerReader, row_of
 
 NAME = "ledger.sqlite"
 
@@ -84,7 +84,7 @@ def _below(folder: Path) -> list[Path]:
     return found
 
 
-def verified_entries(path: Path, heads: Sequence[str] = ()) -> list[Entry]:
+def verified_entries(path: Path, heads: Sequence[str] = ()) -> list[LedgerEntry]:
     """Return the entries of a ledger whose chain holds and contains `heads`. Raises KeepstepError."""
     try:
         with LedgerReader(path) as reader:
@@ -99,7 +99,7 @@ def verified_entries(path: Path, heads: Sequence[str] = ()) -> list[Entry]:
 
 def history_of(
     path: Path,
-    entries: Iterable[Entry],
+    entries: Iterable[LedgerEntry],
     *,
     controller_gone: bool,
     as_of_s: float | None = None,
@@ -165,7 +165,7 @@ def _read(path: Path, as_of_s: float, advance: Callable[[int], None]) -> _Copy |
         advance(size)
         return None
 
-    def with_progress() -> Iterator[Entry]:
+    def with_progress() -> Iterator[LedgerEntry]:
         for done, entry in enumerate(entries):
             yield entry
             advance(size * (done + 1) // len(entries) - size * done // len(entries))
@@ -211,7 +211,7 @@ def _newer_copy(known: _Copy, found: _Copy) -> _Copy:
     return max(known, found, key=lambda copy: copy.term)
 
 
-def _term(entries: Sequence[Entry]) -> int:
+def _term(entries: Sequence[LedgerEntry]) -> int:
     """Return the term of the last controller that wrote. Each failover increases it."""
     notes = (entry for entry in entries if entry.kind == "note" and '"term":' in entry.body)
     return max((int(entry.value().get("term", 1)) for entry in notes), default=1)

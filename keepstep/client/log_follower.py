@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from keepstep.agent.logs.reader import Line, Query, workers_with_logs
+from keepstep.agent.logs.reader import LogLine, Query, workers_with_logs
 from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RemoteJob, RequestFailed, Warn, status_of
 from keepstep.client.log_query import live_nodes, open_saved_tails, warn_failed_streams, warn_remote_logs
-from keepstep.client.logs import MergedLog, Stream, from_files, from_node, widened
+from keepstep.client.logs import LogStream, MergedLog, from_files, from_node, widened
 from keepstep.config.settings import SETTINGS_BY_KEY
 
 INTERVAL_S = 0.5
@@ -29,15 +29,15 @@ REMOTE_TIMEOUT_S = 60.0  # for a remote job, which has probably ended but has no
 class LogFollower:
     """Passes each log line of a job to `show` exactly once."""
 
-    def __init__(self, job: Job, query: Query, show: Callable[[Line], None], warn: Warn) -> None:
+    def __init__(self, job: Job, query: Query, show: Callable[[LogLine], None], warn: Warn) -> None:
         self._job = job
         self._corrector = Corrector(job, warn)
         self._since_ns = query.since_ns
         self._query = widened(query, self._corrector)
         self._show = show
         self._warn = warn
-        self._nodes: dict[str, Stream] = {}
-        self._files = None if isinstance(job, RemoteJob) else Stream("", from_files(job.path, self._query))
+        self._nodes: dict[str, LogStream] = {}
+        self._files = None if isinstance(job, RemoteJob) else LogStream("", from_files(job.path, self._query))
         self._merged = MergedLog(
             [self._files] if self._files is not None else [], self._corrector, self._since_ns
         )
@@ -79,7 +79,7 @@ class LogFollower:
             return
         for node in nodes:
             if node not in self._nodes and self._query.node in (None, node):
-                stream = self._nodes[node] = Stream(node, from_node(self._job, node, self._query))
+                stream = self._nodes[node] = LogStream(node, from_node(self._job, node, self._query))
                 if self._files is not None:  # its logs may be local, and already shown
                     stream.cursors = dict(self._files.cursors)
                 self._merged.add(stream)
@@ -115,7 +115,7 @@ class LogFollower:
         if isinstance(self._job, RemoteJob):
             self._warn(f"{self._job} stopped responding: its last lines are in the run directories")
             return
-        last = Stream("", from_files(self._job.path, dataclasses.replace(self._query, whole=False)))
+        last = LogStream("", from_files(self._job.path, dataclasses.replace(self._query, whole=False)))
         last.cursors = self._merged.cursors()
         tails = [] if self._nodes else open_saved_tails(self._job, self._query, self._warn)
         for line in MergedLog([last, *tails], self._corrector, self._since_ns).lines():

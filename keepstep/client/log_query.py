@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.agent.logs.reader import Query, read_roles, workers_with_logs
 from keepstep.client.job import Job, RemoteJob, Warn, status_of
-from keepstep.client.logs import Stream, from_files, from_node, nodes_in_ledger, saved_tails
+from keepstep.client.logs import LogStream, from_files, from_node, nodes_in_ledger, saved_tails
 from keepstep.errors import UsageError
 from keepstep.inputs.quantities import duration_s
 from keepstep.ledger.rundir import RunDirectory
@@ -76,7 +76,7 @@ def live_nodes(status: Mapping[str, Any]) -> list[str]:
     return list(dict.fromkeys([*listed, *(row["node"] for row in status["workers"] if row["node"])]))
 
 
-def open_streams(job: Job, query: Query, warn: Warn) -> list[Stream]:
+def open_streams(job: Job, query: Query, warn: Warn) -> list[LogStream]:
     """Read through the controller if the job is running and has remote nodes; otherwise read local files."""
     if isinstance(job, RemoteJob) or not job.is_agent_only:
         status = status_of(job)
@@ -85,14 +85,14 @@ def open_streams(job: Job, query: Query, warn: Warn) -> list[Stream]:
             len(nodes) > 1 or isinstance(job, RemoteJob) or not workers_with_logs(job.path)
         ):
             wanted = [node for node in nodes if query.node in (None, node)]
-            return [Stream(node, from_node(job, node, query)) for node in wanted]
+            return [LogStream(node, from_node(job, node, query)) for node in wanted]
         assert not isinstance(job, RemoteJob)  # status_of raises for an unresponsive remote job
         if not status["live"]:
-            return [Stream("", from_files(job.path, query)), *open_saved_tails(job, query, warn)]
-    return [Stream("", from_files(job.path, query))]
+            return [LogStream("", from_files(job.path, query)), *open_saved_tails(job, query, warn)]
+    return [LogStream("", from_files(job.path, query))]
 
 
-def open_saved_tails(job: RunDirectory, query: Query, warn: Warn) -> list[Stream]:
+def open_saved_tails(job: RunDirectory, query: Query, warn: Warn) -> list[LogStream]:
     """Return the saved last lines of remote nodes, and warn about logs that are partial or missing."""
     tails = saved_tails(job, query)
     if tails:
@@ -128,7 +128,7 @@ def _format_nodes(nodes: Sequence[str]) -> str:
     return ", ".join(nodes[:MAX_NODES_NAMED]) + (", ..." if len(nodes) > MAX_NODES_NAMED else "")
 
 
-def warn_failed_streams(streams: Iterable[Stream], warn: Warn) -> None:
+def warn_failed_streams(streams: Iterable[LogStream], warn: Warn) -> None:
     """Warn about each stream that failed, with the reason."""
     for stream in streams:
         if stream.failed:

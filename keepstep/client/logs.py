@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from keepstep.agent.logs.reader import Batch, Line, Query, read_batch, workers_with_logs
+from keepstep.agent.logs.reader import LogBatch, LogLine, Query, read_batch, workers_with_logs
 from keepstep.client.clocks import Corrector
 from keepstep.client.job import Job, RequestFailed, fetch
 from keepstep.ledger.rundir import AccessDeniedError, RunDirectory
@@ -26,7 +26,7 @@ MAX_RESPONSE_BYTES = 16 << 20
 MAX_HELD_BYTES = 64 << 20  # of lines that wait to be reordered, over all streams
 LINE_OVERHEAD_BYTES = 400
 
-Read = Callable[[dict[str, int]], Batch]
+Read = Callable[[dict[str, int]], LogBatch]
 
 
 def from_files(run_dir: Path, query: Query) -> Read:
@@ -52,47 +52,47 @@ def nodes_in_ledger(run: RunDirectory) -> dict[str, bool]:
 def from_node(job: Job, node: str, query: Query) -> Read:
     """Return a reader for a node's logs through the job's current controller. The reader raises RequestFailed."""
 
-    def read(cursors: dict[str, int]) -> Batch:
+    def read(cursors: dict[str, int]) -> LogBatch:
         if (address := job.address()) is None:
             raise RequestFailed("the job has no running controller")
         about = json.dumps({**dataclasses.asdict(query), "cursors": cursors})
         path = f"/api/nodes/{quote(node, safe='')}/logs?about={quote(about)}"
         try:
             value: Any = json.loads(fetch(address, path, MAX_RESPONSE_BYTES, REQUEST_TIMEOUT_S))
-            lines = [Line.from_list(line) for line in value["lines"]]
+            lines = [LogLine.from_list(line) for line in value["lines"]]
             after = {str(name): int(at) for name, at in value["cursors"].items()}
-            return Batch(lines, after, bool(value["more"]))
+            return LogBatch(lines, after, bool(value["more"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise RequestFailed(f"node {node} sent an invalid response: {error}") from None
 
     return read
 
 
-def saved_tails(run: RunDirectory, query: Query) -> list[Stream]:
+def saved_tails(run: RunDirectory, query: Query) -> list[LogStream]:
     """Return streams of the remote nodes' last lines, which the controller saved when the job ended."""
     remote = [node for node, here in nodes_in_ledger(run).items() if not here and query.node in (None, node)]
     return [
-        Stream(node, _from_last_lines(path, query))
+        LogStream(node, _from_last_lines(path, query))
         for node in remote
         if (path := run.log_tail_path(node)).exists()
     ]
 
 
 def _from_last_lines(path: Path, query: Query) -> Read:
-    def read(_: dict[str, int]) -> Batch:
+    def read(_: dict[str, int]) -> LogBatch:
         try:
-            lines = [Line.from_list(value) for value in json.loads(path.read_bytes())]
+            lines = [LogLine.from_list(value) for value in json.loads(path.read_bytes())]
         except (OSError, ValueError, TypeError) as error:
             raise RequestFailed(f"{path} cannot be read: {error}") from None
         wanted = [
             line for line in lines if line.time_ns >= query.since_ns and query.rank in (None, line.rank)
         ]
-        return Batch(wanted, {}, False)
+        return LogBatch(wanted, {}, False)
 
     return read
 
 
-class Stream:
+class LogStream:
     """A resumable reader of one log source. `failed` holds the reason if the last read failed."""
 
     def __init__(self, name: str, read: Read) -> None:
@@ -101,7 +101,7 @@ class Stream:
         self.failed = ""
         self._read = read
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Iterator[LogLine]:
         """Yield the lines that are available now. The cursors advance after each batch."""
         while True:
             try:
@@ -126,22 +126,24 @@ class MergedLog:
     left out. The streams must then use the query from `widened`.
     """
 
-    def __init__(self, streams: list[Stream], corrector: Corrector | None = None, since_ns: int = 0) -> None:
+    def __init__(
+        self, streams: list[LogStream], corrector: Corrector | None = None, since_ns: int = 0
+    ) -> None:
         self._streams = list(streams)
         self._corrector = corrector
         self._since_ns = since_ns
-        self._owners: dict[int, Stream] = {}  # by worker
-        self._draining: set[Stream] = set()  # streams with lines held back
+        self._owners: dict[int, LogStream] = {}  # by worker
+        self._draining: set[LogStream] = set()  # streams with lines held back
 
-    def add(self, stream: Stream) -> None:
+    def add(self, stream: LogStream) -> None:
         self._streams.append(stream)
 
-    def lines(self) -> Iterator[Line]:
+    def lines(self) -> Iterator[LogLine]:
         """Yield the lines that are available now, in time order."""
         merged = heapq.merge(*map(self._entries, self._streams), key=lambda entry: entry[0].time_ns)
         # Streams advance together, so one that takes over can only repeat lines of the current instant.
         instant_ns = 0
-        offered: Counter[tuple[Stream, int]] = Counter()
+        offered: Counter[tuple[LogStream, int]] = Counter()
         shown: Counter[int] = Counter()
         for line, stream in merged:
             if line.time_ns != instant_ns:
@@ -166,19 +168,19 @@ class MergedLog:
                     found[name] = at
         return found
 
-    def _entries(self, stream: Stream) -> Iterator[tuple[Line, Stream]]:
+    def _entries(self, stream: LogStream) -> Iterator[tuple[LogLine, LogStream]]:
         self._draining.add(stream)
         for line in self._corrected(stream, self._corrector) if self._corrector else stream.lines():
             yield line, stream
         self._draining.discard(stream)
 
-    def _corrected(self, stream: Stream, corrector: Corrector) -> Iterator[Line]:
+    def _corrected(self, stream: LogStream, corrector: Corrector) -> Iterator[LogLine]:
         """Yield a stream's lines in corrected order.
 
         A stream is sorted by raw time, and may mix nodes that share a run directory. Each line is held back
         until no later one can be corrected to an earlier time.
         """
-        held: list[tuple[int, int, Line]] = []
+        held: list[tuple[int, int, LogLine]] = []
         room = MAX_HELD_BYTES // len(self._streams)
         newest_ns = forced_ns = 0
         for number, line in enumerate(stream.lines()):

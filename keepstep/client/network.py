@@ -16,7 +16,7 @@ from keepstep.client.job import (
     find_run,
 )
 from keepstep.client.network_shapes import first_problem
-from keepstep.core.network.findings import Component, Device, Finding, Link
+from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding
 from keepstep.errors import UsageError
 from keepstep.inputs.documents import parse_json
 from keepstep.inputs.files import read_text
@@ -127,18 +127,18 @@ class Fabric:
         self.findings = [self._finding(finding) for finding in diagnosis["findings"]]
         self.unconfirmed = [self._finding(finding) for finding in diagnosis["unconfirmed"]]
 
-    def _link(self, link: Mapping[str, Any]) -> Link:
+    def _link(self, link: Mapping[str, Any]) -> FabricLink:
         source, target = (
             self._devices.get(link[end]) or Device(link[end], "switch") for end in ("source", "target")
         )
-        return Link(source, target, link["port"])
+        return FabricLink(source, target, link["port"])
 
     def _component(self, one: Mapping[str, Any]) -> Component:
         return self._link(one) if one["kind"] == "link" else Device(one["name"], one["kind"])
 
-    def _finding(self, one: Mapping[str, Any]) -> Finding:
+    def _finding(self, one: Mapping[str, Any]) -> NetworkFinding:
         plain = ("symptom", "value", "score", "flows", "bad_flows", "probes", "lost", "windows")
-        return Finding(
+        return NetworkFinding(
             component=self._component(one["component"]),
             alternatives=tuple(map(self._component, one["alternatives"])),
             hosts=tuple(one["hosts"]),

@@ -19,7 +19,7 @@ HEADER_FIELDS = ("step", "generation", "worker", "time_s")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Line:
+class StepReport:
     """One rank's report of one step (0-based), written when it enters the commit barrier."""
 
     rank: int
@@ -30,13 +30,13 @@ class Line:
     values: Mapping[str, float]
 
     @staticmethod
-    def from_entry(entry: ReportEntry, ignored: Collection[str] = ()) -> Line:
+    def from_entry(entry: ReportEntry, ignored: Collection[str] = ()) -> StepReport:
         """Build a line from a report entry, leaving out the values named in `ignored`."""
         fields = entry.fields
         values = {
             name: value for name, value in fields.items() if name not in HEADER_FIELDS and name not in ignored
         }
-        return Line(rank=entry.rank, values=values, **{name: fields[name] for name in HEADER_FIELDS})
+        return StepReport(rank=entry.rank, values=values, **{name: fields[name] for name in HEADER_FIELDS})
 
     @property
     def loss(self) -> float | None:
@@ -54,15 +54,15 @@ class Final:
 
 
 @dataclass(slots=True)
-class Reports:
+class RunReports:
     """All reports of a run, by rank, in the order written."""
 
-    lines: dict[int, list[Line]] = field(default_factory=dict)
+    lines: dict[int, list[StepReport]] = field(default_factory=dict)
     finals: dict[int, Final] = field(default_factory=dict)
-    commits: dict[int, list[Line]] = field(default_factory=dict)  # the first commit of each generation
+    commits: dict[int, list[StepReport]] = field(default_factory=dict)  # the first commit of each generation
     unreadable_lines: int = 0
 
-    def counted(self, rank: int) -> dict[int, Line]:
+    def counted(self, rank: int) -> dict[int, StepReport]:
         """Return the rank's last report of each step."""
         return {line.step: line for line in self.lines.get(rank, ())}
 
@@ -80,39 +80,39 @@ class ReportReader:
 
     def __init__(self, run_dir: Path) -> None:
         self._files = ReportFiles(run_dir)
-        self.reports = Reports()
+        self.reports = RunReports()
 
-    def poll(self) -> list[Line]:
+    def poll(self) -> list[StepReport]:
         """Return the step lines written since the last call, oldest first."""
         new = [line for entry in self._files.poll() if (line := self._take(entry)) is not None]
         self.reports.unreadable_lines = self._files.torn_lines
         return sorted(new, key=lambda line: line.time_s)
 
-    def _take(self, entry: ReportEntry) -> Line | None:
+    def _take(self, entry: ReportEntry) -> StepReport | None:
         rank, fields = entry.rank, entry.fields
         if fields.get("final"):
             self.reports.finals[rank] = Final(
                 rank=rank, step=fields["step"], digest=fields["digest"], tensors=fields.get("tensors", {})
             )
         elif fields.get("resumed"):
-            self.reports.commits.setdefault(rank, []).append(Line.from_entry(entry, ignored=fields))
+            self.reports.commits.setdefault(rank, []).append(StepReport.from_entry(entry, ignored=fields))
         elif not fields.get("fingerprint"):
-            line = Line.from_entry(entry)
+            line = StepReport.from_entry(entry)
             self.reports.lines.setdefault(rank, []).append(line)
             return line
         return None
 
 
-def read_reports(run_dir: Path) -> Reports:
+def read_reports(run_dir: Path) -> RunReports:
     """Read all reports of a finished run."""
     reader = ReportReader(run_dir)
     reader.poll()
     return reader.reports
 
 
-def merge(parts: Iterable[Reports]) -> Reports:
+def merge(parts: Iterable[RunReports]) -> RunReports:
     """Merge the reports from several nodes of one job. A rank may have run on more than one node."""
-    whole = Reports()
+    whole = RunReports()
     for part in parts:
         for rank, lines in part.lines.items():
             whole.lines.setdefault(rank, []).extend(lines)
@@ -129,7 +129,7 @@ def merge(parts: Iterable[Reports]) -> Reports:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class RunComparison:
     """The result of a bit-for-bit comparison of two runs. `difference` is empty if they are identical."""
 
     identical: bool
@@ -138,7 +138,7 @@ class Comparison:
     difference: str = ""
 
 
-def compare(reference: Reports, run: Reports) -> Comparison:
+def compare(reference: RunReports, run: RunReports) -> RunComparison:
     """Compare every value of every step and rank, and then the final digests.
 
     Runs without reports, or without a final digest on some rank, are never identical.
@@ -146,7 +146,7 @@ def compare(reference: Reports, run: Reports) -> Comparison:
     ranks = reference.ranks()
     steps = min((len(reference.counted(rank)) for rank in ranks), default=0)
     difference = _first_difference(reference, run)
-    return Comparison(identical=not difference, steps=steps, ranks=len(ranks), difference=difference)
+    return RunComparison(identical=not difference, steps=steps, ranks=len(ranks), difference=difference)
 
 
 def float_bits(value: float) -> bytes:
@@ -158,7 +158,7 @@ def _bits(values: Mapping[str, float]) -> dict[str, bytes]:
     return {name: float_bits(value) for name, value in values.items()}
 
 
-def _first_difference(reference: Reports, run: Reports) -> str:
+def _first_difference(reference: RunReports, run: RunReports) -> str:
     if not reference.lines:
         return "the baseline run reported nothing"
     if reference.ranks() != run.ranks():
@@ -182,7 +182,7 @@ def _first_difference(reference: Reports, run: Reports) -> str:
     return ""
 
 
-def kill_to_next_new_step_s(reports: Reports, rank: int, killed_at_s: float) -> float | None:
+def kill_to_next_new_step_s(reports: RunReports, rank: int, killed_at_s: float) -> float | None:
     """Return the seconds from a signal to the first new step of the rank's replacement, or None.
 
     `killed_at_s` is the Unix time just before the signal was sent. The clock stops when the replacement has
@@ -226,7 +226,7 @@ class Recomputation:
     most_in_a_generation: int
 
 
-def recomputation(lines: Iterable[Line]) -> Recomputation:
+def recomputation(lines: Iterable[StepReport]) -> Recomputation:
     """Count the repeated steps in all lines of a run."""
     newest_by_generation: dict[int, int] = {}
     generations: dict[tuple[int, int], set[int]] = {}

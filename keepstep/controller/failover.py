@@ -21,7 +21,7 @@ from keepstep.core.failover.election import FIRST_VOTER, Quorum, choose_follower
 from keepstep.core.failover.messages import AppendEntries, AppendEntriesReply
 from keepstep.core.types import Generation
 from keepstep.errors import KeepstepError, WireError
-from keepstep.ledger.store import Entry, Ledger, LedgerReader, row_of
+from keepstep.ledger.store import Ledger, LedgerEntry, LedgerReader, row_of
 from keepstep.wire.codec import as_json, decode
 from keepstep.wire.messages import AgentHello, Answer
 
@@ -46,7 +46,7 @@ class SupersededError(KeepstepError):
     """Another controller has taken over, or may have."""
 
 
-class Link(Protocol):
+class FollowerLink(Protocol):
     """The part of `AgentLink` that replication uses."""
 
     heartbeat_s: float
@@ -59,7 +59,7 @@ class Link(Protocol):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Node:
+class CandidateNode:
     """A candidate follower. `place` is its failure domain: zone and rack."""
 
     peer: str
@@ -91,7 +91,7 @@ class Replicator:
         ask: Ask,
         succession: FailoverConfig | None,
         *,
-        links: Mapping[str, Link],
+        links: Mapping[str, FollowerLink],
         note: Callable[[dict[str, Any]], None],
         log_line: Callable[[str, str], None],
     ) -> None:
@@ -99,12 +99,12 @@ class Replicator:
         self.quorum = Quorum() if succession is None else succession.quorum
         self._ledger, self._ask = ledger, ask
         self._links, self._note, self._log_line = links, note, log_line
-        self._nodes: dict[str, Node] = {}
+        self._nodes: dict[str, CandidateNode] = {}
         self._generation: Generation | None = None
         self._rank_nodes: set[str] = set()  # nodes with ranks
         self._ineligible_until_s: dict[str, float] = {}  # nodes that could not start a controller
         self._up_to_date_s: dict[str, float] = {}  # when each follower was last up to date, or was added
-        self._recent: deque[Entry] = deque(maxlen=CACHED_ENTRIES)
+        self._recent: deque[LedgerEntry] = deque(maxlen=CACHED_ENTRIES)
         self._ledger_id = ""
         self._changed = asyncio.Condition()
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -122,7 +122,7 @@ class Replicator:
         if hello.peer.rpartition(":")[0].strip("[]") in ("", host) or hello.pid == os.getpid():
             return
         place = tuple(hello.labels.get(key, "") for key in ("zone", "rack"))
-        self._nodes[hello.node] = Node(peer=hello.peer, place=place)
+        self._nodes[hello.node] = CandidateNode(peer=hello.peer, place=place)
         self._ineligible_until_s.pop(hello.node, None)
 
     def announced(self, generation: Generation, places: Mapping[int, tuple[str, int]]) -> None:
@@ -137,7 +137,7 @@ class Replicator:
         self._nodes.pop(node, None)
         self._up_to_date_s[node] = float("-inf")
 
-    def on_written(self, entries: Sequence[Entry]) -> None:
+    def on_written(self, entries: Sequence[LedgerEntry]) -> None:
         """Record entries that are on the local disk. A membership change takes effect as soon as it is
         written.
         """
@@ -318,7 +318,7 @@ class Replicator:
                     return
             after = reply.length if reply.ok or await self._is_prefix(reply) else 0
 
-    def _build_request(self, after: int, before: str, entries: Sequence[Entry]) -> AppendEntries:
+    def _build_request(self, after: int, before: str, entries: Sequence[LedgerEntry]) -> AppendEntries:
         return AppendEntries(
             ledger=self._ledger_id,
             term=self.quorum.term,
@@ -338,7 +338,7 @@ class Replicator:
             return False
         return (await self._entries_after(reply.length))[1] == reply.head
 
-    async def _entries_after(self, after: int) -> tuple[list[Entry], str]:
+    async def _entries_after(self, after: int) -> tuple[list[LedgerEntry], str]:
         """Return a batch of the entries after sequence `after`, and the hash of the entry before them."""
         since = max(after, 1)
         if self._recent and self._recent[0].sequence <= since:
@@ -348,7 +348,7 @@ class Replicator:
         before = found.pop(0).hash if after else ""
         return found[:MAX_BATCH_ENTRIES], before
 
-    def _read(self, after: int) -> list[Entry]:
+    def _read(self, after: int) -> list[LedgerEntry]:
         with LedgerReader(self._ledger.path) as reader:  # a separate connection, because ours may be writing
             return reader.entries(after)[: MAX_BATCH_ENTRIES + 1]
 
@@ -358,7 +358,7 @@ def join_with_or(names: Sequence[str]) -> str:
     return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
 
 
-def apply_membership_change(quorum: Quorum, entry: Entry) -> bool:
+def apply_membership_change(quorum: Quorum, entry: LedgerEntry) -> bool:
     """Apply a membership change entry and return True. Ignore other entries, and changes based on a stale
     membership.
     """

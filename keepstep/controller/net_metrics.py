@@ -15,7 +15,7 @@ from typing import get_args
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from keepstep.core.network.findings import Component, Link, Symptom
+from keepstep.core.network.findings import Component, FabricLink, Symptom
 from keepstep.core.network.summary import HostSummary, Summary
 from keepstep.escaping import for_terminal
 
@@ -136,7 +136,7 @@ def _worst_hosts(name: str, meaning: str, values: Mapping[str, float | None]) ->
 
 
 def _component_label(component: Component) -> str:
-    if isinstance(component, Link):
+    if isinstance(component, FabricLink):
         return f"link {component.source.name} -> {component.target.name} {component.port}".rstrip()
     return f"{component.kind} {component.name}"
 

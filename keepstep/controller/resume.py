@@ -17,7 +17,7 @@ from keepstep.core.job.machine import JobMachine
 from keepstep.core.state.job_config import JobConfig
 from keepstep.errors import UsageError, WireError
 from keepstep.ledger.rundir import RunDirectory, write_private
-from keepstep.ledger.store import Entry, Ledger
+from keepstep.ledger.store import Ledger, LedgerEntry
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import JobSpec
 
@@ -32,7 +32,7 @@ class ResumedRun:
     """A run to resume. `ledger` is open and locked, and the caller must close it."""
 
     ledger: Ledger
-    entries: tuple[Entry, ...]
+    entries: tuple[LedgerEntry, ...]
     spec: JobSpec
     token: str
     host: str

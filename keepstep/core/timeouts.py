@@ -20,7 +20,7 @@ class Workload:
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class TimeoutRule:
     """A timeout that allows for a number of steps, state copies and worker start-ups."""
 
     minimum_s: float
@@ -39,18 +39,18 @@ class Rule:
 
 # By their names in --timeouts; docs/reference/timeouts.md describes them.
 RULES = {
-    "members": Rule(600.0, steps=10, copies=1, startups=3),
-    "abort": Rule(60.0, steps=4),
-    "connect": Rule(15.0),
-    "communicator": Rule(120.0),
-    "vote": Rule(120.0, steps=10),
-    "offer": Rule(120.0, steps=10, copies=1),
-    "copy": Rule(3600.0, copies=10),
-    "proof": Rule(30.0, steps=4, copies=0.25),
-    "switch": Rule(60.0, steps=10, copies=1),
-    "setup": Rule(3600.0),
+    "members": TimeoutRule(600.0, steps=10, copies=1, startups=3),
+    "abort": TimeoutRule(60.0, steps=4),
+    "connect": TimeoutRule(15.0),
+    "communicator": TimeoutRule(120.0),
+    "vote": TimeoutRule(120.0, steps=10),
+    "offer": TimeoutRule(120.0, steps=10, copies=1),
+    "copy": TimeoutRule(3600.0, copies=10),
+    "proof": TimeoutRule(30.0, steps=4, copies=0.25),
+    "switch": TimeoutRule(60.0, steps=10, copies=1),
+    "setup": TimeoutRule(3600.0),
 }
-DRAIN = Rule(20.0, steps=15, copies=1, startups=1.5)
+DRAIN = TimeoutRule(20.0, steps=15, copies=1, startups=1.5)
 
 
 @dataclass(slots=True)

@@ -17,7 +17,7 @@ from keepstep.client.views.status import summary_lines
 from keepstep.core.accounting.guarantee import Terms, report
 from keepstep.dashboard.feed import Feed, UnavailableError
 from keepstep.dashboard.figures import figures
-from keepstep.dashboard.follower import Follower, Snapshot
+from keepstep.dashboard.follower import JobFollower, JobStatus
 from keepstep.dashboard.health import health_document
 from keepstep.dashboard.network import network_panels
 from keepstep.dashboard.protection import protection_document
@@ -48,7 +48,7 @@ class Documents:
             self._folders.insert(0, job.path)
         self._history: StepHistory | None = None
         self._history_of: Hashable = None
-        self._snapshot = Feed(Follower(job).poll, interval_s=0.25, backoff=20, max_pause_s=1.0)
+        self._snapshot = Feed(JobFollower(job).poll, interval_s=0.25, backoff=20, max_pause_s=1.0)
         self._incidents = Feed(lambda: incidents_of_run(self._job()), interval_s=1.5, backoff=HEAVY_BACKOFF)
         self._replicas = Feed(lambda: replicas_of(self._job()), interval_s=5, backoff=HEAVY_BACKOFF)
         self._health = Feed(self._load_health, interval_s=3, backoff=HEAVY_BACKOFF)
@@ -56,7 +56,7 @@ class Documents:
         self._guarantee = Feed(self._load_guarantee, interval_s=8, backoff=20)
         self._steps = Feed(self._load_steps, interval_s=1, backoff=4)
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self) -> JobStatus:
         return self._snapshot.get(patience_s=PATIENT_S)
 
     def state(self) -> Document:
@@ -133,7 +133,7 @@ class Documents:
         return {"report": {**found, "ledgers": summaries}, "incident_open": is_open}
 
 
-def _version(snapshot: Snapshot) -> Hashable:
+def _version(snapshot: JobStatus) -> Hashable:
     """Return a value that changes when an incident opens or closes, or the connection changes."""
     status = snapshot.status
     return (

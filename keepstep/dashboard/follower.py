@@ -13,7 +13,7 @@ from keepstep.client.views.status import controller_down_lines
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class JobStatus:
     """A job's status, and the `job` to query for more.
 
     While the controller is down, `status` is the last one known, and `notices` say why and what to do.
@@ -25,16 +25,16 @@ class Snapshot:
     notices: Sequence[str] = ()
 
 
-class Follower:
+class JobFollower:
     """Finds the current controller of a job. Only a run directory can lead to one at a new address."""
 
     def __init__(self, origin: Job) -> None:
         self._origin = origin
         self._successor: RemoteJob | None = None
         self._newest_local: Path | None = None
-        self._last_live: Snapshot | None = None
+        self._last_live: JobStatus | None = None
 
-    def poll(self) -> Snapshot:
+    def poll(self) -> JobStatus:
         """Return the job's current state. Raises KeepstepError if nothing is known about it."""
         snapshot = self._query()
         if snapshot.connection == "live":
@@ -47,7 +47,7 @@ class Follower:
                 return replace(snapshot, status={**status, "live": False, "state": snapshot.status["state"]})
         return snapshot
 
-    def _query(self) -> Snapshot:
+    def _query(self) -> JobStatus:
         if isinstance(self._origin, RemoteJob):
             return self._query_remote(self._origin)
         run = self._origin.latest()
@@ -58,7 +58,7 @@ class Follower:
         status = status_of(run)
         if status["live"] or status["exit_code"] is not None:
             self._successor = None
-            return Snapshot(job=run, status=status, connection="live" if status["live"] else "ended")
+            return JobStatus(job=run, status=status, connection="live" if status["live"] else "ended")
         if (url := status.get("goes_on_at")) and (address := run.address(dead=True)) is not None:
             self._successor = RemoteJob(replace(address, url=url, named=False))
             if (snapshot := self._query_successor()) is not None:
@@ -66,21 +66,21 @@ class Follower:
         if self._successor is not None:
             return self._query_remote(self._successor)
         notices = [line.strip() for line in controller_down_lines(status)]
-        return Snapshot(job=run, status=status, connection="down", notices=notices)
+        return JobStatus(job=run, status=status, connection="down", notices=notices)
 
-    def _query_successor(self) -> Snapshot | None:
+    def _query_successor(self) -> JobStatus | None:
         if self._successor is None:
             return None
         with contextlib.suppress(RequestFailed):
-            return Snapshot(job=self._successor, status=status_of(self._successor), connection="live")
+            return JobStatus(job=self._successor, status=status_of(self._successor), connection="live")
         return None
 
-    def _query_remote(self, job: RemoteJob) -> Snapshot:
+    def _query_remote(self, job: RemoteJob) -> JobStatus:
         try:
-            return Snapshot(job=job, status=status_of(job), connection="live")
+            return JobStatus(job=job, status=status_of(job), connection="live")
         except RequestFailed as error:
             if self._last_live is None:
                 raise
             status = {**self._last_live.status, "state": "unreachable"}
             notices = [str(error), "The job has ended, or its controller is down."]
-            return Snapshot(job=job, status=status, connection="down", notices=notices)
+            return JobStatus(job=job, status=status, connection="down", notices=notices)

@@ -7,16 +7,16 @@ from typing import Any
 
 from keepstep.client.views.status import end_line, protection_line, risk_lines
 from keepstep.core.replicas.summary import replica_line
-from keepstep.dashboard.follower import Snapshot
+from keepstep.dashboard.follower import JobStatus
 
 
-def protection_document(snapshot: Snapshot, replicas: Mapping[str, Any] | None) -> dict[str, Any]:
+def protection_document(snapshot: JobStatus, replicas: Mapping[str, Any] | None) -> dict[str, Any]:
     """Return the `level`, `headline` and `reasons`. `replicas` is the replica table, if it is known."""
     level, headline, reasons = _judge(snapshot, replicas)
     return {"level": level, "headline": headline, "reasons": reasons}
 
 
-def _judge(snapshot: Snapshot, replicas: Mapping[str, Any] | None) -> tuple[str, str, list[str]]:
+def _judge(snapshot: JobStatus, replicas: Mapping[str, Any] | None) -> tuple[str, str, list[str]]:
     status = snapshot.status
     if status["exit_code"] is not None:
         return "ended", "Finished" if status["exit_code"] == 0 else "Failed", [end_line(status)]

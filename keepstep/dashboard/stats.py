@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from keepstep.client.step_reports import Reports
+from keepstep.client.step_reports import RunReports
 
 # A step without an incident is a stall if it exceeds the median by both this factor and this margin.
 STALL_FACTOR, STALL_MIN_S = 3.0, 0.1
@@ -86,7 +86,7 @@ def step_row(step: int, generation: int, time_s: float, loss: float | None) -> t
 
 
 def compute_stats(
-    status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: Reports, now_s: float
+    status: Mapping[str, Any], incidents: Sequence[Mapping[str, Any]], reports: RunReports, now_s: float
 ) -> RunStats:
     """Compute the statistics of a run.
 

@@ -21,9 +21,9 @@ import numpy as np
 from keepstep.client.clocks import Corrector, worker_nodes
 from keepstep.client.job import RequestFailed, get_json, rows_by_rank
 from keepstep.client.report_files import parse_entry
-from keepstep.dashboard.follower import Snapshot
+from keepstep.dashboard.follower import JobStatus
 from keepstep.dashboard.stats import STEP_ROW, RunStats, stats_of_rows, step_row
-from keepstep.ledger.report_chunks import MAX_RANKS, Chunk, read_chunks
+from keepstep.ledger.report_chunks import MAX_RANKS, ReportChunk, read_chunks
 from keepstep.ledger.rundir import Address, RunDirectory
 
 MAX_ROWS = 500_000  # above this, ranks leave the sample until one is left
@@ -31,7 +31,7 @@ MAX_POINTS = 4000
 MAX_FORMER_NODES = 32
 READ_BUDGET_S = 1.0
 
-_Source = Callable[[], list[Chunk]]
+_Source = Callable[[], list[ReportChunk]]
 
 
 def sample(ranks: Sequence[int], count: int) -> list[int]:
@@ -48,7 +48,7 @@ class StepHistory:
         ranks: The sample.
     """
 
-    def __init__(self, first: Snapshot, folders: Sequence[Path]) -> None:
+    def __init__(self, first: JobStatus, folders: Sequence[Path]) -> None:
         self._folders = folders
         self._clock_notes: list[str] = []
         self._corrector = Corrector(first.job, self._clock_notes.append)
@@ -64,7 +64,7 @@ class StepHistory:
         self._unreadable = sorted(set(everyone) - set(readable))
         self.ranks = sample(readable, MAX_RANKS)
 
-    def update(self, snapshot: Snapshot) -> bool:
+    def update(self, snapshot: JobStatus) -> bool:
         """Read new reports, and return whether all are read. A running job's backlog takes several calls."""
         deadline_s = math.inf if snapshot.connection == "ended" else time.monotonic() + READ_BUDGET_S
         self._corrector.refresh()
@@ -111,10 +111,10 @@ class StepHistory:
         self._hosts |= current
         return [node["node"] for node in connected if node["node"] in {*current, *self._former_nodes}]
 
-    def _read_folder(self, folder: Path) -> list[Chunk]:
+    def _read_folder(self, folder: Path) -> list[ReportChunk]:
         return read_chunks(folder, self.ranks, self._cursors)
 
-    def _read_node(self, address: Address, node: str) -> list[Chunk]:
+    def _read_node(self, address: Address, node: str) -> list[ReportChunk]:
         about = quote(json.dumps({"ranks": self.ranks, "cursors": self._cursors}))
         return list(get_json(address, f"/api/nodes/{quote(node, safe='')}/reports?about={about}"))
 
@@ -130,7 +130,7 @@ class StepHistory:
             if time.monotonic() > deadline_s:
                 return False
 
-    def _add(self, chunk: Chunk) -> None:
+    def _add(self, chunk: ReportChunk) -> None:
         self._cursors[chunk["file"]] = chunk["end"]
         entries = (parse_entry(line)[1] for line in chunk["text"].encode().split(b"\n"))
         rows = [row for entry in entries if entry is not None and (row := self._row(entry)) is not None]

@@ -41,7 +41,7 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table:
+class InputTable:
     """A table whose rows can be iterated once.
 
     Attributes:
@@ -59,7 +59,7 @@ class Table:
     notes: list[str]
 
 
-def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> Table:
+def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> InputTable:
     """Read a table, detecting its format, delimiter and header.
 
     Args:
@@ -112,7 +112,7 @@ def _check_size(where: str, rows: int, columns: int) -> None:
 # ---- delimited text -------------------------------------------------------------------------------
 
 
-def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]], int]) -> Table:
+def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]], int]) -> InputTable:
     filled = (item for item in _lines(name, text, MAX_LINE_BYTES) if item[1].strip(_DELIMITERS + ' "\r\n'))
     head = list(islice(filled, HEADER_LINES))
     delimiters = _DELIMITERS
@@ -132,7 +132,7 @@ def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]
     _check_size(f"{name}:{start}", 0, len(columns))
     titles = sum(number < start for number, _ in head)
     notes = [f"Skipped the text above the header, which is on line {start}."] if titles else []
-    return Table(
+    return InputTable(
         where=f"{name}:{start}",
         columns=columns,
         rows=_rows(name, columns, records, delimiter, notes),
@@ -217,7 +217,7 @@ def _rows(
 # ---- JSON -----------------------------------------------------------------------------------------
 
 
-def _json_table(name: str, text: str) -> Table:
+def _json_table(name: str, text: str) -> InputTable:
     columns: dict[str, None] = {}
     records: list[tuple[str, dict[str, str]]] = []
     for where, record in _json_records(name, text):
@@ -227,7 +227,7 @@ def _json_table(name: str, text: str) -> Table:
         _check_size(where, len(records) + 1, len(columns))
         if cells := {key: cell for key, value in record.items() if (cell := _cell(value))}:
             records.append((where, cells))
-    return Table(
+    return InputTable(
         where=name,
         columns=tuple(column.strip() for column in columns),
         rows=(Row(where, [cells.get(column, "") for column in columns]) for where, cells in records),

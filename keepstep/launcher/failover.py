@@ -23,7 +23,7 @@ from keepstep.controller import resume
 from keepstep.controller.failover import FailoverConfig
 from keepstep.core.failover.messages import ControllerMoved
 from keepstep.errors import UsageError
-from keepstep.ledger.store import Entry
+from keepstep.ledger.store import LedgerEntry
 from keepstep.wire.messages import JobSpec
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ RECONNECT_WAIT_S, RECONNECT_POLL_S = 2.0, 0.05
 
 
 def failover_config(
-    options: RunOptions, spec: JobSpec, entries: Sequence[Entry], port: int
+    options: RunOptions, spec: JobSpec, entries: Sequence[LedgerEntry], port: int
 ) -> FailoverConfig | None:
     """Return the controller's failover configuration, or None if failover does not apply to this job."""
     if not options.workers_may_outlive or not options.takeover_s:
@@ -57,7 +57,7 @@ def failover_config(
 
 
 async def contact_absent_nodes(
-    controller: Controller, entries: Sequence[Entry], url: str, options: RunOptions
+    controller: Controller, entries: Sequence[LedgerEntry], url: str, options: RunOptions
 ) -> None:
     """Contact disconnected nodes periodically, until cancelled.
 

@@ -15,7 +15,7 @@ from keepstep.controller.api.server import bind
 from keepstep.errors import UsageError
 from keepstep.launcher.head import launch
 from keepstep.ledger.rundir import RunDirectory
-from keepstep.ledger.store import Entry, restore
+from keepstep.ledger.store import LedgerEntry, restore
 
 
 def run_successor(folder: Path) -> int:
@@ -23,7 +23,7 @@ def run_successor(folder: Path) -> int:
     failover_state, run_dir = read_failover_state(folder), RunDirectory(folder)
     if not run_dir.ledger.exists():  # it exists if this controller is being restarted
         lines = failover_state.entries.read_text().splitlines()
-        restore(run_dir.ledger, [Entry(*json.loads(line)) for line in lines])
+        restore(run_dir.ledger, [LedgerEntry(*json.loads(line)) for line in lines])
         port = failover_state.port if _is_free(failover_state.advertise, failover_state.port) else 0
         resume.save_job_file(run_dir, failover_state.spec, failover_state.advertise, port)
     return launch(_options(failover_state, folder), ())

@@ -27,7 +27,7 @@ _LOCK_PREFIX = ".keepstep-lock-"
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class ListedCheckpoint:
     """A checkpoint that has a manifest.
 
     Attributes:
@@ -47,7 +47,7 @@ class Entry:
     newer: bool = False
 
 
-def list_checkpoints(directory: Path, *, run: str | None = None) -> list[Entry]:
+def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedCheckpoint]:
     """Return the checkpoints, most recently committed first. With `run`, omit those of other running jobs."""
     found = []
     for path in _directories(directory, run):
@@ -63,7 +63,7 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[Entry]:
         if not entry.problem or path.name.startswith("step-"):  # other programs write manifests too
             found.append((entry, written_ns))
 
-    def age(item: tuple[Entry, int]) -> tuple[bool, int, int, str]:
+    def age(item: tuple[ListedCheckpoint, int]) -> tuple[bool, int, int, str]:
         entry, written_ns = item
         sequence = entry.sequence
         if entry.problem:  # place it after the last readable checkpoint that was written before it
@@ -73,12 +73,12 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[Entry]:
     return [entry for entry, _ in sorted(found, key=age, reverse=True)]
 
 
-def _entry(path: Path) -> Entry:
+def _entry(path: Path) -> ListedCheckpoint:
     try:
         manifest = read_manifest(path)
     except (DamagedError, IncompatibleError) as error:
-        return Entry(path.name, problem=str(error), newer=isinstance(error, IncompatibleError))
-    return Entry(
+        return ListedCheckpoint(path.name, problem=str(error), newer=isinstance(error, IncompatibleError))
+    return ListedCheckpoint(
         path.name,
         step=manifest.step,
         lineage=manifest.lineage,

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.core.state.incident import RECOVERED, WARM_UP
-from keepstep.ledger.store import Entry, LedgerReader
+from keepstep.ledger.store import LedgerEntry, LedgerReader
 
 PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
 _KINDS = ("incident", "incident_phase", "incident_closed")
@@ -29,14 +29,14 @@ class IncidentIndex:
         self.on_change: Callable[[str, Mapping[str, Any]], None] | None = None
 
     @classmethod
-    def from_entries(cls, entries: Iterable[Entry]) -> IncidentIndex:
+    def from_entries(cls, entries: Iterable[LedgerEntry]) -> IncidentIndex:
         """Build the index from all entries of a ledger."""
         index = cls()
         for entry in entries:
             index.read(entry)
         return index
 
-    def read(self, entry: Entry) -> None:
+    def read(self, entry: LedgerEntry) -> None:
         """Add a stored entry. Irrelevant kinds, such as large generation entries, are not parsed."""
         if entry.kind in (*_KINDS, "note", "end"):
             self.add(entry.kind, entry.value(), entry.time_s)

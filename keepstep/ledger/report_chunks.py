@@ -12,7 +12,7 @@ MAX_RANKS = 8
 _NAMING_BYTES = 4096
 
 
-class Chunk(TypedDict):
+class ReportChunk(TypedDict):
     """Lines of one rank's report file.
 
     `file` identifies the file by its first line, so that a file that several nodes share is read once. `end`
@@ -26,7 +26,7 @@ class Chunk(TypedDict):
     more: bool
 
 
-def read_chunks(run_dir: Path, ranks: Sequence[int], cursors: Mapping[str, int]) -> list[Chunk]:
+def read_chunks(run_dir: Path, ranks: Sequence[int], cursors: Mapping[str, int]) -> list[ReportChunk]:
     """Return the next chunk of each rank that has new lines. `cursors` holds the last `end` by `file`.
 
     Raises:
@@ -39,7 +39,7 @@ def read_chunks(run_dir: Path, ranks: Sequence[int], cursors: Mapping[str, int])
     return [chunk for chunk in chunks if chunk is not None]
 
 
-def _read_chunk(path: Path, rank: int, cursors: Mapping[str, int]) -> Chunk | None:
+def _read_chunk(path: Path, rank: int, cursors: Mapping[str, int]) -> ReportChunk | None:
     try:
         with path.open("rb") as file:
             first = file.readline(_NAMING_BYTES)
@@ -55,6 +55,6 @@ def _read_chunk(path: Path, rank: int, cursors: Mapping[str, int]) -> Chunk | No
     size = data.rfind(b"\n") + 1 or (CHUNK_BYTES if full else 0)
     if not size:
         return None
-    return Chunk(
+    return ReportChunk(
         rank=rank, file=name, text=data[:size].decode(errors="replace"), end=offset + size, more=full
     )

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.inputs.files import read_text
 from keepstep.inputs.limits import MAX_PEM_BYTES
-from keepstep.ledger.store import Entry, Ledger, LedgerWriteFailed
+from keepstep.ledger.store import Ledger, LedgerEntry, LedgerWriteFailed
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -89,7 +89,7 @@ class HeadRecorder:
                 self._log_line(f"could not sign the end of the ledger: {failure}", "warning")
 
 
-def check_signatures(entries: Iterable[Entry], public_key: Path) -> str:
+def check_signatures(entries: Iterable[LedgerEntry], public_key: Path) -> str:
     """Verify the signed heads of a complete chain, and return a one-line summary of the entries that they
     cover.
 

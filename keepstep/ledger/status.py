@@ -15,7 +15,7 @@ from keepstep.core.state.checkpoints import CheckpointTotals
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.state.verification import Verification
 from keepstep.ledger.incidents import IncidentIndex
-from keepstep.ledger.store import Entry
+from keepstep.ledger.store import LedgerEntry
 
 
 def live_status(
@@ -126,7 +126,7 @@ def _row(worker: Mapping[str, Any], rank: int | None, state: str, over: bool) ->
     }
 
 
-def past_status(entries: Sequence[Entry]) -> dict[str, Any]:
+def past_status(entries: Sequence[LedgerEntry]) -> dict[str, Any]:
     """Return the status of a job whose controller is gone, from the ledger alone.
 
     `state` is "lost" if there is no end entry: the controller was killed or its machine went down.

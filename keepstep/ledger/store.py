@@ -54,7 +54,7 @@ class LedgerWriteFailed(KeepstepError):  # noqa: N818 - past tense, like the eve
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class LedgerEntry:
     """One ledger entry. `body` is canonical JSON text; `time_ns` is the time since the Unix epoch."""
 
     sequence: int
@@ -75,7 +75,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Verification:
+class ChainVerification:
     """The result of `verify`. `flaw` describes the first invalid entry, or is None if the chain is intact."""
 
     entries: int
@@ -125,18 +125,20 @@ class Ledger:
         """The latest entry's hash. A copy kept elsewhere makes a rewritten chain detectable."""
         return self.tip[1]
 
-    def append(self, kind: str, body: Mapping[str, Any]) -> Entry:
+    def append(self, kind: str, body: Mapping[str, Any]) -> LedgerEntry:
         """Append one entry durably. Raises LedgerWriteFailed and leaves the ledger unchanged on failure."""
         return self.append_all([(kind, body)])[0]
 
-    def append_all(self, items: Iterable[tuple[str, Mapping[str, Any]]]) -> list[Entry]:
+    def append_all(self, items: Iterable[tuple[str, Mapping[str, Any]]]) -> list[LedgerEntry]:
         """Append entries atomically, in one transaction."""
         began_s = time.perf_counter()
-        written: list[Entry] = []
+        written: list[LedgerEntry] = []
         sequence, head = self.tip
         for kind, body in items:
             sequence, text, now_ns = sequence + 1, canonical(body), self._clock_ns()
-            entry = Entry(sequence, now_ns, kind, text, head, entry_hash(sequence, now_ns, kind, text, head))
+            entry = LedgerEntry(
+                sequence, now_ns, kind, text, head, entry_hash(sequence, now_ns, kind, text, head)
+            )
             written.append(entry)
             head = entry.hash
         try:
@@ -152,15 +154,15 @@ class Ledger:
         self.write_seconds += time.perf_counter() - began_s
         return written
 
-    def entries(self, after: int = 0) -> list[Entry]:
+    def entries(self, after: int = 0) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
-    def first(self, kind: str) -> Entry | None:
+    def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
         return _first(self._db, kind)
 
-    def verify(self) -> Verification:
+    def verify(self) -> ChainVerification:
         return _verify(self._db)
 
     def close(self) -> None:
@@ -181,7 +183,7 @@ class Ledger:
         self.close()
 
 
-def restore(path: Path, entries: Sequence[Entry]) -> None:
+def restore(path: Path, entries: Sequence[LedgerEntry]) -> None:
     """Create a ledger from another ledger's entries, keeping their hashes unverified. Raises UsageError."""
     temporary = path.with_name(f".{path.name}.new")
     temporary.unlink(missing_ok=True)
@@ -200,7 +202,7 @@ def restore(path: Path, entries: Sequence[Entry]) -> None:
     temporary.rename(path)
 
 
-def row_of(entry: Entry) -> tuple[int, int, str, str, str, str]:
+def row_of(entry: LedgerEntry) -> tuple[int, int, str, str, str, str]:
     """Return the entry's columns in field order."""
     return entry.sequence, entry.time_ns, entry.kind, entry.body, entry.previous, entry.hash
 
@@ -244,7 +246,7 @@ class LedgerReader:
         self._db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, MAX_ENTRY_BYTES)
         _check_format(self._db, path)
 
-    def snapshot(self) -> tuple[list[Entry], tuple[int, str]]:
+    def snapshot(self) -> tuple[list[LedgerEntry], tuple[int, str]]:
         """Return all entries and the head, as of one moment. Raises KeepstepError if they cannot be read."""
         try:
             return _snapshot(self._db)
@@ -255,15 +257,15 @@ class LedgerReader:
         except sqlite3.Error as error:
             raise KeepstepError(f"{self.path} is damaged: {error}") from None
 
-    def entries(self, after: int = 0) -> list[Entry]:
+    def entries(self, after: int = 0) -> list[LedgerEntry]:
         """Return the entries with a sequence above `after`, oldest first."""
         return _select(self._db, after)
 
-    def first(self, kind: str) -> Entry | None:
+    def first(self, kind: str) -> LedgerEntry | None:
         """Return the oldest entry of this kind, if there is one."""
         return _first(self._db, kind)
 
-    def verify(self) -> Verification:
+    def verify(self) -> ChainVerification:
         return _verify(self._db)
 
     def close(self) -> None:
@@ -340,16 +342,18 @@ def _read_head(db: sqlite3.Connection) -> tuple[int, str]:
     return (0, "") if found is None else (int(found[0]), str(found[1]))
 
 
-def _select(db: sqlite3.Connection, after: int) -> list[Entry]:
-    return [Entry(*row) for row in db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,))]
+def _select(db: sqlite3.Connection, after: int) -> list[LedgerEntry]:
+    return [
+        LedgerEntry(*row) for row in db.execute(f"{_SELECT} WHERE sequence > ? ORDER BY sequence", (after,))
+    ]
 
 
-def _first(db: sqlite3.Connection, kind: str) -> Entry | None:
+def _first(db: sqlite3.Connection, kind: str) -> LedgerEntry | None:
     row = db.execute(f"{_SELECT} WHERE kind = ? ORDER BY sequence LIMIT 1", (kind,)).fetchone()
-    return None if row is None else Entry(*row)
+    return None if row is None else LedgerEntry(*row)
 
 
-def _snapshot(db: sqlite3.Connection) -> tuple[list[Entry], tuple[int, str]]:
+def _snapshot(db: sqlite3.Connection) -> tuple[list[LedgerEntry], tuple[int, str]]:
     db.execute("BEGIN")  # one snapshot of both tables, even while the writer appends
     try:
         return _select(db, 0), _read_head(db)
@@ -357,7 +361,7 @@ def _snapshot(db: sqlite3.Connection) -> tuple[list[Entry], tuple[int, str]]:
         db.rollback()
 
 
-def _verify(db: sqlite3.Connection) -> Verification:
+def _verify(db: sqlite3.Connection) -> ChainVerification:
     """Verify the chain and report the first invalid entry."""
     entries, head = _snapshot(db)
-    return Verification(len(entries), head[1], first_flaw([row_of(entry) for entry in entries], head))
+    return ChainVerification(len(entries), head[1], first_flaw([row_of(entry) for entry in entries], head))

@@ -26,7 +26,7 @@ from keepstep.model_aware.loaders.factory import cursor_for
 from keepstep.model_aware.loop.loop import Loop
 from keepstep.model_aware.loop.unmanaged import UnmanagedUpdates, track_joins
 from keepstep.model_aware.parallel.pipelines import patch_pipeline_schedules
-from keepstep.model_aware.recovery.migration_source import MigrationSource
+from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.recovery.promotion import Promotion, fetch_replay_log, send_replay_log
 from keepstep.model_aware.session import ModelAwareSession, connect_new_group
 from keepstep.model_aware.state.recorder import check_per_rank
@@ -34,7 +34,7 @@ from keepstep.model_aware.step import Step
 from keepstep.model_aware.unregistered.watch import watch_unregistered
 from keepstep.model_aware.validation.update_inputs import track_schedulers
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices, mode, output, priority
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.error_origin import at_script_line
@@ -42,9 +42,9 @@ from keepstep.worker.process.torch_internals import NCCL, supports_hot_spares, u
 from keepstep.worker.session.checks import LAST_REJECTED_STEP
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.shutdown import has_invalid_results
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
@@ -71,11 +71,11 @@ class _Worker:
     """The components of a protected worker, built by `init`."""
 
     session: ModelAwareSession
-    progress: Progress
+    progress: LoopProgress
     faults: Faults
-    migration_source: MigrationSource
+    migration_source: ModelAwareMigrationSource
     promotion: Promotion
-    reports: Reports
+    reports: ReportWriter
     unmanaged: UnmanagedUpdates
 
 
@@ -146,9 +146,9 @@ def _init_protected(
 ) -> Run:
     session = ModelAwareSession(Identity.from_environment())
     progress, faults, migration_source = (
-        Progress(),
+        LoopProgress(),
         Faults.from_environment(session),
-        MigrationSource(session),
+        ModelAwareMigrationSource(session),
     )
     session.subscribe(ServeMigration, lambda message: migration_source.begin(message.target))
     session.subscribe(KeepPerRank, lambda message: session.protected.diverged.pending.extend(message.names))
@@ -186,7 +186,7 @@ def _init_protected(
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)
     if not session.warming_up:
         session.dispatch(Connected(generation=session.generation_number))
-    reports = Reports(session.identity.run_dir, session.worker)
+    reports = ReportWriter(session.identity.run_dir, session.worker)
     unmanaged = UnmanagedUpdates(session, reports)
     promotion = Promotion(session, rank, on_rank_change, symmetric=symmetric)
     return Run(_Worker(session, progress, faults, migration_source, promotion, reports, unmanaged))
@@ -203,7 +203,7 @@ def _warmup_rank(session: ModelAwareSession) -> int:
 def _end_setup(session: ModelAwareSession) -> None:
     """End the setup phase. From here on, collectives outside a step or an aside are rejected."""
     ddp.install_bucket_groups(with_wrappers(session.protected.modules.values()))
-    session.groups.set_state(place=Place.OUTSIDE)
+    session.groups.set_state(place=ScriptPlace.OUTSIDE)
     protected = session.protected
     if warning := devices.other_gpu_warning({**protected.parameters(), **protected.buffers()}):
         session.log(f"warning: {warning}")
@@ -489,9 +489,9 @@ class Run:
             try:
                 yield step
             except GeneratorExit:
-                if session.groups.place is Place.OUTSIDE:
+                if session.groups.place is ScriptPlace.OUTSIDE:
                     self._collectives_at_end = session.groups.collectives
-                    session.groups.set_state(place=Place.AFTER_BREAK)
+                    session.groups.set_state(place=ScriptPlace.AFTER_BREAK)
                 raise
 
     def _unprotected_steps(
@@ -594,7 +594,7 @@ class Run:
         ):  # one barrier ends the loop, plus one per call
             if self.rank == 0 and not done:
                 session.segment.enter(Phase.ASIDE)
-                session.groups.set_state(place=Place.FINISH)
+                session.groups.set_state(place=ScriptPlace.FINISH)
                 try:
                     work()
                 except StepInterrupted:

@@ -14,7 +14,7 @@ from keepstep.model_aware.collectives.interrupt import EarlyExit
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.state.registry import Protected
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.session.recovery_steps import connect_group
 from keepstep.worker.session.session import Session
@@ -37,7 +37,7 @@ def connect_new_group(session: Session, group: Any) -> None:
         connect_group(session, group)
     except (RuntimeError, ProtectionError, TimeoutError) as error:
         session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
-        if session.groups.place is not Place.SETUP:
+        if session.groups.place is not ScriptPlace.SETUP:
             raise
         session.await_restart()
 

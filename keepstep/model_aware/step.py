@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.interrupt import run_always_call_hooks
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 
 
 class StepLoop(Protocol):
@@ -27,7 +27,7 @@ class StepLoop(Protocol):
 
     def leave_block(self, error: BaseException | None) -> bool: ...
 
-    def enter_aside(self, place: Place, caller: CodeType) -> None: ...
+    def enter_aside(self, place: ScriptPlace, caller: CodeType) -> None: ...
 
     def leave_aside(self, error: BaseException | None) -> bool: ...
 
@@ -94,7 +94,7 @@ class Step:
         """
         # Code after a committed block is never retried, so a replacement would not join its collectives.
         after_commit = self._entered and self.loop.barrier_passed
-        return Aside(self.loop, Place.OUTSIDE if after_commit else Place.ASIDE)
+        return Aside(self.loop, ScriptPlace.OUTSIDE if after_commit else ScriptPlace.ASIDE)
 
     def __enter__(self) -> Any:
         """Begin the block.
@@ -124,7 +124,7 @@ class Step:
 class Aside:
     """The context manager of `Step.aside`. It suppresses errors that a recovery causes in collectives."""
 
-    def __init__(self, loop: StepLoop, place: Place) -> None:
+    def __init__(self, loop: StepLoop, place: ScriptPlace) -> None:
         self._loop = loop
         self._place = place
 

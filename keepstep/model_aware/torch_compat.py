@@ -89,10 +89,10 @@ def _use_group() -> None:
     """Check that torch can construct Keepstep's process group and query its rank from C++."""
     from keepstep.model_aware.collectives.process_group import BACKEND_NAME, ElasticGroup, register
     from keepstep.model_aware.collectives.registry import GroupRegistry
-    from keepstep.worker.groups.status import Place
+    from keepstep.worker.groups.status import ScriptPlace
 
     registry: GroupRegistry[ElasticGroup] = GroupRegistry(1)
-    registry.set_state(place=Place.SETUP, solo=True)
+    registry.set_state(place=ScriptPlace.SETUP, solo=True)
     register(registry, devices=["cpu"])
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=0, world_size=1)
     total = torch.ones(1)

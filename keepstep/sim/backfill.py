@@ -13,7 +13,7 @@ from keepstep.core.actions import StartBackfill, StopBackfill
 from keepstep.core.events import BackfillAdded, BackfillEnded
 from keepstep.core.types import Generation
 from keepstep.sim import api
-from keepstep.sim.event_queue import Channel
+from keepstep.sim.event_queue import DelayedChannel
 from keepstep.sim.invariants import Violation
 
 MAX_JOBS = 3
@@ -22,7 +22,7 @@ MAX_JOBS = 3
 class BackfillJobs:
     """Tracks running backfill jobs. Uses its own random generator, so that it does not perturb the scenario."""
 
-    def __init__(self, cluster: api.Cluster) -> None:
+    def __init__(self, cluster: api.ClusterApi) -> None:
         self._cluster = cluster
         self._rng = Random(cluster.scenario.seed ^ 0xF111)
         self._runs: dict[tuple[str, int], tuple[int, int]] = {}  # (node, slot) -> (job, run)
@@ -80,7 +80,7 @@ class BackfillJobs:
         if cluster.reachability.away(node):
             cluster.reachability.hold(node, lambda: cluster.dispatch(event))
         elif node in cluster.channels:
-            cluster.deliver(event, Channel(cluster.event_queue))
+            cluster.deliver(event, DelayedChannel(cluster.event_queue))
 
     def lose(self, node: str) -> None:
         """Forget the backfill jobs of a node whose machine or agent has died."""

@@ -48,7 +48,7 @@ from keepstep.core.worker.machine import WorkerMachine
 from keepstep.sim import api
 from keepstep.sim.backfill import BackfillJobs
 from keepstep.sim.collectives import Communicator
-from keepstep.sim.event_queue import Channel, EventQueue
+from keepstep.sim.event_queue import DelayedChannel, EventQueue
 from keepstep.sim.faults import inject_fault, on_cue
 from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.migration import handle_migration_action, schedule_migrations
@@ -99,7 +99,7 @@ class Cluster:
             ranks_per_node=-(-scenario.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0,
         )
         self.controller: JobMachine | None = job_machine(self.config)
-        self.channels = {node: Channel(self.event_queue) for node in self.nodes}
+        self.channels = {node: DelayedChannel(self.event_queue) for node in self.nodes}
         self.reachability = Reachability(self)
         self.fills = BackfillJobs(self)
         self.mirrors = MirrorStores(self)
@@ -175,7 +175,7 @@ class Cluster:
     def chance(self, probability: float) -> bool:
         return self.rng.random() < probability
 
-    def later(self, worker: api.Worker, delay_s: float, callback: Callable[[], None]) -> None:
+    def later(self, worker: api.WorkerApi, delay_s: float, callback: Callable[[], None]) -> None:
         """Schedule a callback in a worker. It is dropped if the worker has died, and deferred while it is
         stopped.
         """
@@ -199,7 +199,7 @@ class Cluster:
 
     # ---- messages -------------------------------------------------------------------------------
 
-    def report(self, worker: api.Worker, event: Event) -> None:
+    def report(self, worker: api.WorkerApi, event: Event) -> None:
         """Send a worker's event to the controller through its agent, preserving order."""
         if worker.node in self.reachability.cut:
             return  # after the partition, the worker resends it or learns what happened
@@ -208,7 +208,7 @@ class Cluster:
         else:
             self.deliver(event, worker.channel)
 
-    def deliver(self, event: Event, channel: Channel) -> None:
+    def deliver(self, event: Event, channel: DelayedChannel) -> None:
         channel.send(self.delay(0.01), lambda: self.dispatch(event))
 
     def dispatch(self, event: Event) -> None:
@@ -296,7 +296,7 @@ class Cluster:
                     self.log(f"the job ends with code {action.exit_code}: {action.reason}")
                     self.end = action
 
-    def _send(self, channel: Channel, callback: Callable[[], None]) -> None:
+    def _send(self, channel: DelayedChannel, callback: Callable[[], None]) -> None:
         controller = self.controller
 
         def arrive() -> None:
@@ -357,7 +357,7 @@ class Cluster:
 
     # ---- exits and crashes ----------------------------------------------------------------------
 
-    def exit(self, worker: api.Worker, status: int) -> None:
+    def exit(self, worker: api.WorkerApi, status: int) -> None:
         if not worker.alive:
             return
         worker.alive, worker.status = False, status
@@ -371,7 +371,7 @@ class Cluster:
             phase="DONE" if worker.finished else "GATE",  # enough for the job's shutdown logic
             published=published_step(self, worker),
         )
-        channel = Channel(self.event_queue) if status < 0 else worker.channel
+        channel = DelayedChannel(self.event_queue) if status < 0 else worker.channel
         if self.reachability.away(worker.node):
             self.reachability.hold(worker.node, lambda: self.deliver(event, channel))
         elif worker.node in self.channels:

@@ -20,16 +20,16 @@ CONNECT_TIMEOUT_S = 15.0
 class Communicator:
     """The store and the connections of one generation."""
 
-    def __init__(self, cluster: api.Cluster, generation: Generation) -> None:
+    def __init__(self, cluster: api.ClusterApi, generation: Generation) -> None:
         self.cluster = cluster
         self.generation = generation
-        self.arrived: dict[int, api.Worker] = {}
+        self.arrived: dict[int, api.WorkerApi] = {}
         self.left: set[int] = set()
         self.votes: dict[int, Vote] = {}
         self.contributed: dict[tuple[str, int], dict[int, int]] = {}
         # Blocked worker -> its token when it started to wait.
         self.waiting: dict[int, int] = {}
-        self.serving: dict[int, api.Worker] = {}
+        self.serving: dict[int, api.WorkerApi] = {}
         self.receiving: dict[int, tuple[int, ...]] = {}
         # (plan, step) -> sources whose targets hold that step.
         self.holding: dict[tuple[int, int], set[int]] = {}
@@ -44,7 +44,7 @@ class Communicator:
 
     # ---- joining and leaving --------------------------------------------------------------------
 
-    def arrive(self, worker: api.Worker) -> None:
+    def arrive(self, worker: api.WorkerApi) -> None:
         self.arrived[worker.number] = worker
         self._wait(worker)
         self.cluster.later(worker, CONNECT_TIMEOUT_S, lambda: worker.connect_timed_out(self))
@@ -52,7 +52,7 @@ class Communicator:
             for member in list(self.arrived.values()):
                 self._deliver(member, member.connected)
 
-    def leave(self, worker: api.Worker) -> None:
+    def leave(self, worker: api.WorkerApi) -> None:
         """Remove a worker that died or closed its connections. Workers that wait for it may see a failure."""
         if worker.number not in self.arrived or worker.number in self.left:
             return
@@ -63,21 +63,21 @@ class Communicator:
             if self.broken or number in self.receiving:
                 self._may_fail(self.arrived[number])
 
-    def fail_one(self, worker: api.Worker) -> None:
+    def fail_one(self, worker: api.WorkerApi) -> None:
         """Break a worker's connection although no process died."""
         self._may_fail(worker, certain=True)
 
-    def _may_fail(self, worker: api.Worker, certain: bool = False) -> None:
+    def _may_fail(self, worker: api.WorkerApi, certain: bool = False) -> None:
         if certain or self.cluster.chance(FAILURE_SEEN):
             token = worker.token
             self.cluster.later(worker, self.cluster.delay(0.05), lambda: worker.saw_failure(self, token))
 
-    def _wait(self, worker: api.Worker) -> None:
+    def _wait(self, worker: api.WorkerApi) -> None:
         self.waiting[worker.number] = worker.token
         if self.broken:
             self._may_fail(worker)
 
-    def _deliver(self, worker: api.Worker, success: object) -> None:
+    def _deliver(self, worker: api.WorkerApi, success: object) -> None:
         token = self.waiting.get(worker.number)
         if token is None:
             return  # it failed or left before the others arrived
@@ -96,7 +96,7 @@ class Communicator:
 
     # ---- votes ----------------------------------------------------------------------------------
 
-    def vote(self, worker: api.Worker, vote: Vote) -> None:
+    def vote(self, worker: api.WorkerApi, vote: Vote) -> None:
         self.votes[worker.number] = vote
         self._wait(worker)
         if len(self.votes) == len(self.generation.members):
@@ -107,7 +107,7 @@ class Communicator:
 
     # ---- collectives ----------------------------------------------------------------------------
 
-    def contribute(self, worker: api.Worker, kind: str, step: int, value: int = 0) -> None:
+    def contribute(self, worker: api.WorkerApi, kind: str, step: int, value: int = 0) -> None:
         """Contribute to the "gradients" or "gate" (commit barrier) collective of `step`. A barrier returns
         the maximum.
         """
@@ -127,20 +127,20 @@ class Communicator:
 
     # ---- state transfers ------------------------------------------------------------------------
 
-    def serve(self, worker: api.Worker) -> None:
+    def serve(self, worker: api.WorkerApi) -> None:
         self.serving[worker.number] = worker
         for target, sources in list(self.receiving.items()):
             if worker.number in sources:
                 self._copy(worker, self.arrived[target])
 
-    def receive(self, worker: api.Worker, sources: tuple[int, ...]) -> None:
+    def receive(self, worker: api.WorkerApi, sources: tuple[int, ...]) -> None:
         self.receiving[worker.number] = sources
         self._wait(worker)
         ready = [number for number in sources if number in self.serving]
         if ready:
             self._copy(self.serving[ready[0]], worker)
 
-    def _copy(self, source: api.Worker, target: api.Worker) -> None:
+    def _copy(self, source: api.WorkerApi, target: api.WorkerApi) -> None:
         del self.receiving[target.number]
         token = target.token
 

@@ -52,7 +52,7 @@ class EventQueue:
         return True
 
 
-class Channel:
+class DelayedChannel:
     """A FIFO channel from one sender to one receiver, with per-message delays."""
 
     __slots__ = ("_event_queue", "_last_s")

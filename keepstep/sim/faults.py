@@ -5,12 +5,12 @@ from __future__ import annotations
 from keepstep.core.events import WorkerSuspected
 from keepstep.sim import api
 from keepstep.sim.nodes import lose_node, partition_node, published_step, restart_agent
-from keepstep.sim.scenario import Cue, Fault
+from keepstep.sim.scenario import Cue, ScenarioFault
 
 NODE_FAULTS = {"node": lose_node, "cut": partition_node, "agent": restart_agent}
 
 
-def inject_fault(cluster: api.Cluster, fault: Fault) -> None:
+def inject_fault(cluster: api.ClusterApi, fault: ScenarioFault) -> None:
     cluster.last_fault_s = cluster.event_queue.now_s
     if fault.kind == "controller":
         cluster.crash_pending = True
@@ -23,7 +23,7 @@ def inject_fault(cluster: api.Cluster, fault: Fault) -> None:
         inject_worker_fault(cluster, worker, fault.kind)
 
 
-def on_cue(cluster: api.Cluster, cue: Cue, line: str) -> None:
+def on_cue(cluster: api.ClusterApi, cue: Cue, line: str) -> None:
     cluster.last_fault_s = cluster.event_queue.now_s
     match cue.kind:
         case "controller":
@@ -35,7 +35,7 @@ def on_cue(cluster: api.Cluster, cue: Cue, line: str) -> None:
             inject_worker_fault(cluster, cluster.workers[number], cue.kind)
 
 
-def inject_worker_fault(cluster: api.Cluster, worker: api.Worker, kind: str) -> None:
+def inject_worker_fault(cluster: api.ClusterApi, worker: api.WorkerApi, kind: str) -> None:
     cluster.log(f"*** {kind} w{worker.number} ({worker.machine.phase}@{worker.machine.step_count})")
     match kind:
         case "kill":
@@ -51,7 +51,7 @@ def inject_worker_fault(cluster: api.Cluster, worker: api.Worker, kind: str) -> 
                 worker.communicator.fail_one(worker)
 
 
-def suspect(cluster: api.Cluster, worker: api.Worker, after_s: float, reason: str) -> None:
+def suspect(cluster: api.ClusterApi, worker: api.WorkerApi, after_s: float, reason: str) -> None:
     def suspect() -> None:
         if worker.alive and (worker.stopped or after_s == 0.0) and worker.node in cluster.channels:
             event = WorkerSuspected(
@@ -63,7 +63,7 @@ def suspect(cluster: api.Cluster, worker: api.Worker, after_s: float, reason: st
     cluster.event_queue.after(after_s, suspect)
 
 
-def wake(cluster: api.Cluster, worker: api.Worker) -> None:
+def wake(cluster: api.ClusterApi, worker: api.WorkerApi) -> None:
     worker.stopped = False
     backlog, worker.backlog = worker.backlog, []
     for callback in backlog:
@@ -71,7 +71,7 @@ def wake(cluster: api.Cluster, worker: api.Worker) -> None:
             callback()
 
 
-def choose(cluster: api.Cluster, fault: Fault) -> api.Worker | None:
+def choose(cluster: api.ClusterApi, fault: ScenarioFault) -> api.WorkerApi | None:
     newest = cluster.controller.state.newest if cluster.controller is not None else None
     # A worker is unprotected after its last commit barrier.
     alive = [w for w in cluster.workers.values() if w.alive and not w.finished]

@@ -67,7 +67,7 @@ class FleetConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class FleetOutcome:
     """Simulation results: failures by cause, lost training time and the cost of the simulation itself."""
 
     failures: Counter[str]
@@ -131,7 +131,7 @@ class FleetSimulation:
         self._least_spares = month.spares
         self._slowest_s = 0.0
 
-    def run(self) -> Outcome:
+    def run(self) -> FleetOutcome:
         began_s = time.perf_counter()
         month = self.month
         for _ in range(-(-(month.ranks + month.spares) // month.slots)):
@@ -149,7 +149,7 @@ class FleetSimulation:
             if self._event_queue.now_s > until_s:
                 raise Violation(f"training did not resume: {self._machine.state.incident.reason}")
             self._next("deadlock: no events are pending")
-        return Outcome(
+        return FleetOutcome(
             failures=self._failures,
             incidents=self._machine.state.incident_count,
             generations=len(self._machine.state.generations),

@@ -29,7 +29,7 @@ COPIES_UNTIL_TOO_LARGE = 2
 MIN_POLL_S, MAX_POLL_S = 0.02, 5.0
 
 
-def schedule_migrations(cluster: api.Cluster) -> None:
+def schedule_migrations(cluster: api.ClusterApi) -> None:
     """Schedule the scenario's migration and drain requests from a separate generator. Drained nodes are
     undrained later.
     """
@@ -54,7 +54,7 @@ def schedule_migrations(cluster: api.Cluster) -> None:
         cluster.event_queue.after(at_s, partial(ask, request))
 
 
-def handle_migration_action(action: ServeMigration | Prepare, worker: api.Worker) -> None:
+def handle_migration_action(action: ServeMigration | Prepare, worker: api.WorkerApi) -> None:
     """Pass a controller action to the migration's source or target."""
     if isinstance(action, ServeMigration):
         worker.migration_source.begin(action)
@@ -62,10 +62,10 @@ def handle_migration_action(action: ServeMigration | Prepare, worker: api.Worker
         worker.migration_target.begin(action)
 
 
-class MigrationSource:
+class VirtualMigrationSource:
     """A rank's worker in its role as the source of a migration."""
 
-    def __init__(self, worker: api.Worker) -> None:
+    def __init__(self, worker: api.WorkerApi) -> None:
         self._worker = worker
         self.target: int | None = None
         self._held: int | None = None  # the step whose state the target reports holding
@@ -117,14 +117,14 @@ class MigrationSource:
             target.migration_target.on_switch(self._worker, plan)
 
 
-class MigrationTarget:
+class VirtualMigrationTarget:
     """An idle worker in its role as a migration target. It copies the source's state until the switch."""
 
-    def __init__(self, worker: api.Worker) -> None:
+    def __init__(self, worker: api.WorkerApi) -> None:
         self._worker = worker
         self.rank: int | None = None
         self._epoch = 0  # incremented on each Prepare, which invalidates older callbacks
-        self._source: api.Worker | None = None
+        self._source: api.WorkerApi | None = None
         self._plan: Generation | None = None
         self._held: int | None = None
         self._copied: Content = ()  # not valid state until it is adopted
@@ -173,7 +173,7 @@ class MigrationTarget:
         lasts_s = self._worker.cluster.delay(0.06)
         self._soon(lasts_s, self._end_copy, source, source.content, step)
 
-    def _end_copy(self, source: api.Worker, content: Content, step: int) -> None:
+    def _end_copy(self, source: api.WorkerApi, content: Content, step: int) -> None:
         intact = source.alive and source.machine.phase in STABLE_PHASES and source.content == content
         if intact:
             self._held, self._failed_copies = step, 0
@@ -185,7 +185,7 @@ class MigrationTarget:
         if not self._reported or self._plan is not None:
             self._soon(MIN_POLL_S, self._poll, MIN_POLL_S)
 
-    def _report_held(self, source: api.Worker) -> None:
+    def _report_held(self, source: api.WorkerApi) -> None:
         if self._plan is not None:
             source.migration_source.note(self._held)
         elif not self._reported:
@@ -196,7 +196,7 @@ class MigrationTarget:
                 self._worker, MigrationTargetReady(worker=self._worker.number, rank=self.rank, fits=fits)
             )
 
-    def on_switch(self, source: api.Worker, plan: Generation) -> None:
+    def on_switch(self, source: api.WorkerApi, plan: Generation) -> None:
         """Apply the source's gradients when its update starts, if the target holds this step's state."""
         held, gradients = self._held, source.gradients
         self._epoch += 1
@@ -205,7 +205,7 @@ class MigrationTarget:
             return
         self._soon(self._worker.cluster.delay(0.05), self._adopt, source, gradients, plan)
 
-    def _adopt(self, source: api.Worker, gradients: tuple[int, Content], plan: Generation) -> None:
+    def _adopt(self, source: api.WorkerApi, gradients: tuple[int, Content], plan: Generation) -> None:
         worker, (number, base) = self._worker, gradients
         if source.alive:  # otherwise the result of the update cannot be verified
             worker.cluster.invariants.update_applied(worker, self._copied, base)

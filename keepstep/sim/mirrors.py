@@ -26,7 +26,7 @@ class _Mirror:
 class MirrorStores:
     """The mirrors in all agents, by node, rank and fresh generation."""
 
-    def __init__(self, cluster: api.Cluster) -> None:
+    def __init__(self, cluster: api.ClusterApi) -> None:
         self._cluster = cluster
         self._mirrors: dict[tuple[str, int, int], _Mirror] = {}
 
@@ -34,7 +34,7 @@ class MirrorStores:
         """Drop the mirrors of an agent that has died."""
         self._mirrors = {key: mirror for key, mirror in self._mirrors.items() if key[0] != node}
 
-    def open(self, worker: api.Worker, node: str, generation: Generation) -> set[Content] | None:
+    def open(self, worker: api.WorkerApi, node: str, generation: Generation) -> set[Content] | None:
         """Return what the mirror of a worker's rank on `node` reaches, or None if it cannot be accessed."""
         cluster, rank = self._cluster, generation.rank_of(worker.number)
         cut = cluster.reachability.cut
@@ -48,7 +48,7 @@ class MirrorStores:
         mirror.generation = generation.number
         return mirror.reaches
 
-    def look_up(self, worker: api.Worker, generation: Generation) -> dict[Content, str]:
+    def look_up(self, worker: api.WorkerApi, generation: Generation) -> dict[Content, str]:
         """Return the contents that the mirrors of a worker's rank reach, each with a node that has it."""
         nodes = self._cluster.nodes if self._cluster.scenario.mirrors else ()
         return {
@@ -56,10 +56,10 @@ class MirrorStores:
         }
 
 
-class MirrorWriter:
+class VirtualMirrorWriter:
     """Describes a worker's state, writes its rank's mirror and reports the coverage."""
 
-    def __init__(self, worker: api.Worker) -> None:
+    def __init__(self, worker: api.WorkerApi) -> None:
         self._worker = worker
         self._assigned: dict[int, str] = {}
         self._refill_steps = 0  # a worker's first mirror begins with a whole snapshot

@@ -20,7 +20,7 @@ from keepstep.core.events import (
 )
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.sim import api
-from keepstep.sim.event_queue import Channel
+from keepstep.sim.event_queue import DelayedChannel
 
 HEARTBEAT_TIMEOUT_S = 1.0
 VICTIM = "n1"
@@ -29,7 +29,7 @@ VICTIM = "n1"
 class Reachability:
     """Tracks which nodes are currently reachable from the controller and the other nodes."""
 
-    def __init__(self, cluster: api.Cluster) -> None:
+    def __init__(self, cluster: api.ClusterApi) -> None:
         self._cluster = cluster
         self.cut: set[str] = set()
         self._held: dict[str, list[Callable[[], None]]] = {}
@@ -56,7 +56,7 @@ class Reachability:
         return self._held.pop(node, [])
 
 
-def published_step(cluster: api.Cluster, worker: api.Worker) -> int:
+def published_step(cluster: api.ClusterApi, worker: api.WorkerApi) -> int:
     """Return the latest published step among the workers on this worker's node that share its fresh
     generation.
     """
@@ -73,15 +73,15 @@ def published_step(cluster: api.Cluster, worker: api.Worker) -> int:
     )
 
 
-def can_be_lost(cluster: api.Cluster) -> bool:
+def can_be_lost(cluster: api.ClusterApi) -> bool:
     return VICTIM in cluster.channels and not any(w.finished for w in cluster.workers.values())
 
 
-def victim_workers(cluster: api.Cluster) -> list[api.Worker]:
+def victim_workers(cluster: api.ClusterApi) -> list[api.WorkerApi]:
     return [w for w in cluster.workers.values() if w.alive and w.node == VICTIM]
 
 
-def lose_node(cluster: api.Cluster) -> None:
+def lose_node(cluster: api.ClusterApi) -> None:
     """Kill the machine: its agent and workers die together, and all connections break."""
     if not can_be_lost(cluster):
         return
@@ -92,10 +92,12 @@ def lose_node(cluster: api.Cluster) -> None:
         cluster.exit(worker, -9)
     cluster.fills.lose(VICTIM)
     cluster.mirrors.lose(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
+    cluster.deliver(
+        AgentDisconnected(node=VICTIM, reason="connection reset"), DelayedChannel(cluster.event_queue)
+    )
 
 
-def partition_node(cluster: api.Cluster) -> None:
+def partition_node(cluster: api.ClusterApi) -> None:
     """Partition the node: its processes keep running but cannot communicate. The partition heals later."""
     if not can_be_lost(cluster) or cluster.reachability.away(VICTIM):
         return
@@ -111,12 +113,12 @@ def partition_node(cluster: api.Cluster) -> None:
 
     def heartbeat_late() -> None:
         if VICTIM in cluster.reachability.cut and cluster.end is None:
-            cluster.deliver(HeartbeatLate(node=VICTIM), Channel(cluster.event_queue))
+            cluster.deliver(HeartbeatLate(node=VICTIM), DelayedChannel(cluster.event_queue))
 
     def heartbeat_missed() -> None:
         if VICTIM in cluster.reachability.cut and cluster.end is None:
             event = HeartbeatMissed(node=VICTIM, silent_s=cluster.event_queue.now_s - began_s)
-            cluster.deliver(event, Channel(cluster.event_queue))
+            cluster.deliver(event, DelayedChannel(cluster.event_queue))
             cluster.event_queue.after(HEARTBEAT_TIMEOUT_S, heartbeat_missed)
 
     def heal() -> None:
@@ -131,7 +133,7 @@ def partition_node(cluster: api.Cluster) -> None:
     cluster.event_queue.after(heals_s, heal)
 
 
-def restart_agent(cluster: api.Cluster) -> None:
+def restart_agent(cluster: api.ClusterApi) -> None:
     """Restart the agent. Its workers keep running, and their messages are held until it reconnects."""
     if VICTIM not in cluster.channels or cluster.reachability.away(VICTIM):
         return
@@ -139,7 +141,9 @@ def restart_agent(cluster: api.Cluster) -> None:
     cluster.fills.lose(VICTIM)  # backfill jobs die with their agent
     cluster.mirrors.lose(VICTIM)
     cluster.reachability.leave(VICTIM)
-    cluster.deliver(AgentDisconnected(node=VICTIM, reason="connection reset"), Channel(cluster.event_queue))
+    cluster.deliver(
+        AgentDisconnected(node=VICTIM, reason="connection reset"), DelayedChannel(cluster.event_queue)
+    )
 
     def reconnect() -> None:
         if not cluster.reachability.away(VICTIM) or VICTIM not in cluster.channels:
@@ -150,7 +154,7 @@ def restart_agent(cluster: api.Cluster) -> None:
     cluster.event_queue.after(0.05 + cluster.delay(2.0), reconnect)
 
 
-def _rejoin(cluster: api.Cluster) -> None:
+def _rejoin(cluster: api.ClusterApi) -> None:
     """Reconnect the agent. The connection takes effect when the core receives its hello."""
     hello = joined(cluster, VICTIM)
 
@@ -166,7 +170,7 @@ def _rejoin(cluster: api.Cluster) -> None:
     cluster.channels[VICTIM].send(cluster.delay(0.01), arrived)
 
 
-def resend_reports(cluster: api.Cluster, node: str) -> None:
+def resend_reports(cluster: api.ClusterApi, node: str) -> None:
     """Resend a node's idle workers and its ranks' reports on their state, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
         idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
@@ -176,7 +180,7 @@ def resend_reports(cluster: api.Cluster, node: str) -> None:
             cluster.deliver(event, worker.channel)  # behind its older reports
 
 
-def joined(cluster: api.Cluster, node: str) -> AgentJoined:
+def joined(cluster: api.ClusterApi, node: str) -> AgentJoined:
     """Build the event that a node's agent causes when it connects."""
     here = [worker for worker in cluster.workers.values() if worker.node == node]
     return AgentJoined(
@@ -190,11 +194,11 @@ def joined(cluster: api.Cluster, node: str) -> AgentJoined:
     )
 
 
-def answer_probe(cluster: api.Cluster, probe: Probe) -> None:
+def answer_probe(cluster: api.ClusterApi, probe: Probe) -> None:
     """Execute a probe from one node to another, and report the result."""
     if probe.by not in cluster.channels or cluster.reachability.away(probe.by):
         return
     outcome = cluster.reachability.outcome(probe.node)
     takes_s = probe.timeout_s if outcome == "silent" else cluster.delay(0.01)
     event = ProbeAnswered(node=probe.node, by=probe.by, outcome=outcome)
-    cluster.event_queue.after(takes_s, lambda: cluster.deliver(event, Channel(cluster.event_queue)))
+    cluster.event_queue.after(takes_s, lambda: cluster.deliver(event, DelayedChannel(cluster.event_queue)))

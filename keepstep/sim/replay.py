@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from keepstep.core.accounting.classify import FailureRecord, classify
-from keepstep.core.accounting.guarantee import Failure as Counted
+from keepstep.core.accounting.guarantee import CountedFailure as Counted
 from keepstep.core.accounting.guarantee import Tally
 from keepstep.core.accounting.job_history import JobHistory, Line, read_history
 from keepstep.core.actions import Action, Persist
@@ -22,7 +22,7 @@ from keepstep.core.events import FingerprintTaken, RecoveryPlanned
 from keepstep.core.types import Course, Generation, RecoveryPlan
 from keepstep.sim.fleet import SETTLE_S, FleetConfig, FleetSimulation
 from keepstep.sim.invariants import Violation
-from keepstep.sim.trace import Failure
+from keepstep.sim.trace import TraceFailure
 
 HOUR_S = 3600.0
 WITHIN_S = 60.0  # maximum time from a failure to the opening of its incident
@@ -49,7 +49,7 @@ class Resolved:
     (`keepstep.core.accounting.classify`).
     """
 
-    failure: Failure
+    failure: TraceFailure
     how: str
     kept: bool
     stalled_s: float
@@ -95,7 +95,7 @@ def rates(found: Sequence[Resolved]) -> tuple[Rate, Rate]:
 
 def replay(
     month: FleetConfig,
-    failures: Sequence[Failure],
+    failures: Sequence[TraceFailure],
     log_line: Callable[[str], None] = lambda text: None,
     *,
     advance: Callable[[], object] = lambda: None,
@@ -161,10 +161,10 @@ class _Job(FleetSimulation):
         self._injected = 0
         self._began_s = began_s  # in trace time
         self._offset_s = 0.0  # this job's clock at the end of setup
-        self._waiting: deque[tuple[float, Failure]] = deque()  # failures without an incident yet
-        self._of_incident: dict[int, list[Failure]] = {}
+        self._waiting: deque[tuple[float, TraceFailure]] = deque()  # failures without an incident yet
+        self._of_incident: dict[int, list[TraceFailure]] = {}
         self._buggy_rank: int | None = None
-        self._now: Failure | None = None
+        self._now: TraceFailure | None = None
 
     @property
     def ended(self) -> bool:
@@ -178,7 +178,7 @@ class _Job(FleetSimulation):
     def ended_s(self) -> float:
         return self._trace_s()
 
-    def play(self, failures: Iterable[Failure], count: int, advance: Callable[[], object]) -> None:
+    def play(self, failures: Iterable[TraceFailure], count: int, advance: Callable[[], object]) -> None:
         """Run the job through `count` failures, or until it ends. Each failure that it reaches is in `found`."""
         slots = self.month.ranks + self.month.spares - sum(missing for _, missing in self.repairs)
         while slots > 0:
@@ -217,7 +217,7 @@ class _Job(FleetSimulation):
 
     # ---- failures ---------------------------------------------------------------------------------
 
-    def _inject_failure(self, failure: Failure, advance: Callable[[], object]) -> None:
+    def _inject_failure(self, failure: TraceFailure, advance: Callable[[], object]) -> None:
         self._injected += 1
         advance()
         self._advance_steps()
@@ -309,7 +309,7 @@ class _Job(FleetSimulation):
         if kind == "incident_closed":
             self._record(self._of_incident.pop(number), str(body["resolution"]), str(body["reason"]), body)
 
-    def _record(self, failures: Sequence[Failure], how: str, reason: str, body: Any = None) -> None:
+    def _record(self, failures: Sequence[TraceFailure], how: str, reason: str, body: Any = None) -> None:
         """Record results. `body` is the closed incident, or None if there was none or the job ended first."""
         found = classify(
             FailureRecord(number=None, time_s=self._trace_s(), entries=[], incident=body or {}, closed=True)

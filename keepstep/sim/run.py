@@ -20,7 +20,7 @@ from keepstep.sim.scenario import generate_scenario
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class SeedOutcome:
     """The result of one seed. `violation` is empty if all invariants held and training finished."""
 
     seed: int
@@ -47,7 +47,7 @@ def run_seed(
     trace: bool = False,
     worker_machine: type[WorkerMachine] = WorkerMachine,
     job_machine: type[JobMachine] = JobMachine,
-) -> Outcome:
+) -> SeedOutcome:
     """Run one seed to the end. Violations are returned in the outcome instead of raised."""
     scenario = generate_scenario(seed)
     lines: list[str] | None = [] if trace else None
@@ -59,7 +59,7 @@ def run_seed(
         violation = str(broken)
     except Exception:  # a crash in the core is a finding too
         violation = traceback.format_exc()
-    return Outcome(
+    return SeedOutcome(
         seed=seed,
         name=scenario.name,
         events=cluster.events,
@@ -69,7 +69,7 @@ def run_seed(
     )
 
 
-def sweep(seeds: Sequence[int], processes: int = 2) -> Iterator[Outcome]:
+def sweep(seeds: Sequence[int], processes: int = 2) -> Iterator[SeedOutcome]:
     """Run many seeds and yield their outcomes in any order."""
     if processes <= 1:
         yield from map(run_seed, seeds)

@@ -21,7 +21,7 @@ MIRROR_PROBABILITY, MIRROR_EXTRA_STEPS = 0.3, 4
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fault:
+class ScenarioFault:
     """A fault that is injected after `at_event` events.
 
     `pool_name` selects the pool of victims ("member", "spare" or "any"), and `pick` in [0, 1) selects from it.
@@ -68,7 +68,7 @@ class Scenario:
     free_slots: int
     nodes: int
     steps: int
-    faults: tuple[Fault, ...] = ()
+    faults: tuple[ScenarioFault, ...] = ()
     cues: tuple[Cue, ...] = ()
     moves: int = 0
     mirrors: bool = False
@@ -91,13 +91,13 @@ def generate_scenario(seed: int) -> Scenario:
     for _ in range(count):
         kind = rng.choice(FAULT_KINDS)
         pool_name = rng.choices(("member", "spare", "any"), (8, 1, 1))[0]
-        faults.append(Fault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
+        faults.append(ScenarioFault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
         # The next fault usually hits during the recovery from this one.
         moment += rng.randint(1, 10 * len(shards)) if rng.random() < 0.8 else rng.randint(20, 150)
     nodes = rng.choice((1, 1, 2))
     if nodes == 2 and rng.random() < 0.3:
         kind = rng.choice(NODE_KINDS)
-        faults.append(Fault(kind=kind, at_event=moment, pool_name="any", pick=rng.random()))
+        faults.append(ScenarioFault(kind=kind, at_event=moment, pool_name="any", pick=rng.random()))
     lost = any(fault.kind in ("node", "cut") for fault in faults)
     free = len(shards) + spares + 1 if lost else 1
     # Use a separate generator, so that migrations do not change the other draws. They need extra steps to

@@ -15,10 +15,10 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
-from keepstep.inputs.tables import Table, is_missing, listed, read_table
+from keepstep.inputs.tables import InputTable, is_missing, listed, read_table
 from keepstep.sim.rates import CAUSES
 from keepstep.sim.trace_columns import Columns, describe_columns, header_score, match_columns, with_units
-from keepstep.sim.trace_options import KINDS, Record, TraceOptions
+from keepstep.sim.trace_options import KINDS, TraceOptions, TraceRecord
 from keepstep.sim.trace_ranks import read_ranks
 from keepstep.sim.trace_times import TimeReader
 
@@ -29,7 +29,7 @@ _KIND_OF = {cause.lower(): kind for cause, kind, _ in CAUSES} | {kind: kind for 
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class TraceFailure:
     """One failure. `time_h` is in hours since the start of the trace. `rank` and `repair_h` are optional."""
 
     time_h: float
@@ -49,7 +49,7 @@ class Trace:
         assumptions: Sentences for the user.
     """
 
-    failures: list[Failure]
+    failures: list[TraceFailure]
     gpus: int | None
     duration_h: float
     assumptions: tuple[str, ...]
@@ -76,7 +76,7 @@ class Trace:
         }
 
 
-def load(path: Path) -> list[Failure]:
+def load(path: Path) -> list[TraceFailure]:
     """Return the failures of a trace that needs no options."""
     return read(path, TraceOptions()).failures
 
@@ -105,7 +105,7 @@ def read(path: Path, options: TraceOptions) -> Trace:
     kinds = _kinds(records, columns, options, notes)
     ranks, gpus = read_ranks(records, rows, columns, options, notes)
     failures = [
-        Failure(time_h=time_h, kind=kind, cause=record.cause or kind, rank=rank, repair_h=repair_h)
+        TraceFailure(time_h=time_h, kind=kind, cause=record.cause or kind, rank=rank, repair_h=repair_h)
         for record, time_h, kind, rank, repair_h in zip(
             records, times_h, kinds, ranks, repairs_h, strict=True
         )
@@ -117,7 +117,9 @@ def read(path: Path, options: TraceOptions) -> Trace:
     return Trace(failures=failures, gpus=gpus, duration_h=duration_h, assumptions=(*table.notes, *notes))
 
 
-def _select(table: Table, columns: Columns, options: TraceOptions, notes: list[str]) -> list[Record]:
+def _select(
+    table: InputTable, columns: Columns, options: TraceOptions, notes: list[str]
+) -> list[TraceRecord]:
     """Return the fields of the rows that match --where."""
     layout = columns.layout
     filters = {
@@ -140,7 +142,7 @@ def _select(table: Table, columns: Columns, options: TraceOptions, notes: list[s
             (columns.names[place] for place in causes if not is_missing(row.cells[place])), None
         ):
             fields["cause"] = cause
-        record = Record(row.where, system="" if system is None else row.cells[system], **fields)
+        record = TraceRecord(row.where, system="" if system is None else row.cells[system], **fields)
         # pandas writes an empty row as its index and missing values.
         if fields or any(
             name and not is_missing(cell) for name, cell in zip(columns.names, row.cells, strict=True)
@@ -154,7 +156,7 @@ def _select(table: Table, columns: Columns, options: TraceOptions, notes: list[s
     return records
 
 
-def _failures_among(rows: list[Record], columns: Columns, notes: list[str]) -> list[Record]:
+def _failures_among(rows: list[TraceRecord], columns: Columns, notes: list[str]) -> list[TraceRecord]:
     if not columns.layout.only_with_cause or "cause" not in columns.places:
         return rows
     records = [row for row in rows if row.cause]
@@ -165,7 +167,9 @@ def _failures_among(rows: list[Record], columns: Columns, notes: list[str]) -> l
     return records
 
 
-def _kinds(records: Sequence[Record], columns: Columns, options: TraceOptions, notes: list[str]) -> list[str]:
+def _kinds(
+    records: Sequence[TraceRecord], columns: Columns, options: TraceOptions, notes: list[str]
+) -> list[str]:
     """Return each failure's kind: the user's choice, the row's own, a known cause's, or the default."""
     layout = columns.layout
     by_node = "node" in columns.places and not {"rank", "gpu"} & columns.places.keys()

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
-from keepstep.inputs.tables import Table, listed
+from keepstep.inputs.tables import InputTable, listed
 
 UNITS_S = {"ms": 0.001, "s": 1.0, "min": 60.0, "h": 3600.0, "d": 86_400.0}
 UNIT_NAMES = {"ms": "milliseconds", "s": "seconds", "min": "minutes", "h": "hours", "d": "days"}
@@ -48,7 +48,7 @@ _UNIT_WORDS = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Layout:
+class KnownColumns:
     """A published record, recognized by its column names.
 
     Attributes:
@@ -73,16 +73,16 @@ class Layout:
         return bool(self.columns) and all(key(name) in keys for name in self.columns.values())
 
 
-_GENERIC = Layout(name="", columns={})
+_GENERIC = KnownColumns(name="", columns={})
 _LAYOUTS = (
-    Layout(
+    KnownColumns(
         name="Titan's GPU lifetimes",
         columns={"time": "remove", "cause": "event", "node": "location"},
         kind="device",
         only_with_cause=True,
         node_gpus=1,
     ),
-    Layout(
+    KnownColumns(
         name="LANL's node failures",
         columns={"time": "Prob Started", "end": "Prob Fixed", "node": "nodenumz"},
         causes=("Facilities", "Hardware", "Human Error", "Network", "Undetermined", "Software"),
@@ -98,7 +98,7 @@ class Columns:
     """The table's column names, and the position of each field that it has."""
 
     names: tuple[str, ...]
-    layout: Layout
+    layout: KnownColumns
     places: dict[str, int] = field(default_factory=dict)
 
     def name(self, of: str) -> str:
@@ -147,7 +147,7 @@ def header_score(cells: Sequence[str], chosen: Mapping[str, str]) -> int:
     return len(places) if len(places) > 1 else 0  # a row of data may contain one word such as "node"
 
 
-def match_columns(table: Table, chosen: Mapping[str, str]) -> Columns:
+def match_columns(table: InputTable, chosen: Mapping[str, str]) -> Columns:
     """Find each field's column. `chosen` overrides the recognized names, and "" leaves a field out.
 
     Raises:

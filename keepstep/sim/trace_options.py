@@ -36,7 +36,7 @@ class TraceOptions:
 
 
 @dataclass(slots=True)
-class Record:
+class TraceRecord:
     """The location of a row, and the text of each field. A missing value is ""."""
 
     where: str

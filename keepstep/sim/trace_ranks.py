@@ -11,7 +11,7 @@ from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count
 from keepstep.sim.trace_columns import Columns
-from keepstep.sim.trace_options import Record, TraceOptions
+from keepstep.sim.trace_options import TraceOptions, TraceRecord
 
 MAX_RANK = 10**12 - 1
 
@@ -21,8 +21,8 @@ _NODE_NUMBER = re.compile(r"(\d{1,6})(?:[.,]0)?")
 
 
 def read_ranks(
-    records: Sequence[Record],
-    rows: Sequence[Record],
+    records: Sequence[TraceRecord],
+    rows: Sequence[TraceRecord],
     columns: Columns,
     options: TraceOptions,
     notes: list[str],
@@ -59,7 +59,7 @@ def read_ranks(
     return ranks, options.gpus or highest + 1
 
 
-def _rank(record: Record, padded: bool) -> int | None:
+def _rank(record: TraceRecord, padded: bool) -> int | None:
     """Parse a rank. `padded` means that the whole column is written with three decimals."""
     if record.rank.lower() in ("", "-", "none"):
         return None
@@ -75,7 +75,7 @@ def _rank(record: Record, padded: bool) -> int | None:
         ) from None
 
 
-def _gpu_indexes(records: Sequence[Record], columns: Columns, notes: list[str]) -> list[int | None]:
+def _gpu_indexes(records: Sequence[TraceRecord], columns: Columns, notes: list[str]) -> list[int | None]:
     matches = [_GPU_INDEX.fullmatch(record.gpu) for record in records]
     if other := next(
         (one for one, match in zip(records, matches, strict=True) if one.gpu and not match), None
@@ -86,14 +86,14 @@ def _gpu_indexes(records: Sequence[Record], columns: Columns, notes: list[str]) 
 
 
 def _of_nodes(
-    records: Sequence[Record],
-    rows: Sequence[Record],
+    records: Sequence[TraceRecord],
+    rows: Sequence[TraceRecord],
     of: str,
     columns: Columns,
     options: TraceOptions,
     notes: list[str],
 ) -> tuple[list[int | None], int]:
-    def node(record: Record) -> tuple[str, str]:
+    def node(record: TraceRecord) -> tuple[str, str]:
         return record.system, getattr(record, of).casefold()
 
     per_node = columns.layout.node_gpus or options.node_gpus

@@ -13,7 +13,7 @@ from keepstep.inputs import times
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, duration_s, number
 from keepstep.sim.trace_columns import UNIT_NAMES, UNITS_S, Columns, key, unit_of
-from keepstep.sim.trace_options import Record, TraceOptions
+from keepstep.sim.trace_options import TraceOptions, TraceRecord
 
 MAX_HOURS = 1e10
 MAX_ASSUMED_REPAIR_H = 365 * 24
@@ -29,7 +29,7 @@ class TimeReader:
 
     def __init__(
         self,
-        records: Sequence[Record],
+        records: Sequence[TraceRecord],
         columns: Columns,
         options: TraceOptions,
         delimiter: str,

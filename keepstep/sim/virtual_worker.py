@@ -44,15 +44,15 @@ from keepstep.core.worker.events import (
     ServeState,
     StepStarted,
     VotesCounted,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.sim import api
-from keepstep.sim.event_queue import Channel
+from keepstep.sim.event_queue import DelayedChannel
 from keepstep.sim.invariants import Content
-from keepstep.sim.migration import MigrationSource, MigrationTarget
-from keepstep.sim.mirrors import MirrorWriter
+from keepstep.sim.migration import VirtualMigrationSource, VirtualMigrationTarget
+from keepstep.sim.mirrors import VirtualMirrorWriter
 from keepstep.sim.nodes import published_step
 
 REPEAT_S = 5.0
@@ -61,7 +61,7 @@ REPEAT_S = 5.0
 class VirtualWorker:
     """One simulated process on a slot of a node."""
 
-    def __init__(self, cluster: api.Cluster, machine: WorkerMachine, node: str, slot: int) -> None:
+    def __init__(self, cluster: api.ClusterApi, machine: WorkerMachine, node: str, slot: int) -> None:
         self.cluster = cluster
         self.machine = machine
         self.number = machine.worker
@@ -78,16 +78,16 @@ class VirtualWorker:
         self.content: Content | None = None
         self.torn = False
         self.gradients: tuple[int, Content] | None = None
-        self.communicator: api.Communicator | None = None
+        self.communicator: api.CommunicatorApi | None = None
         self.published = 0
         self.resumed_in = -1
         self.begun = -1  # the newest step that was started
         self.finished = False
         self.status: int | None = None
-        self.channel = Channel(cluster.event_queue)
-        self.migration_source = MigrationSource(self)
-        self.migration_target = MigrationTarget(self)
-        self.mirror = MirrorWriter(self)
+        self.channel = DelayedChannel(cluster.event_queue)
+        self.migration_source = VirtualMigrationSource(self)
+        self.migration_target = VirtualMigrationTarget(self)
+        self.mirror = VirtualMirrorWriter(self)
         self.mirrored: set[Content] = set()
 
     def resent_reports(self) -> list[Event]:
@@ -109,7 +109,7 @@ class VirtualWorker:
 
     # ---- driving the machine --------------------------------------------------------------------
 
-    def handle(self, event: WorkerEvent) -> None:
+    def handle(self, event: WorkerMachineEvent) -> None:
         """Step the state machine and execute its actions."""
         for action in self.machine.step(event):
             match action:
@@ -240,7 +240,7 @@ class VirtualWorker:
         self.cluster.log(f"w{self.number} connects as rank {rank} of generation {generation.number}")
         self.communicator.arrive(self)
 
-    def connected(self, communicator: api.Communicator) -> None:
+    def connected(self, communicator: api.CommunicatorApi) -> None:
         self._invalidate_callbacks()
         if communicator.generation.fresh:
             self.content, self.torn, self.shard = (), False, self.machine.shard
@@ -252,13 +252,13 @@ class VirtualWorker:
         if self.machine.phase is WorkerPhase.RUN:
             self._next_step()
 
-    def connect_timed_out(self, communicator: api.Communicator) -> None:
+    def connect_timed_out(self, communicator: api.CommunicatorApi) -> None:
         if self.communicator is communicator and self.machine.phase is WorkerPhase.CONNECT:
             communicator.waiting.pop(self.number, None)
             self._invalidate_callbacks()
             self.handle(CollectiveFailed(reason="not all members connected in time"))
 
-    def votes_counted(self, communicator: api.Communicator) -> None:
+    def votes_counted(self, communicator: api.CommunicatorApi) -> None:
         self._invalidate_callbacks()
         number = communicator.generation.number
         self.handle(VotesCounted(generation=number, votes=tuple(communicator.votes.values())))
@@ -284,7 +284,7 @@ class VirtualWorker:
             ),
         )
 
-    def saw_failure(self, communicator: api.Communicator, token: int) -> None:
+    def saw_failure(self, communicator: api.CommunicatorApi, token: int) -> None:
         if self.token != token or self.communicator is not communicator:
             return
         communicator.waiting.pop(self.number, None)
@@ -310,7 +310,7 @@ class VirtualWorker:
         assert self.communicator is not None
         self.communicator.contribute(self, "gradients", self.machine.step_count)
 
-    def gradients_completed(self, communicator: api.Communicator) -> None:
+    def gradients_completed(self, communicator: api.CommunicatorApi) -> None:
         self._complete()
 
     def _complete(self) -> None:
@@ -388,7 +388,7 @@ class VirtualWorker:
         self.content, self.gradients, self.torn = None, None, True
         self.handle(CopyStarted())
 
-    def copy_completed(self, source: api.Worker) -> None:
+    def copy_completed(self, source: api.WorkerApi) -> None:
         self._invalidate_callbacks()
         self.content, self.torn, self.shard = source.content, source.torn, source.shard
         self.cluster.log(f"w{self.number} holds verified state from w{source.number}")

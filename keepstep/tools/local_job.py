@@ -24,7 +24,7 @@ from typing import Any
 
 import psutil
 
-from keepstep.client.step_reports import Line, ReportReader
+from keepstep.client.step_reports import ReportReader, StepReport
 from keepstep.errors import KeepstepError
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
@@ -195,7 +195,7 @@ class LaunchedJob:
         assert self.exit_code is not None
         return self.exit_code
 
-    def newest(self, rank: int) -> Line | None:
+    def newest(self, rank: int) -> StepReport | None:
         """Return a rank's newest report. Call `reader.poll()` first."""
         lines = self.reader.reports.lines.get(rank)
         return lines[-1] if lines else None

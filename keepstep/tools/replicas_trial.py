@@ -12,7 +12,7 @@ from keepstep.config.script_check import check_script
 from keepstep.core.job.protection.mirrors import mirror_helps
 from keepstep.core.job.protection.replica_rules import ABOUT, table_with_summary
 from keepstep.core.replicas.table import Holder, ReplicaTable
-from keepstep.core.state.mirrors import Mirror
+from keepstep.core.state.mirrors import MirrorState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.ledger.store import LedgerReader
 from keepstep.tools.local_job import JobFailed, LaunchedJob
@@ -44,7 +44,7 @@ def trial(
     for rank, shard in table.shards().items():
         replica_sets.setdefault(shard, []).append(rank)
     mirrors = {  # as `--redundancy auto` would assign them
-        rank: Mirror(node=f"node{(rank // per_node + 1) % nodes}", reason="a trial builds no mirror")
+        rank: MirrorState(node=f"node{(rank // per_node + 1) % nodes}", reason="a trial builds no mirror")
         for replicas in replica_sets.values()
         if mirror_helps((holders[rank].node for rank in replicas), several_nodes=nodes > 1)
         for rank in replicas

@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 from keepstep.transparent import loaders, sandbox, trackers
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import InexactRestoreError, Problem
-from keepstep.transparent.records import Record, Route, SavedState, Waypoint
+from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
 from keepstep.transparent.tensors import NoReplica, TensorState
 
@@ -69,7 +69,7 @@ class CommitPoint:
 class Captured:
     """The result of a capture. `native` is that of its heap's `Snapshot`."""
 
-    state: SavedState
+    state: CommitState
     native: Counter[str]
     problems: tuple[Problem, ...]
 
@@ -93,14 +93,14 @@ class ScriptState:
         if site not in self._sites:
             self._sites.add(site)
             self.heap.mark_established()
-        state = SavedState(
+        state = CommitState(
             step=step, site=site, heap=snapshot.pages, tensors=pages, groups=self.collectives.state()
         )
         problems = (*snapshot.problems, *tensor_problems) if stack else (OUTSIDE_SCRIPT,)
         return Captured(state, snapshot.native, problems)
 
     def restore(
-        self, point: CommitPoint, state: SavedState, image: Image, *, final: bool
+        self, point: CommitPoint, state: CommitState, image: Image, *, final: bool
     ) -> tuple[object, str]:
         """Take on `state`, right after a capture at `point`. Raises RestoreError.
 
@@ -127,11 +127,11 @@ class RouteTracker:
 
     def __init__(self, collectives: Collectives) -> None:
         self._collectives = collectives
-        self._route = Route()
-        self._previous: SavedState | None = None  # None if it cannot be restored
+        self._route = WarmupRoute()
+        self._previous: CommitState | None = None  # None if it cannot be restored
         self._unreachable: dict[str, Problem] = {}  # by site
 
-    def resume(self, record: Record) -> None:
+    def resume(self, record: CommitRecord) -> None:
         """Continue from the record of the worker that this one replaces."""
         self._route, self._previous = record.route, record.state
 
@@ -139,13 +139,15 @@ class RouteTracker:
         """Note a commit point without a capture."""
         self._previous = None
 
-    def record(self, captured: Captured) -> tuple[Record, tuple[Problem, ...]]:
+    def record(self, captured: Captured) -> tuple[CommitRecord, tuple[Problem, ...]]:
         """Return the record of a capture, and what keeps it from being restored. Call once per commit point."""
         route, state = self._route, captured.state
         new_site = state.site not in route.sites and len(route.sites) <= MAX_WAYPOINTS
         if state.step == 0:
             results, files = self._collectives.take_results(), sandbox.record_first_commit()
-            route = Route(setup_results=results, files=files, sites=(state.site,), native=captured.native)
+            route = WarmupRoute(
+                setup_results=results, files=files, sites=(state.site,), native=captured.native
+            )
         elif new_site or (captured.native - route.native and self._can_add_waypoint()):
             route = self._with_waypoint(captured, new_site=new_site)
         problems = captured.problems
@@ -154,12 +156,12 @@ class RouteTracker:
         restorable = all(isinstance(problem, NoReplica) for problem in problems)
         self._route, self._previous = route, state if restorable else None
         unreachable = self._unreachable.get(state.site) if state.site in route.sites else TOO_MANY_PHASES
-        return Record(state, route), problems + ((unreachable,) if unreachable else ())
+        return CommitRecord(state, route), problems + ((unreachable,) if unreachable else ())
 
     def _can_add_waypoint(self) -> bool:
         return self._previous is not None and len(self._route.waypoints) < MAX_WAYPOINTS
 
-    def _with_waypoint(self, captured: Captured, *, new_site: bool) -> Route:
+    def _with_waypoint(self, captured: Captured, *, new_site: bool) -> WarmupRoute:
         route, site = self._route, captured.state.site
         waypoints = route.waypoints
         if self._previous is None:

@@ -15,21 +15,21 @@ from keepstep.core.worker.phase import WorkerPhase
 from keepstep.transparent.backoff import CaptureBackoff
 from keepstep.transparent.capture import CommitPoint, RouteTracker, ScriptState
 from keepstep.transparent.census import LIBRARY_STATE, Census
-from keepstep.transparent.checkpointing.saving import Saver
+from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.drill.source import DrillSource
 from keepstep.transparent.journal.service import FileJournal
-from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
-from keepstep.transparent.records import Record, RecordStore
+from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
 from keepstep.transparent.tensors import Alone, NoReplica, StateReports
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
 
 MAX_LISTED = 3
@@ -51,7 +51,7 @@ ENDED_EARLY = (
 INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
 
 
-class Commits:
+class CommitCoordinator:
     """The commit points of this rank. Call `before_update` and `after_update` around each update."""
 
     def __init__(
@@ -61,12 +61,12 @@ class Commits:
         recovery: RecoveryThread,
         *,
         store: RecordStore,
-        mirror: RankMirror,
+        mirror: TransparentMirror,
         census: Census,
         drills: DrillSource,
-        saver: Saver,
+        saver: SnapshotCheckpointer,
         faults: Faults,
-        progress: Progress,
+        progress: LoopProgress,
     ) -> None:
         self._session = session
         self._script = script
@@ -81,7 +81,7 @@ class Commits:
         self._saver = saver
         self._faults = faults
         self._progress = progress
-        self._reports = Reports(session.identity.run_dir, session.worker)
+        self._reports = ReportWriter(session.identity.run_dir, session.worker)
         self._state_reports = StateReports(session, script.tensors, self._reports)
         self._routes = RouteTracker(script.collectives)
         self._uses_barriers = True
@@ -96,7 +96,7 @@ class Commits:
     def _captures(self) -> bool:
         return not self._session.groups.observing
 
-    def resume(self, record: Record, optimizer: Optimizer) -> None:
+    def resume(self, record: CommitRecord, optimizer: Optimizer) -> None:
         """Continue after the commit point of `record`, which this replacement has restored."""
         lineage = self._session.machine.lineage
         self._routes.resume(record)
@@ -191,7 +191,7 @@ class Commits:
         # The worker stays masked after this barrier: it must not vote for a step that has no snapshot.
         if (self._collectives.wait_idle() and self._pass_barrier(None, None)) or session.released:
             self._progress.final_step, self._progress.final_barriers = steps, 1
-            session.groups.set_state(place=Place.CLOSING)
+            session.groups.set_state(place=ScriptPlace.CLOSING)
             session.segment.enter(Phase.DONE)
         self._stop_barriers(ENDED_EARLY)
 
@@ -219,7 +219,7 @@ class Commits:
             self._drills.committed(record)
             self._saver.committed(record)
             self._collectives.commit()
-            session.groups.set_state(place=Place.STEP)
+            session.groups.set_state(place=ScriptPlace.STEP)
             return True
         self._stop_barriers(MISALIGNED)
         return False
@@ -233,7 +233,7 @@ class Commits:
 
     # ---- the snapshot ---------------------------------------------------------------------------
 
-    def _capture(self, point: CommitPoint) -> Record | None:
+    def _capture(self, point: CommitPoint) -> CommitRecord | None:
         """Return this commit point's record, or None if it could not be restored."""
         if not self._captures:
             return None
@@ -280,7 +280,7 @@ class Commits:
         else:
             checks.failed(REPLICA_CHECK, _listed(problems), step)
 
-    def _save(self, record: Record, step: int, lineage: str) -> bool:
+    def _save(self, record: CommitRecord, step: int, lineage: str) -> bool:
         session = self._session
         try:
             self._store.store(record, step, lineage)
@@ -313,7 +313,7 @@ class Commits:
 
     # ---- the barrier ----------------------------------------------------------------------------
 
-    def _pass_barrier(self, point: CommitPoint | None, record: Record | None) -> bool:
+    def _pass_barrier(self, point: CommitPoint | None, record: CommitRecord | None) -> bool:
         """Pass the barrier, or learn in a recovery that another rank has. Returns False if that cannot happen.
 
         The final barrier has no `point`.

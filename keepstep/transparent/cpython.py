@@ -343,7 +343,7 @@ class Flow:
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class FramePosition:
     """Where a frame waits for the frame above it.
 
     Attributes:
@@ -385,7 +385,7 @@ def _flow(code: types.CodeType) -> Flow:
     return flow
 
 
-def position(code: types.CodeType, offset: int) -> Position:
+def position(code: types.CodeType, offset: int) -> FramePosition:
     """Analyze a frame whose `f_lasti` is `offset`."""
     flow = _flow(code)
     index = max(i for i, op in enumerate(flow.instructions) if op.offset <= offset)
@@ -395,7 +395,7 @@ def position(code: types.CodeType, offset: int) -> Position:
         flow.depths[index + 1] - 1 if name in _CALLS or name in ("FOR_ITER", "SEND", "IMPORT_NAME") else None
     )
     variables = (*dict.fromkeys(code.co_varnames + code.co_cellvars), *code.co_freevars)
-    return Position(flow, index, variables, pending)
+    return FramePosition(flow, index, variables, pending)
 
 
 # ---- running frames -----------------------------------------------------------------------------
@@ -416,7 +416,7 @@ def write_slot(frame: types.FrameType, index: int, value: object) -> None:
 
 
 def native_call(
-    frame: types.FrameType, at: Position, callee: types.FrameType
+    frame: types.FrameType, at: FramePosition, callee: types.FrameType
 ) -> tuple[object, object] | None:
     """Return the callable and its first argument if `frame` has reached `callee` by a call through C.
 

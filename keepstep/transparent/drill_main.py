@@ -13,7 +13,7 @@ import threading
 from pathlib import Path
 
 from keepstep.transparent import bootstrap, launch, sandbox
-from keepstep.transparent.drill.outcome import Outcome, Reporter, of_error
+from keepstep.transparent.drill.outcome import DrillReport, Reporter, of_error
 from keepstep.worker.process import local_rank, output, script_runner
 from keepstep.worker.session import rank_environment
 
@@ -22,9 +22,9 @@ def _install_hooks(rank: int, address: str, reporter: Reporter) -> None:
     from keepstep.transparent import hooks
 
     def start(backend: str | None) -> hooks.ScriptObserver:
-        from keepstep.transparent.drill.runner import Drill
+        from keepstep.transparent.drill.runner import DrillRunner
 
-        return Drill(backend, rank, address, reporter)
+        return DrillRunner(backend, rank, address, reporter)
 
     hooks.install(start)
 
@@ -35,12 +35,12 @@ def _on_script_end(reporter: Reporter, succeeded: bool) -> None:
     # The script has not called init_process_group().
     if not succeeded:
         reporter.finish(of_error(sys.exception(), "during the warm-up"))
-    reporter.finish(Outcome("unrestorable", "the script ended before it called init_process_group()"))
+    reporter.finish(DrillReport("unrestorable", "the script ended before it called init_process_group()"))
 
 
 def _accept_device(reporter: Reporter, rank: int, slot: int, wanted: int) -> bool:
     if wanted < len(local_rank.cuda_devices()):
-        reporter.finish(Outcome("skipped", f"LOCAL_RANK={wanted} would select the GPU of a running rank"))
+        reporter.finish(DrillReport("skipped", f"LOCAL_RANK={wanted} would select the GPU of a running rank"))
     return True
 
 

@@ -47,7 +47,7 @@ REPEATED_CLOSURE = (
 
 
 class ScriptObserver(Protocol):
-    """What the hooks drive: a worker, or a drill. See `keepstep.transparent.worker.Worker`."""
+    """What the hooks drive: a worker, or a drill. See `keepstep.transparent.worker.TransparentWorker`."""
 
     def init_process_group(
         self, original: Callable[..., None], backend: str | None, **options: Any
@@ -223,9 +223,11 @@ def _fix_composable_keys() -> None:
 
 
 def _start_worker(backend: str | None) -> ScriptObserver:
-    from keepstep.transparent.worker import Worker  # not needed by a script that never communicates
+    from keepstep.transparent.worker import (
+        TransparentWorker,  # not needed by a script that never communicates
+    )
 
-    return Worker(backend)
+    return TransparentWorker(backend)
 
 
 _hooks: _Hooks | None = None

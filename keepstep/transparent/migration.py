@@ -21,7 +21,7 @@ from keepstep.worker.process import priority
 from keepstep.worker.session.recovery_steps import all_sources_ready
 
 
-class MigrationSource:
+class TransparentMigrationSource:
     """A rank's part in its own migration.
 
     Attributes:
@@ -101,7 +101,7 @@ class MigrationSource:
             self.stale |= self._session.worker in generation.donors and not self._paused
 
 
-class MigrationTarget:
+class TransparentMigrationTarget:
     """Keeps a worker that warms up as `rank` out of the job until the switch."""
 
     def __init__(self, session: TransparentSession, rank: int) -> None:

@@ -30,7 +30,7 @@ _AMENDMENTS_PER_PRUNING = 256  # a migration's target may be downloading the chu
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SavedState:
+class CommitState:
     """A rank's state at commit point `step`. `site` names the call stack and the optimizer."""
 
     step: int
@@ -49,13 +49,13 @@ class Waypoint:
         leads_to: The site of the commit point that ends the segment.
     """
 
-    start: SavedState
+    start: CommitState
     results: bytes
     leads_to: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Route:
+class WarmupRoute:
     """What a warm-up needs to reach the current commit point.
 
     Attributes:
@@ -73,15 +73,15 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class CommitRecord:
     """Everything that a replacement needs, apart from a replica's tensors.
 
     Attributes:
         journal: The pages of the rank's file operations since the commit point. No checkpoint holds them.
     """
 
-    state: SavedState
-    route: Route
+    state: CommitState
+    route: WarmupRoute
     journal: tuple[bytes, ...] = ()
 
 
@@ -92,7 +92,7 @@ class RecordCodec:
         self._key = hmac.digest(secret.encode(), f"snapshot/{job}/{rank}".encode(), "sha256")
         self._chunks: dict[int, tuple[bytes, list[Chunk]]] = {}  # of the last record's large pages, by id
 
-    def encode(self, record: Record) -> list[Chunk]:
+    def encode(self, record: CommitRecord) -> list[Chunk]:
         """Return the record's chunks. Their concatenation is the argument of `decode`."""
         pages = _PageTable()
         route = record.route
@@ -125,7 +125,7 @@ class RecordCodec:
         """Return the chunks of a page of the journal, which follow those of `encode`."""
         return _split(_JOURNAL_PAGE.pack(len(page), self._sign(b"journal" + page)) + page)
 
-    def decode(self, data: bytes) -> Record:
+    def decode(self, data: bytes) -> CommitRecord:
         """Return the record in `data`. Raises RestoreError unless this rank of this job encoded it."""
         digests, head, at = self._authenticate(data)
         end = _HEAD.size + _HEAD.unpack_from(head)[0]
@@ -146,14 +146,14 @@ class RecordCodec:
             Waypoint(start=_unpack_state(start, pages), results=pages[results], leads_to=leads_to)
             for start, results, leads_to in contents["waypoints"]
         )
-        route = Route(
+        route = WarmupRoute(
             setup_results=pages[contents["setup"]],
             files=pages[contents["files"]],
             waypoints=waypoints,
             sites=tuple(contents["sites"]),
             native=Counter(contents.get("native_by_name", {})),
         )
-        return Record(_unpack_state(contents["state"], pages), route, self._journal(data, at))
+        return CommitRecord(_unpack_state(contents["state"], pages), route, self._journal(data, at))
 
     def _journal(self, data: bytes, at: int) -> tuple[bytes, ...]:
         pages = []
@@ -211,7 +211,7 @@ class _PageTable:
         return [self.add(page) for page in pages]
 
 
-def _pack_state(state: SavedState, pages: _PageTable) -> list[Any]:
+def _pack_state(state: CommitState, pages: _PageTable) -> list[Any]:
     return [
         state.step,
         state.site,
@@ -221,9 +221,9 @@ def _pack_state(state: SavedState, pages: _PageTable) -> list[Any]:
     ]
 
 
-def _unpack_state(packed: Sequence[Any], pages: Sequence[bytes]) -> SavedState:
+def _unpack_state(packed: Sequence[Any], pages: Sequence[bytes]) -> CommitState:
     step, site, heap, tensors, groups = packed
-    return SavedState(
+    return CommitState(
         step=step,
         site=site,
         heap=tuple(pages[number] for number in heap),
@@ -250,7 +250,7 @@ class RecordStore:
         self._amendments = self._unpruned_bytes = 0
         self._written: set[Chunk] = set()  # those of the last write
 
-    def store(self, record: Record, step: int, lineage: str) -> None:
+    def store(self, record: CommitRecord, step: int, lineage: str) -> None:
         """Store the record with which the rank will start `step`. Raises OSError if there is no room."""
         if self._latest is not None and self._latest[0] == step and self._committed is not None:
             # Each recovery stores the same step under another lineage, which must not evict the committed one.

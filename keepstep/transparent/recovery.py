@@ -27,13 +27,13 @@ from keepstep.core.worker.events import (
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives import Collectives
-from keepstep.transparent.migration import MigrationSource
-from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.migration import TransparentMigrationSource
+from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
 
@@ -62,9 +62,9 @@ class RecoveryThread:
         collectives: Collectives,
         tensors: TensorState,
         faults: Faults,
-        progress: Progress,
-        migration: MigrationSource,
-        mirror: RankMirror,
+        progress: LoopProgress,
+        migration: TransparentMigrationSource,
+        mirror: TransparentMirror,
     ) -> None:
         self._mirror = mirror
         self.migration = migration

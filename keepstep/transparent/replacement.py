@@ -19,14 +19,14 @@ from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.journal import interception
-from keepstep.transparent.migration import MigrationTarget
-from keepstep.transparent.mirroring.rebuilder import Rebuilder
+from keepstep.transparent.migration import TransparentMigrationTarget
+from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.warmup import Restored, WarmUp
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
 from keepstep.worker.session.recovery_steps import report_inexact, report_received
 
@@ -39,10 +39,10 @@ class Replacement:
         session: TransparentSession,
         script: ScriptState,
         recovery: RecoveryThread,
-        rebuilder: Rebuilder,
+        rebuilder: TransparentRebuilder,
         codec: RecordCodec,
         rank: int,
-        on_restored: Callable[[Record, Optimizer], None],
+        on_restored: Callable[[CommitRecord, Optimizer], None],
     ) -> None:
         self._session = session
         self._script = script
@@ -51,10 +51,12 @@ class Replacement:
         self._codec = codec
         self._rank = rank
         self._on_restored = on_restored
-        self._migration = MigrationTarget(session, rank) if session.prepare is not None else None
+        self._migration = TransparentMigrationTarget(session, rank) if session.prepare is not None else None
         self._warm_up = WarmUp(script)
         self._newest = self._fetch(None)  # its step may never be committed
-        self._planned: tuple[str, Record] | None = None  # the record that the recovery plan names, by lineage
+        self._planned: tuple[str, CommitRecord] | None = (
+            None  # the record that the recovery plan names, by lineage
+        )
         self._restored = False
         self._inexact_reason = ""
         recovery.receiver = self
@@ -85,14 +87,14 @@ class Replacement:
         except RestoreError as error:
             self.fail(str(error))
 
-    def _is_near(self, record: Record) -> bool:
+    def _is_near(self, record: CommitRecord) -> bool:
         """Return whether going further might pass the record before `record`, which the plan may name instead."""
         if not self._warm_up.obstacles(record.state):
             return True
         waypoint = self._warm_up.next_waypoint(record)
         return waypoint is not None and waypoint.start.step == record.state.step - 1
 
-    def _planned_record(self) -> Record:
+    def _planned_record(self) -> CommitRecord:
         """Join the job if necessary, and wait for the recovery plan."""
         session = self._session
         if not session.joined:
@@ -105,7 +107,7 @@ class Replacement:
         assert self._planned is not None
         return self._planned[1]
 
-    def _take_over(self, point: CommitPoint, record: Record) -> Restored:
+    def _take_over(self, point: CommitPoint, record: CommitRecord) -> Restored:
         session = self._session
         notices = sandbox.leave()
         interception.install()
@@ -116,7 +118,7 @@ class Replacement:
         self._inexact_reason = restored.inexact_reason
         self._script.collectives.go_live()
         with session.lock:
-            session.groups.set_state(place=Place.STEP)
+            session.groups.set_state(place=ScriptPlace.STEP)
             session.warming_up, self._restored = False, True
             session.lock.notify_all()
         if self._await_tensors():
@@ -195,7 +197,7 @@ class Replacement:
         report_inexact(session, "; ".join(session.inexact.reasons()))
         return True
 
-    def _fetch(self, lineage: str | None) -> Record:
+    def _fetch(self, lineage: str | None) -> CommitRecord:
         """Return the rank's record of `lineage`, or its newest."""
         session, rank = self._session, self._rank
         answer = retry_lookup(

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerEvent
+from keepstep.core.worker.events import SafePointReached, WorkerAction, WorkerMachineEvent
 from keepstep.core.worker.phase import WorkerPhase
 from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.session.session import Session
@@ -63,7 +63,7 @@ class TransparentSession(Session):
             watcher(message)
         super()._on_message(message)
 
-    def dispatch(self, event: WorkerEvent) -> list[WorkerAction]:
+    def dispatch(self, event: WorkerMachineEvent) -> list[WorkerAction]:
         """Pass `event` to the state machine, and start any recovery that it calls for."""
         with self.lock:
             actions = super().dispatch(event)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from keepstep.transparent import sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.records import Record, SavedState, Waypoint
+from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
 from keepstep.transparent.snapshot import Image, decode
 
 MAX_STEPS_WITHOUT_WAYPOINT = 16
@@ -38,26 +38,26 @@ class WarmUp:
         self._site = ""
         self._visited: set[int] = set()  # waypoints, by step
         self._steps_without_waypoint = 0
-        self._image: tuple[SavedState, Image] | None = None
+        self._image: tuple[CommitState, Image] | None = None
 
     def arrive(self, point: CommitPoint) -> None:
         """Capture this process's own state, which a restore is matched against."""
         self._step += 1
         self._site = self._script.capture(point, self._step).state.site
 
-    def obstacles(self, state: SavedState) -> list[str]:
+    def obstacles(self, state: CommitState) -> list[str]:
         """Return why `state` cannot be restored at this commit point."""
         if state.site != self._site:
             return ["the script is at another call of optimizer.step()"]
         return self._script.heap.obstacles(self._decoded(state))
 
-    def restore(self, point: CommitPoint, state: SavedState, *, final: bool = True) -> Restored:
+    def restore(self, point: CommitPoint, state: CommitState, *, final: bool = True) -> Restored:
         """Take on `state`, which must have no obstacles. Raises RestoreError."""
         loss, inexact_reason = self._script.restore(point, state, self._decoded(state), final=final)
         self._step, self._image = state.step, None
         return Restored(loss, inexact_reason=inexact_reason)
 
-    def next_waypoint(self, record: Record) -> Waypoint | None:
+    def next_waypoint(self, record: CommitRecord) -> Waypoint | None:
         """Return the earliest waypoint that starts here and brings the script closer to `record`."""
         waypoints = record.route.waypoints
         ahead = [one for one in waypoints if one.start.step not in self._visited]
@@ -65,7 +65,7 @@ class WarmUp:
         returning = [one for one in waypoints if one.leads_to == record.state.site != self._site]
         return next((one for one in ahead or returning if not self.obstacles(one.start)), None)
 
-    def continue_towards(self, point: CommitPoint, record: Record) -> Restored | None:
+    def continue_towards(self, point: CommitPoint, record: CommitRecord) -> Restored | None:
         """Prepare the next segment. Returns None if the script must apply its update as usual.
 
         Raises:
@@ -88,7 +88,7 @@ class WarmUp:
         self._script.collectives.load_results(waypoint.results)
         return restored
 
-    def _decoded(self, state: SavedState) -> Image:
+    def _decoded(self, state: CommitState) -> Image:
         if self._image is None or self._image[0].heap != state.heap:
             self._image = (state, decode(state.heap))
         return self._image[1]

@@ -18,13 +18,13 @@ from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing import start
 from keepstep.transparent.checkpointing.resumption import Resumption, reject_other_mode
-from keepstep.transparent.checkpointing.saving import Saver
+from keepstep.transparent.checkpointing.saving import SnapshotCheckpointer
 from keepstep.transparent.collectives import Collectives
-from keepstep.transparent.commit import Commits
+from keepstep.transparent.commit import CommitCoordinator
 from keepstep.transparent.drill.source import DrillSource
-from keepstep.transparent.migration import MigrationSource
-from keepstep.transparent.mirroring.rank_mirror import RankMirror
-from keepstep.transparent.mirroring.rebuilder import Rebuilder
+from keepstep.transparent.migration import TransparentMigrationSource
+from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
+from keepstep.transparent.mirroring.rebuilder import TransparentRebuilder
 from keepstep.transparent.records import RecordCodec, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.replacement import Replacement
@@ -39,12 +39,12 @@ from keepstep.worker.process.agent_client import Identity
 from keepstep.worker.process.devices import has_current_context, shown_gpu
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.joining import configure_nccl, rank_in, start_fresh, start_session
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import set_rank_environment
 from keepstep.worker.tensors.device_budget import budget_of
 
 
-class Worker:
+class TransparentWorker:
     """This process as a rank or as a replacement. The constructor blocks until it has a rank."""
 
     def __init__(self, backend: str | None) -> None:
@@ -53,7 +53,7 @@ class Worker:
         uses_nccl = "nccl" in backend.lower() if backend else torch.cuda.is_available()
         session.device_type = "cuda" if uses_nccl else "cpu"
         session.gpu = shown_gpu(None) if uses_nccl else None
-        progress, faults = Progress(), Faults.from_environment(session)
+        progress, faults = LoopProgress(), Faults.from_environment(session)
         generation = self._await_generation(progress)
         self._rank = self._choose_rank(generation)
         set_rank_environment(self._rank)
@@ -76,12 +76,12 @@ class Worker:
             if stored is None:
                 self._connect(generation)
         codec = RecordCodec(session.identity.token, session.identity.job, self._rank)
-        mirror, migration = RankMirror(session, tensors), MigrationSource(session)
+        mirror, migration = TransparentMirror(session, tensors), TransparentMigrationSource(session)
         recovery = RecoveryThread(session, collectives, tensors, faults, progress, migration, mirror)
         self._drills = DrillSource(session, script, self._rank)
         census = Census(script.heap, self._report_census)
-        self._saver = Saver(session, script, census, self._rank)
-        self._commits = Commits(
+        self._saver = SnapshotCheckpointer(session, script, census, self._rank)
+        self._commits = CommitCoordinator(
             session,
             script,
             recovery,
@@ -102,13 +102,13 @@ class Worker:
                 session, script, recovery, stored, self._saver.observer, self._commits.resume
             )
         elif not fresh:
-            rebuilder = Rebuilder(session, tensors, mirror, faults)
+            rebuilder = TransparentRebuilder(session, tensors, mirror, faults)
             self._replacement = Replacement(
                 session, script, recovery, rebuilder, codec, self._rank, self._commits.resume
             )
             collectives.on_diverged = self._replacement.fail
 
-    def _await_generation(self, progress: Progress) -> Generation | None:
+    def _await_generation(self, progress: LoopProgress) -> Generation | None:
         """Report to the agent and wait for a rank. Returns None in the target of a migration."""
         session = self._session
         spare_check = start_session(session, progress, TRANSPARENT)

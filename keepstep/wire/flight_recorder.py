@@ -72,7 +72,7 @@ _SECTION_BYTES = _SECTION_HEAD_BYTES + _SLOTS * _ENTRY.size
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class RecordedCall:
     """One collective. `sequence` counts from 1 per group and generation.
 
     `ended_ns` is 0 until completion is seen. For a send or receive, `peer` is the other rank within the group
@@ -97,7 +97,7 @@ class GroupLog:
     label: str
     size: int
     group_rank: int
-    calls: tuple[Call, ...]
+    calls: tuple[RecordedCall, ...]
 
     def entered(self, generation: int) -> int:
         """Return how many collectives the worker has entered in that generation."""
@@ -291,11 +291,11 @@ def _read_section(snapshot: bytes, at: int) -> GroupLog:
     return GroupLog(identity.hex(), label, size, group_rank, tuple(map(_call, entries[-KEPT_CALLS:])))
 
 
-def _call(entry: tuple[int, ...]) -> Call:
+def _call(entry: tuple[int, ...]) -> RecordedCall:
     packed, byte_count, entered_ns, ended_ns, sequence, _ = entry
     code = packed & 0xFF
     peer = (packed >> 8 & 0xFFFFFF) - 1
-    return Call(
+    return RecordedCall(
         sequence=sequence,
         operation=OPERATIONS[code] if code < len(OPERATIONS) else "other",
         bytes=byte_count,

@@ -80,7 +80,7 @@ class Phase(enum.IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class StateRecord:
     """A complete state record. `sequence` increases with every write; `lineage` is 32 hex digits or empty."""
 
     kind: str
@@ -410,11 +410,11 @@ class WorkerSegment:
         """Return the payloads of the valid records that this process wrote, without reading the segment."""
         return [self._payloads[slot] or b"" for slot in (self._kept or {}).values()]
 
-    def records(self) -> list[Record]:
+    def records(self) -> list[StateRecord]:
         """Return the valid records, newest first. There are at most four, one per (kind, step, lineage)."""
         return [record for _, record in self._valid()]
 
-    def find(self, lineage: str, step: int) -> Record | None:
+    def find(self, lineage: str, step: int) -> StateRecord | None:
         """Return the record with this lineage and step, preferring kind "start"."""
         matching = [record for record in self.records() if record.lineage == lineage and record.step == step]
         return min(matching, key=lambda record: _KINDS.index(record.kind), default=None)
@@ -425,15 +425,15 @@ class WorkerSegment:
         self._sequence = max(self._words[base >> 3] for base in self._slots)
         return {(record.kind, record.step, record.lineage): slot for slot, record in reversed(valid)}
 
-    def _valid(self) -> list[tuple[int, Record]]:
+    def _valid(self) -> list[tuple[int, StateRecord]]:
         found = [(slot, record) for slot in range(_SLOTS) if (record := self._read(slot)) is not None]
         found.sort(key=lambda entry: entry[1].sequence, reverse=True)
-        newest: dict[tuple[str, int, str], tuple[int, Record]] = {}
+        newest: dict[tuple[str, int, str], tuple[int, StateRecord]] = {}
         for slot, record in found:
             newest.setdefault((record.kind, record.step, record.lineage), (slot, record))
         return list(newest.values())[:KEPT_RECORDS]
 
-    def _read(self, slot: int) -> Record | None:
+    def _read(self, slot: int) -> StateRecord | None:
         base, view = self._slots[slot], self._bytes
         sequence = self._words[base >> 3]
         if sequence == 0:
@@ -446,7 +446,7 @@ class WorkerSegment:
         (crc,) = _SLOT_CRC.unpack_from(view, base + _CRC_AT)
         if zlib.crc32(head, zlib.crc32(payload)) != crc or self._words[base >> 3] != sequence:
             return None
-        return Record(_KINDS[kind], step, lineage.hex() if has_lineage else "", payload, sequence)
+        return StateRecord(_KINDS[kind], step, lineage.hex() if has_lineage else "", payload, sequence)
 
     def _reserve(self, slot: int, length: int) -> None:
         # Writing to a hole in a full tmpfs raises SIGBUS. Allocating first raises OSError instead.

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from benchmarks.support.permit import permit_steps
 from keepstep.client.job import RequestFailed, request
-from keepstep.client.step_reports import Reports, compare, recomputation
+from keepstep.client.step_reports import RunReports, compare, recomputation
 from keepstep.core.policy.rules import Policy
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
@@ -100,9 +100,9 @@ class Baselines:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._known: dict[tuple[str, int], Reports] = {}
+        self._known: dict[tuple[str, int], RunReports] = {}
 
-    def of(self, plan: JobPlan) -> Reports:
+    def of(self, plan: JobPlan) -> RunReports:
         key = (plan.parallel, plan.steps)
         if key not in self._known:
             run_dir = self._folder / f"reference-{plan.parallel}-{plan.steps}"
@@ -279,7 +279,7 @@ class FaultInjectedJob:
 
     # ---- verification ----
 
-    def _verify(self, job: LaunchedJob, baseline: Reports) -> None:
+    def _verify(self, job: LaunchedJob, baseline: RunReports) -> None:
         incidents = job.incidents()
         faults = [fault for injection in self._plan.injections for fault in injection.faults]
         for strike in find_injections(faults, job.run_dir, incidents):

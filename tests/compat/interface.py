@@ -33,8 +33,8 @@ from keepstep.config.settings import SETTINGS
 from keepstep.controller.api.app import build_app
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.monitor.network.paths.topology import read_topology
-from keepstep.tools.demo.runs import Outcome
-from keepstep.tools.prove.compare import Difference
+from keepstep.tools.demo.runs import DemoOutcome
+from keepstep.tools.prove.compare import RunDifference
 from keepstep.tools.prove.runs import Proof
 
 TIMEOUT_S = 100
@@ -174,9 +174,9 @@ def static() -> Iterator[str]:
 def _results() -> Iterator[str]:
     """Yield the JSON keys of the commands that would take several jobs to run."""
     yield from keys(
-        "static prove: ", Proof(steps=1, first_difference=Difference(what="exit", name="")).as_json()
+        "static prove: ", Proof(steps=1, first_difference=RunDifference(what="exit", name="")).as_json()
     )
-    yield from keys("static demo: ", Outcome.as_json(Mock()))
+    yield from keys("static demo: ", DemoOutcome.as_json(Mock()))
 
 
 def _incidents_are_complete() -> bool:

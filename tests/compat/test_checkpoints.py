@@ -15,7 +15,7 @@ import pytest
 from keepstep.checkpoint.manifest import TRANSPARENT
 from keepstep.checkpoint.reader import PartReader
 from keepstep.transparent.checkpointing import header as headers
-from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, Observer
+from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, IdentityObserver
 from keepstep.transparent.checkpointing.signing import SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.launch import Invocation
 from tests.compat import checkpoints
@@ -77,7 +77,7 @@ def test_another_version_of_keepstep_is_not_a_change(
 ) -> None:
     monkeypatch.setenv("WORLD_SIZE", "2")
     saved = headers.authenticate(*stored_header).identity
-    observer = Observer(Invocation((sys.executable, "-u", "unmodified.py", "ddp"), {}, str(release)))
+    observer = IdentityObserver(Invocation((sys.executable, "-u", "unmodified.py", "ddp"), {}, str(release)))
     observer.note_modules(lambda module: False)
     assert saved.libraries["keepstep"] != observer.identity().libraries["keepstep"]
     assert not [change for change in observer.changes(saved) if change.text.startswith("keepstep")]

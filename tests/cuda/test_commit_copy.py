@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import keepstep
-from keepstep.model_aware.state.recorder import Recorder, decode_record
+from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from tests.cuda.lane import Lane, command_line
 from tests.cuda.scripts import train
 from tests.cuda.stub import control
@@ -61,9 +61,9 @@ def checked_records() -> None:
     model.register_buffer("total", torch.zeros(4, device=run.device))
     optimizer = torch.optim.SGD(model.parameters(), lr=0.0, foreach=False)
     run.protect(model=model, optimizer=optimizer)
-    write_barrier, payloads = Recorder.write_barrier, []
+    write_barrier, payloads = StateRecorder.write_barrier, []
 
-    def spy(recorder: Recorder, step: int, *args: Any) -> None:
+    def spy(recorder: StateRecorder, step: int, *args: Any) -> None:
         if step == 6:  # as a `state_dict` method could, after the copy has started
             model.total.add_(1)
         elif step == 7:
@@ -71,7 +71,7 @@ def checked_records() -> None:
         write_barrier(recorder, step, *args)
         payloads.append(recorder.payload)
 
-    Recorder.write_barrier = spy
+    StateRecorder.write_barrier = spy
     for step in run.steps(until=9):
         with step:
             control.configure(collective_ms=40, copy_ms=40)

@@ -21,7 +21,7 @@ from keepstep.core.timeouts import Workload
 from keepstep.model_aware.recovery import migration_source
 from keepstep.model_aware.recovery.device_transfer import chunk_checksum
 from keepstep.model_aware.recovery.manifests import state_checksums
-from keepstep.model_aware.recovery.migration_source import MigrationKeys, MigrationSource
+from keepstep.model_aware.recovery.migration_source import MigrationKeys, ModelAwareMigrationSource
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.fingerprint import digests
@@ -158,7 +158,7 @@ def serve_and_fingerprint() -> None:
         segment=SimpleNamespace(workload=Workload(step_s=30.0)),
         machine=SimpleNamespace(planned=object(), step_count=3, lineage=SimpleNamespace(digest="")),
     )
-    sender, tensors = MigrationSource(session), protected.tensors()
+    sender, tensors = ModelAwareMigrationSource(session), protected.tensors()
     sender.begin(1)
     with control.count() as counters:
         sender.offer_state(None, 0)

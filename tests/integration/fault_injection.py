@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.step_reports import Reports, compare
+from keepstep.client.step_reports import RunReports, compare
 from keepstep.core.faults import parse_fault
 from keepstep.tools.local_job import JobFailed, LaunchedJob
 from keepstep.tools.prove.faults import Injection, find_injections
@@ -202,7 +202,7 @@ def _drive(
     job: LaunchedJob,
     result: JobResult,
     scheduled: Sequence[ScheduledScenario],
-    baseline: Reports,
+    baseline: RunReports,
     permit: Path,
     until: int,
     ready: str,
@@ -234,7 +234,7 @@ def _evaluate(
     result: JobResult,
     scheduled: Sequence[ScheduledScenario],
     faults: Sequence[str],
-    baseline: Reports,
+    baseline: RunReports,
 ) -> None:
     result.incidents = job.incidents()
     comparison = compare(baseline, job.reader.reports)
@@ -272,7 +272,7 @@ def wrong_location(strike: Injection, run_dir: Path) -> str:
     return f"{strike.fault}: worker {strike.worker} was at {seen or 'an unknown place'}"
 
 
-def first_difference(baseline: Reports, run: Reports, end: int) -> str:
+def first_difference(baseline: RunReports, run: RunReports, end: int) -> str:
     """Describe the first bitwise difference on any rank before step `end`, or return an empty string."""
     for rank in baseline.ranks():
         ours, theirs = baseline.counted(rank), run.counted(rank)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from keepstep.client.step_reports import Comparison, Final, Reports, compare, read_reports
+from keepstep.client.step_reports import Final, RunComparison, RunReports, compare, read_reports
 from keepstep.ledger.rundir import RunDirectory
 from tests.support.job import read_ledger
 
@@ -45,7 +45,7 @@ class FinishedJob:
     run_dir: Path
 
     @property
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         return read_reports(self.run_dir)
 
     def ledger(self, kind: str | None = None) -> list[dict[str, Any]]:
@@ -67,7 +67,7 @@ class TruncatedBaseline(FinishedJob):
     steps: int
 
     @property
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         whole = read_reports(self.run_dir)
         for rank, final in whole.finals.items():
             states = self._states(rank)
@@ -216,7 +216,7 @@ def reference(folder: Path, arguments: Sequence[str], ranks: int) -> FinishedJob
     return FinishedJob(0, output.read_text(), run_dir)
 
 
-def assert_identical(baseline: FinishedJob, faulted: FinishedJob) -> Comparison:
+def assert_identical(baseline: FinishedJob, faulted: FinishedJob) -> RunComparison:
     """Assert that all losses and the final state are bit-identical to the baseline."""
     assert faulted.status == 0, faulted.output + faulted.worker_log()
     comparison = compare(baseline.reports, faulted.reports)

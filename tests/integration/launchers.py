@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.client.job import status_of
-from keepstep.client.step_reports import Reports, merge, read_reports
+from keepstep.client.step_reports import RunReports, merge, read_reports
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, SCRIPT, environment
@@ -68,7 +68,7 @@ class Launchers:
         rows = status_of(run).get("workers", ()) if run.address() is not None else ()
         return sum(row["rank"] is None and row["state"] == "hot" for row in rows)
 
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         return merge([read_reports(self.run_dir(node)) for node in self.processes])
 
     def reached(self, step: int) -> bool:

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from keepstep.client.step_reports import Comparison, compare
+from keepstep.client.step_reports import RunComparison, compare
 from keepstep.config.addresses import Endpoint
 from tests.integration.jobs import SCRIPT, FinishedJob
 from tests.support import network as wires
@@ -80,7 +80,9 @@ def permit(folder: Path, steps: int) -> None:
     draft.rename(folder / "permit")
 
 
-def assert_matches_baseline(job: Cluster, baseline: FinishedJob, *, incidents: int | None = 1) -> Comparison:
+def assert_matches_baseline(
+    job: Cluster, baseline: FinishedJob, *, incidents: int | None = 1
+) -> RunComparison:
     """Assert exit code 0, results bit-identical to the baseline, and no lost committed steps."""
     code = job.wait_for_exit()
     logs = f"{job.last_output()}\n{job.worker_logs()}"

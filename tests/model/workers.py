@@ -24,7 +24,7 @@ from keepstep.core.worker.events import (
     SafePointReached,
     StateAdopted,
     VotesCounted,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import MASKED
 from keepstep.core.worker.phase import WorkerPhase as P
@@ -35,7 +35,7 @@ from tests.model.world import Content, Process, State, lineage_of
 class Workers(Invariants):
     """Adds workers, votes and state transfers to the model."""
 
-    def take(self, state: State, x: int, event: WorkerEvent) -> None:
+    def take(self, state: State, x: int, event: WorkerMachineEvent) -> None:
         """Pass an event to worker `x` and simulate the resulting actions."""
         process = state.process(x)
         for action in process.machine.step(event):

@@ -14,21 +14,23 @@ from keepstep.sim import replay as replay_module
 from keepstep.sim.event_queue import EventQueue
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.replay import replay
-from keepstep.sim.trace import Failure
+from keepstep.sim.trace import TraceFailure
 from tests.support.work import LineCounter, lines_run
 
 JOB = FleetConfig(ranks=8, spares=4, slots=4, replicas=4)
 MIXED = ("device", "process", "device", "link", "device", "hang", "device", "node")
 
 
-def trace(failures: int, kinds: Sequence[str], gap_h: float = 3.0, repair_h: float = 1.0) -> list[Failure]:
+def trace(
+    failures: int, kinds: Sequence[str], gap_h: float = 3.0, repair_h: float = 1.0
+) -> list[TraceFailure]:
     return [
-        Failure(time_h=1 + number * gap_h, kind=kind, cause=kind, rank=5 * number, repair_h=repair_h)
+        TraceFailure(time_h=1 + number * gap_h, kind=kind, cause=kind, rank=5 * number, repair_h=repair_h)
         for number, kind in zip(range(failures), cycle(kinds))
     ]
 
 
-def lines_between(job: FleetConfig, failures: Sequence[Failure], first: int, last: int) -> int:
+def lines_between(job: FleetConfig, failures: Sequence[TraceFailure], first: int, last: int) -> int:
     """Return the work from the injection of one failure to that of a later one."""
     counter, numbers = LineCounter(), count()
     switches = {first: counter.start, last: counter.stop}
@@ -50,7 +52,7 @@ def lines_between(job: FleetConfig, failures: Sequence[Failure], first: int, las
         pytest.param(replace(JOB, replicas=1), trace(400, ["device"]), id="rollbacks"),
     ],
 )
-def test_late_failures_cost_as_much_as_early_ones(job: FleetConfig, failures: list[Failure]) -> None:
+def test_late_failures_cost_as_much_as_early_ones(job: FleetConfig, failures: list[TraceFailure]) -> None:
     early, late = lines_between(job, failures[:60], 32, 56), lines_between(job, failures, 368, 392)
     assert late < 1.1 * early
 

@@ -22,7 +22,7 @@ from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.sim.cluster import Cluster
 from keepstep.sim.fleet import FleetConfig, FleetSimulation
 from keepstep.sim.run import run_seed
-from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, Fault, Scenario, generate_scenario
+from keepstep.sim.scenario import FAULT_KINDS, NODE_KINDS, Scenario, ScenarioFault, generate_scenario
 
 SEEDS, PARTS = 10_000, 3  # one part per `make test-slow` process; together they take under a minute
 MUTANT_SEEDS = 2_000
@@ -79,7 +79,7 @@ def test_mirrors_survive_any_one_fault_and_are_complete_again_afterwards() -> No
             nodes=2,
             steps=40,
             mirrors=True,
-            faults=(Fault(kind=kind, at_event=200 + seed, pool_name="member", pick=seed % 2 / 2),),
+            faults=(ScenarioFault(kind=kind, at_event=200 + seed, pool_name="member", pick=seed % 2 / 2),),
         )
         cluster = Cluster(scenario)
         cluster.run()

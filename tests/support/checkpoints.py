@@ -13,17 +13,19 @@ from torch import Tensor
 from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.pieces import stage
 from keepstep.checkpoint.reader import PartReader
-from keepstep.checkpoint.writer import Part, write_part
-from keepstep.client.step_reports import Reports
+from keepstep.checkpoint.writer import CheckpointPart, write_part
+from keepstep.client.step_reports import RunReports
 from keepstep.ledger import checkpoints
 
 
-def part_of(rank: int, world_size: int, tensors: Mapping[str, Tensor], step: int = 5) -> Part:
+def part_of(rank: int, world_size: int, tensors: Mapping[str, Tensor], step: int = 5) -> CheckpointPart:
     """Return a part that exports every tensor under "model". Names that start with "own" are per-rank."""
     paths = {name: [("model", name)] for name in tensors}
     groups = {name: "own" for name in tensors if name.startswith("own")}
     pieces = stage(tensors, paths=paths, groups=groups)
-    return Part(rank, world_size, step, f"lineage {step}", MODEL_AWARE, pieces, {"record": b"rank %d" % rank})
+    return CheckpointPart(
+        rank, world_size, step, f"lineage {step}", MODEL_AWARE, pieces, {"record": b"rank %d" % rank}
+    )
 
 
 def commit(path: Path, world_size: int, step: int = 5) -> None:
@@ -69,7 +71,7 @@ def run_without_keepstep(code: str, *arguments: object) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def assert_continues(baseline: Reports, runs: Sequence[Reports], first_steps: Sequence[int]) -> None:
+def assert_continues(baseline: RunReports, runs: Sequence[RunReports], first_steps: Sequence[int]) -> None:
     """Assert that each run starts at its step and reports what the baseline did, and that the last ends like it."""
     for run, first_step in zip(runs, first_steps, strict=True):
         assert run.ranks() == baseline.ranks()

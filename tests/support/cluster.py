@@ -19,7 +19,7 @@ from typing import Any
 import psutil
 
 from keepstep.client.job import get_json
-from keepstep.client.step_reports import ReportReader, Reports, merge
+from keepstep.client.step_reports import ReportReader, RunReports, merge
 from keepstep.ledger.rundir import Address, RunDirectory
 from keepstep.tools.local_job import JobFailed, starting
 from tests.support.job import read_ledger, spawn
@@ -255,7 +255,7 @@ class Cluster:
                     found.append(process)
         return found
 
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         """Return the step reports of all ranks, merged across nodes."""
         for node in self.nodes.values():
             node.reader.poll()

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from keepstep.monitor.network.encoding import decode_report, encode_plan
 from keepstep.monitor.network.mesh import choose_peers
-from keepstep.monitor.network.messages import Plan, Report
+from keepstep.monitor.network.messages import ProbePlan, Report
 from keepstep.monitor.network.probing import child
 from keepstep.monitor.network.probing.process import ProberProcess
 from tests.support import skewed_prober
@@ -44,7 +44,7 @@ class Probers:
         """
         peers = choose_peers(list(self.reports))
         plans = {
-            host: Plan(
+            host: ProbePlan(
                 collector=1,
                 window=self.window,
                 window_s=self.window_s,
@@ -58,7 +58,7 @@ class Probers:
         self.window += 1
         return self.exchange(plans)
 
-    def exchange(self, plans: Mapping[str, Plan]) -> dict[str, Report]:
+    def exchange(self, plans: Mapping[str, ProbePlan]) -> dict[str, Report]:
         """Wait for the end of the current window, deliver the plans and return the answers."""
 
         async def one(host: str) -> Report:

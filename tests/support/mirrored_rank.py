@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from keepstep.core.types import Attempt, Lineage
-from keepstep.worker.mirror.mirror import Mirror
+from keepstep.worker.mirror.mirror import ShardMirror
 from keepstep.worker.mirror.rebuild import reachable, rebuild
 from keepstep.worker.mirror.shard import Codec, Shard, local
 from keepstep.worker.tensors.serialization import from_bytes, to_bytes
@@ -75,7 +75,7 @@ class Rank:
         self.check_rebuilds = True
         self._early = {}
         self._logged = False
-        self.mirror = Mirror(
+        self.mirror = ShardMirror(
             self.client,
             self.shard,
             CODEC,

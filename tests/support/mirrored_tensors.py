@@ -9,7 +9,7 @@ from keepstep.core.types import Attempt, Lineage
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.mirroring.stash import Stash, stash_tensors, stashed_lineage
 from keepstep.worker.mirror.codec import CODEC
-from keepstep.worker.mirror.mirror import Mirror
+from keepstep.worker.mirror.mirror import ShardMirror
 from keepstep.worker.mirror.shard import Shard
 from tests.support.mirrors import MirrorNodes, mirror_nodes
 from tests.support.tensor_ranks import SMALL, Job, Rank, Script
@@ -21,7 +21,7 @@ class MirroredJob(Job):
     def __init__(self, nodes: MirrorNodes, script: type[Script], width: int, device: str) -> None:
         super().__init__(script, width, device)
         self._client, self._lineage = nodes.client(), Lineage()
-        self.mirror = Mirror(
+        self.mirror = ShardMirror(
             self._client,
             lambda: Shard(self.lost.tensors.mirrored_optimizers()),
             CODEC,

@@ -10,10 +10,10 @@ from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.messages import (
     FLOWS_PER_PAIR,
     REPORT_LAG,
-    Endpoint,
     Inbound,
     Outbound,
-    Plan,
+    ProbePlan,
+    ProberEndpoint,
     Report,
 )
 
@@ -45,7 +45,7 @@ class SimulatedFleet:
         self.endpoints = {host: self._endpoint(host) for host in self.hosts}
         self.drift_ppb = {host: self._random.uniform(-30e3, 30e3) for host in self.hosts}
         self._offsets_ns = {host: self._random.randint(-(5 * 10**6), 5 * 10**6) for host in self.hosts}
-        self._plans: dict[tuple[str, int, int], Plan] = {}
+        self._plans: dict[tuple[str, int, int], ProbePlan] = {}
 
     def restart(self, host: str) -> None:
         self.endpoints[host] = self._endpoint(host)
@@ -59,10 +59,10 @@ class SimulatedFleet:
             plans = collector.plans(self.hosts)
             collector.ingest(self.exchange(plans), now=float(plans[self.hosts[0]].window))
 
-    def exchange(self, plans: Mapping[str, Plan]) -> dict[str, Report]:
+    def exchange(self, plans: Mapping[str, ProbePlan]) -> dict[str, Report]:
         return {host: self.answer(host, plan) for host, plan in plans.items()}
 
-    def answer(self, host: str, plan: Plan) -> Report:
+    def answer(self, host: str, plan: ProbePlan) -> Report:
         self._plans[host, plan.collector, plan.window] = plan
         due = self._plans.pop((host, plan.collector, plan.window - REPORT_LAG), None)
         if due is None:
@@ -75,14 +75,14 @@ class SimulatedFleet:
             inbound=tuple(self._inbound(host, peer, due.window) for peer in due.peers),
         )
 
-    def _endpoint(self, host: str) -> Endpoint:
+    def _endpoint(self, host: str) -> ProberEndpoint:
         number = int(host[1:])
         address = f"10.0.{number // 250}.{number % 250 + 1}"
-        return Endpoint(
+        return ProberEndpoint(
             host, self._random.getrandbits(63), address, tuple(range(5000, 5000 + FLOWS_PER_PAIR))
         )
 
-    def _outbound(self, host: str, peer: Endpoint) -> Outbound:
+    def _outbound(self, host: str, peer: ProberEndpoint) -> Outbound:
         first, last = (int(name[1:]) // self.hosts_per_leaf for name in (host, peer.host))
         hops, ecmp = [], random.Random(f"{host} {peer.host}")
         for _ in range(FLOWS_PER_PAIR):
@@ -92,7 +92,7 @@ class SimulatedFleet:
         sent = (PROBES_PER_FLOW,) * FLOWS_PER_PAIR
         return Outbound(peer=peer.host, incarnation=peer.incarnation, sent=sent, hops=tuple(hops))
 
-    def _inbound(self, host: str, peer: Endpoint, window: int) -> Inbound:
+    def _inbound(self, host: str, peer: ProberEndpoint, window: int) -> Inbound:
         lost = self.lost.get(peer.host, 0)
         received = PROBES_PER_FLOW - lost
         delay_ns = DELAY_NS + self.queue_ns.get(peer.host, 0)

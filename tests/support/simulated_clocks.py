@@ -9,7 +9,7 @@ import numpy as np
 
 from keepstep.core.network.clocks import ClockEstimate
 from keepstep.monitor.network.mesh import choose_peers
-from keepstep.monitor.network.messages import Endpoint, Inbound, Report
+from keepstep.monitor.network.messages import Inbound, ProberEndpoint, Report
 
 EPOCH_NS = 1_800_000_000 * 10**9
 WINDOW_NS = 2 * 10**9
@@ -86,7 +86,7 @@ class Fleet:
         """Run one window on `peers`, by default the mesh of all hosts."""
         reports = {
             host: Report(
-                endpoint=Endpoint(host, self.incarnations[host], "127.0.0.1", ()),
+                endpoint=ProberEndpoint(host, self.incarnations[host], "127.0.0.1", ()),
                 collector=1,
                 window=self.window,
                 inbound=tuple(self._inbound(source, host) for source in sources),

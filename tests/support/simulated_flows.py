@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import numpy as np
 
-from keepstep.core.network.findings import Component, Device, Link, Path
+from keepstep.core.network.findings import Component, Device, FabricLink, Path
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
 from keepstep.monitor.network.mesh import choose_peers
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR
@@ -43,8 +43,8 @@ def device(name: str) -> Device:
     return Device(name, "host" if name.startswith("h") else "switch")
 
 
-def link(source: str, target: str) -> Link:
-    return Link(device(source), device(target))
+def link(source: str, target: str) -> FabricLink:
+    return FabricLink(device(source), device(target))
 
 
 class SimulatedFabric:
@@ -65,7 +65,7 @@ class SimulatedFabric:
     ) -> None:
         self.random = np.random.default_rng(seed)
         leaf = {f"h{number}": f"leaf{number * leaves // hosts}" for number in range(hosts)}
-        links: dict[tuple[str, str], Link] = {}
+        links: dict[tuple[str, str], FabricLink] = {}
         self.keys: list[tuple[str, str, int]] = []
         self.paths: list[Path] = []
         self._rows: dict[Component, list[int]] = {}

@@ -8,9 +8,9 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Plan, Report
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, ProbePlan, ProberEndpoint, Report
 from keepstep.monitor.network.probing import packets
-from keepstep.monitor.network.probing.receiver import Receiver
+from keepstep.monitor.network.probing.receiver import ProbeReceiver
 from keepstep.monitor.network.probing.sender import Sender
 from keepstep.monitor.network.probing.steps import StepDetector
 from keepstep.monitor.network.probing.windows import Windows
@@ -21,7 +21,7 @@ DELAY_NS = 10_000
 TURN_NS = 35_000_000
 
 # Takes a probe and its header. Returns the (delay in ns, datagram) of everything that arrives.
-Path = Callable[[bytes, packets.Header], list[tuple[int, bytes]]]
+Path = Callable[[bytes, packets.ProbeHeader], list[tuple[int, bytes]]]
 
 
 class Host:
@@ -31,16 +31,18 @@ class Host:
 
     def __init__(self, world: World, name: str, number: int, hardware: bool) -> None:
         self.world = world
-        self.endpoint = Endpoint(name, number, f"192.0.2.{number}", tuple(range(100, 100 + FLOWS_PER_PAIR)))
+        self.endpoint = ProberEndpoint(
+            name, number, f"192.0.2.{number}", tuple(range(100, 100 + FLOWS_PER_PAIR))
+        )
         self.path: Path = lambda probe, _: [(DELAY_NS, probe)]
-        self.accepts: Callable[[packets.Header], bool] = lambda _: True
-        self.stamps: Callable[[packets.Header], bool] = lambda _: True
+        self.accepts: Callable[[packets.ProbeHeader], bool] = lambda _: True
+        self.stamps: Callable[[packets.ProbeHeader], bool] = lambda _: True
         self.nic_latency_ns: int | None = None
         self.offset_ns = 0
         self.rejected: Counter[str] = Counter()
         self.reports: dict[int, Report] = {}
         self.sender = Sender(KEY, number, self._send, self.rejected, hardware=hardware)
-        self.receiver = Receiver(KEY, number, self.rejected)
+        self.receiver = ProbeReceiver(KEY, number, self.rejected)
         self.steps = StepDetector(self.wall_ns, monotonic_ns=lambda: world.now_ns)
         self.windows = Windows(
             self.endpoint, self.sender, self.receiver, self.steps, lambda _: (None,) * FLOWS_PER_PAIR
@@ -51,7 +53,7 @@ class Host:
 
     def plan(self, window: int, *, collector: int = 1, enrolled: bool = True) -> Report:
         peers = (self.peer.endpoint,) if enrolled else ()
-        plan = Plan(collector=collector, window=window, window_s=1.0, peers=peers)
+        plan = ProbePlan(collector=collector, window=window, window_s=1.0, peers=peers)
         report = self.windows.advance(plan, self.world.now_s())
         if report.window is not None:
             self.reports[report.window] = report

@@ -6,7 +6,7 @@ import ipaddress
 import random
 from collections.abc import Callable, Iterable, Mapping
 
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Outbound, Report
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Outbound, ProberEndpoint, Report
 
 Traces = dict[tuple[str, str], list[tuple[str, ...] | None]]
 
@@ -79,6 +79,8 @@ def reports(traces: Traces) -> Mapping[str, Report]:
         one = Outbound(peer=target, incarnation=1, sent=(10,) * FLOWS_PER_PAIR, hops=tuple(hops))
         outbound.setdefault(source, []).append(one)
     return {
-        host: Report(endpoint=Endpoint(host, 1, "127.0.0.1", ()), collector=1, window=1, outbound=tuple(sent))
+        host: Report(
+            endpoint=ProberEndpoint(host, 1, "127.0.0.1", ()), collector=1, window=1, outbound=tuple(sent)
+        )
         for host, sent in outbound.items()
     }

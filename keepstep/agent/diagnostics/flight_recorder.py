@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.wire.flight_recorder import Call, FlightRecorder, GroupLog, flight_recorder_path, read
+from keepstep.wire.flight_recorder import FlightRecorder, GroupLog, RecordedCall, flight_recorder_path, read
 
 # Per group, how many of the latest calls and of the older unfinished calls are sent to the controller.
 REPORTED_CALLS = 16
@@ -89,11 +89,11 @@ def _group_brief(log: GroupLog, generation: int) -> dict[str, Any]:
     }
 
 
-def _is_open(call: Call) -> bool:
+def _is_open(call: RecordedCall) -> bool:
     return call.failed or not call.ended_ns
 
 
-def _call_details(call: Call, offset_s: float) -> dict[str, Any]:
+def _call_details(call: RecordedCall, offset_s: float) -> dict[str, Any]:
     details: dict[str, Any] = {
         "sequence": call.sequence,
         "operation": call.operation,

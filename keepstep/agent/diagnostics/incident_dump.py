@@ -39,8 +39,8 @@ from keepstep.agent.logs.tails import last_lines
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.log_files import STREAMS, log_path
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.actions import Announce
 from keepstep.core.events import WorkerExited
 from keepstep.ledger.report_chunks import read_chunks
@@ -97,8 +97,8 @@ class IncidentDiagnostics:
     def __init__(
         self,
         config: AgentConfig,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         rpc_handlers: RpcHandlers,
     ) -> None:
         node, run_dir = config.node, config.run_dir.absolute()
@@ -116,7 +116,9 @@ class IncidentDiagnostics:
         self._recorders = recorders
         self._snapshots: dict[int, NodeSnapshot] = {}
         self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
-        self._unwritten: dict[int, tuple[Worker, WorkerExited]] = {}  # deaths without diagnostics files yet
+        self._unwritten: dict[
+            int, tuple[WorkerProcess, WorkerExited]
+        ] = {}  # deaths without diagnostics files yet
         self._incident_of: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
         rpc_handlers.add("evidence", self._collect)
         rpc_handlers.add("evidence-files", self._files)
@@ -135,7 +137,7 @@ class IncidentDiagnostics:
                 self.snapshot()
         self.log_indexer.announced(announce.generation)
 
-    def about_to_kill(self, worker: Worker, reason: str) -> None:
+    def about_to_kill(self, worker: WorkerProcess, reason: str) -> None:
         """Snapshot the ranks before a suspect is killed, since its death unblocks those waiting for it."""
         self._killed[worker.number] = reason
         newest = self._announcements.newest
@@ -149,7 +151,7 @@ class IncidentDiagnostics:
         # Prefer the kill reason: "SIGKILL" would look like a failure when the rank only migrated.
         self.log_indexer.ended(worker, self._killed.pop(worker, "") or describe_status(status))
 
-    async def record_death(self, worker: Worker, event: WorkerExited) -> None:
+    async def record_death(self, worker: WorkerProcess, event: WorkerExited) -> None:
         """Save diagnostics for a worker that died unexpectedly."""
         self._unwritten[worker.number] = worker, event
         await asyncio.sleep(DEATH_DUMP_DELAY_S)  # let recovery start first
@@ -278,7 +280,7 @@ class IncidentDiagnostics:
 
     # ---- snapshots ----
 
-    def _snapshot_worker(self, worker: Worker, rank: int, *, ask: bool = True) -> WorkerSnapshot:
+    def _snapshot_worker(self, worker: WorkerProcess, rank: int, *, ask: bool = True) -> WorkerSnapshot:
         segment, phase = worker.segment, phase_name(worker.segment)
         phase_s = (time.monotonic_ns() - segment.phase_since_ns) / 1e9
         raw = self._recorders.copy(worker.number)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.log_files import tail
-from keepstep.agent.workers.pool import Worker
+from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.wire.messages import DumpStacks
 from keepstep.wire.signals import STACKS_SIGNAL
@@ -38,7 +38,7 @@ def size(file: Path) -> int:
         return 0
 
 
-def ask(worker: Worker) -> bool:
+def ask(worker: WorkerProcess) -> bool:
     """Request a stack dump without waiting. Return False if the worker is disconnected or not running."""
     if worker.link is None or not _is_running(worker):
         return False
@@ -46,7 +46,7 @@ def ask(worker: Worker) -> bool:
     return True
 
 
-def _signal(worker: Worker) -> bool:
+def _signal(worker: WorkerProcess) -> bool:
     """Request a stack dump by signal. Return False if the worker has no handler, as the signal would kill it."""
     pid = worker.pid
     if not _is_running(worker) or not worker.stacks.exists() or not procfs.catches(pid, STACKS_SIGNAL):
@@ -57,7 +57,7 @@ def _signal(worker: Worker) -> bool:
     return False
 
 
-def _is_running(worker: Worker) -> bool:
+def _is_running(worker: WorkerProcess) -> bool:
     found = procfs.stat(worker.pid)
     return found is not None and found.state not in "TtZX"
 
@@ -67,7 +67,7 @@ def dumped_since(file: Path, before: int) -> bytes:
     return tail(file, min(size(file) - before, MAX_DUMP_BYTES)) if size(file) > before else b""
 
 
-async def take(worker: Worker, deadline: float) -> tuple[bytes, str]:
+async def take(worker: WorkerProcess, deadline: float) -> tuple[bytes, str]:
     """Return the stacks of all threads and their source (faulthandler or py-spy)."""
     if procfs.stat(worker.pid) is None:
         return b"", "the process had exited"

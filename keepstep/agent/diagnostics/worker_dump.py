@@ -21,7 +21,7 @@ from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name
 from keepstep.agent.workers.log_files import STREAMS, log_path, tail
-from keepstep.agent.workers.pool import Worker
+from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.events import WorkerExited
 from keepstep.wire.shared_memory import WorkerSegment
 
@@ -53,7 +53,7 @@ class WorkerDiagnostics:
         self.summaries.pop(worker, None)
         self._folders.pop(worker, None)
 
-    def basic_facts(self, worker: Worker, reason: str) -> dict[str, Any]:
+    def basic_facts(self, worker: WorkerProcess, reason: str) -> dict[str, Any]:
         """Return the process state, counters and memory usage, which can be read without waiting."""
         pid = worker.pid
         found = procfs.stat(pid)
@@ -70,7 +70,7 @@ class WorkerDiagnostics:
         }
 
     async def dump_suspect(
-        self, worker: Worker, facts: dict[str, Any], deadline_s: float = DEADLINE_S
+        self, worker: WorkerProcess, facts: dict[str, Any], deadline_s: float = DEADLINE_S
     ) -> None:
         """Dump a live worker's diagnostics, including its Python stacks, and add the results to `facts`.
 
@@ -101,7 +101,7 @@ class WorkerDiagnostics:
         if begun := [reading for reading, number in self._reading.items() if number == worker]:
             await asyncio.wait(begun)
 
-    def dump_dead(self, worker: Worker, event: WorkerExited) -> None:
+    def dump_dead(self, worker: WorkerProcess, event: WorkerExited) -> None:
         """Dump a dead worker's exit status, counters and last log lines."""
         folder = self._folder(worker.number)
         summary = {

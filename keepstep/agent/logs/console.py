@@ -18,8 +18,8 @@ from pathlib import Path
 from keepstep.agent.config import AgentConfig, ConsoleLine
 from keepstep.agent.tasks import tick
 from keepstep.agent.workers.log_files import STREAMS, log_path
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.actions import Announce
 from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import REFUSED, UsageError
@@ -169,7 +169,7 @@ class _Followed:
     started_s: float = field(default_factory=time.monotonic)
 
 
-class Console:
+class WorkerConsole:
     """Prints the output of this node's workers: by default, rank 0's stdout and every rank's stderr.
 
     As in torchrun, `redirects` hides streams and `tee` shows them, per slot. Raises UsageError if either is
@@ -316,15 +316,15 @@ class ConsoleRouter:
     workers.
     """
 
-    def __init__(self, config: AgentConfig, announcements: Membership) -> None:
+    def __init__(self, config: AgentConfig, announcements: AnnouncedMembership) -> None:
         self._config = config
         self._announcements = announcements
-        self._console: Console | None = None
+        self._console: WorkerConsole | None = None
 
-    def open(self, spec: JobSpec, run_dir: Path) -> Console | None:
+    def open(self, spec: JobSpec, run_dir: Path) -> WorkerConsole | None:
         """Create the console if configured. Raises UsageError if the job's -t or -r value is malformed."""
         if self._config.console is not None:
-            self._console = Console(self._config.console, run_dir, spec.tee, spec.redirects)
+            self._console = WorkerConsole(self._config.console, run_dir, spec.tee, spec.redirects)
         return self._console
 
     def follow(self, worker: int, slot: int, rank: int | None = None, *, warms_up: bool = False) -> None:
@@ -334,7 +334,7 @@ class ConsoleRouter:
             if rank is not None:
                 self._console.promoted(worker, rank, 0, fresh=True)
 
-    def adopt(self, worker: Worker) -> None:
+    def adopt(self, worker: WorkerProcess) -> None:
         """Follow an adopted worker from its current position."""
         if self._console is not None:
             self._console.follow(worker.number, worker.slot, from_now=True)

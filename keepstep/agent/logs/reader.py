@@ -26,7 +26,7 @@ _LOG_NAME = re.compile(r"worker-(\d+)\.(stdout|stderr)")
 
 
 @dataclass(frozen=True, slots=True)
-class Role:
+class LoggedRole:
     """A worker's role from `offsets` onward. `event` is "starts", "plays" (its rank changed) or "ended"."""
 
     event: str
@@ -40,7 +40,7 @@ class Role:
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class LogLine:
     """One log line. If `note` is set, it describes a role change and is not worker output."""
 
     time_ns: int
@@ -65,7 +65,7 @@ class Line:
         ]
 
     @classmethod
-    def from_list(cls, value: list[Any]) -> Line:
+    def from_list(cls, value: list[Any]) -> LogLine:
         """Parse the result of `to_list`. Raises ValueError or TypeError if it is malformed."""
         time_ns, worker, stream, text, rank, generation, node, note = value
         return cls(
@@ -102,15 +102,15 @@ def query_from(about: Mapping[str, Any]) -> Query:
 
 
 @dataclass(slots=True)
-class Batch:
+class LogBatch:
     """Log lines in order. If `more` is set, reading from `cursors` returns further lines immediately."""
 
-    lines: list[Line]
+    lines: list[LogLine]
     cursors: dict[str, int]
     more: bool
 
 
-def read_roles(run_dir: Path, worker: int) -> list[Role]:
+def read_roles(run_dir: Path, worker: int) -> list[LoggedRole]:
     """Return a worker's roles, oldest first, skipping truncated lines."""
     try:
         text = roles_path(run_dir, worker).read_text(errors="replace")
@@ -122,7 +122,7 @@ def read_roles(run_dir: Path, worker: int) -> list[Role]:
             # Earlier versions appended directly after a line that a full disk had truncated.
             value = json.loads(raw[max(raw.rfind('{"time_ns"'), 0) :])
             roles.append(
-                Role(
+                LoggedRole(
                     event=str(value["event"]),
                     time_ns=int(value["time_ns"]),
                     rank=value.get("rank"),
@@ -149,7 +149,7 @@ def workers_with_logs(run_dir: Path) -> list[int]:
 
 def read_batch(
     run_dir: Path, query: Query, cursors: Mapping[str, int], workers: Sequence[int] | None = None
-) -> Batch:
+) -> LogBatch:
     """Return the lines after `cursors`, or from `query.since_ns` without cursors. `workers` defaults to all."""
     sources: list[_LogFile | _Roles] = []
     for worker in workers_with_logs(run_dir) if workers is None else workers:
@@ -158,7 +158,7 @@ def read_batch(
             sources += [_LogFile(run_dir, worker, stream, roles) for stream in STREAMS]
             sources.append(_Roles(worker, roles))
     after = dict(cursors)
-    lines: list[Line] = []
+    lines: list[LogLine] = []
     total, more = 0, False
     try:
         keyed = [_keyed(source, query, after.get(source.name), n) for n, source in enumerate(sources)]
@@ -177,10 +177,10 @@ def read_batch(
             after[source.name] = source.position
         else:
             after.setdefault(source.name, source.begun)
-    return Batch(lines, after, more)
+    return LogBatch(lines, after, more)
 
 
-def _cannot_match(roles: list[Role], query: Query) -> bool:
+def _cannot_match(roles: list[LoggedRole], query: Query) -> bool:
     if query.rank is not None and all(role.rank != query.rank for role in roles):
         return True
     nodes = {role.node for role in roles if role.node}
@@ -189,7 +189,7 @@ def _cannot_match(roles: list[Role], query: Query) -> bool:
 
 def _keyed(
     source: _LogFile | _Roles, query: Query, cursor: int | None, number: int
-) -> Iterator[tuple[int, int, int, Line, int]]:
+) -> Iterator[tuple[int, int, int, LogLine, int]]:
     newest_ns = 0
     for count, (line, end) in enumerate(source.lines(query, cursor)):
         newest_ns = max(newest_ns, line.time_ns)  # keep the order even if the clock was set back
@@ -200,7 +200,7 @@ def _keyed(
 class _LogFile:
     """One stream of one worker. `begun` and `position` delimit the range that has been read."""
 
-    def __init__(self, run_dir: Path, worker: int, stream: str, roles: list[Role]) -> None:
+    def __init__(self, run_dir: Path, worker: int, stream: str, roles: list[LoggedRole]) -> None:
         self.name = f"{worker}.{stream}"
         self.begun = self.position = 0
         self.exhausted = False
@@ -218,7 +218,7 @@ class _LogFile:
         if self._file is not None:
             self._file.close()
 
-    def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[Line, int]]:
+    def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[LogLine, int]]:
         """Yield each matching line with its end offset."""
         self.position = cursor or 0
         if cursor is None and query.since_ns:
@@ -236,8 +236,8 @@ class _LogFile:
                 yield from self._part(self._file, query, end, role)
 
     def _part(
-        self, file: BinaryIO, query: Query, end: int | None, role: Role | None
-    ) -> Iterator[tuple[Line, int]]:
+        self, file: BinaryIO, query: Query, end: int | None, role: LoggedRole | None
+    ) -> Iterator[tuple[LogLine, int]]:
         file.seek(self.position)
         while end is None or self.position < end:
             room = MAX_LINE_BYTES if end is None else min(MAX_LINE_BYTES, end - self.position)
@@ -251,19 +251,19 @@ class _LogFile:
                 rank, generation = (role.rank, role.generation) if role else (None, None)
                 text = readable(raw.rstrip(b"\n"))
                 yield (
-                    Line(when, self._worker, self._stream, text, rank, generation, self._node),
+                    LogLine(when, self._worker, self._stream, text, rank, generation, self._node),
                     self.position,
                 )
 
 
-def _parts(roles: list[Role], stream: str) -> list[tuple[int, int | None, Role | None]]:
+def _parts(roles: list[LoggedRole], stream: str) -> list[tuple[int, int | None, LoggedRole | None]]:
     """Split a log into (start, end, role) ranges. The last end is None, and so is the role without a rank.
 
     In a fresh generation, a worker's startup output is attributed to its first rank.
     """
     assignments = [role for role in roles if role.event == "plays"]
     first = assignments[0] if assignments and assignments[0].fresh else None
-    marks: list[tuple[int, Role | None]] = [(0, first)]
+    marks: list[tuple[int, LoggedRole | None]] = [(0, first)]
     marks += [(role.offsets.get(stream, 0), role if role.rank is not None else None) for role in assignments]
     ends: list[int | None] = [offset for offset, _ in marks[1:]]
     return [(begin, end, role) for (begin, role), end in zip(marks, [*ends, None], strict=True)]
@@ -272,7 +272,7 @@ def _parts(roles: list[Role], stream: str) -> list[tuple[int, int | None, Role |
 class _Roles:
     """Presents a worker's role changes as log lines. `position` counts the roles read so far."""
 
-    def __init__(self, worker: int, roles: list[Role]) -> None:
+    def __init__(self, worker: int, roles: list[LoggedRole]) -> None:
         self.name = f"{worker}.roles"
         self.begun = self.position = 0
         self.exhausted = False
@@ -282,7 +282,7 @@ class _Roles:
     def close(self) -> None:
         """Do nothing, as no file is open."""
 
-    def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[Line, int]]:
+    def lines(self, query: Query, cursor: int | None) -> Iterator[tuple[LogLine, int]]:
         node = next((role.node for role in self._roles if role.node), "")
         label = f"worker {self._worker}" + (f" on {node}" if node else "")
         current_rank: int | None = None
@@ -302,6 +302,6 @@ class _Roles:
             else:
                 text = f"{label} runs rank {current_rank} from generation {role.generation}"
             rank = before if current_rank is None else current_rank
-            line = Line(role.time_ns, self._worker, "", text, rank, role.generation, node, note=True)
+            line = LogLine(role.time_ns, self._worker, "", text, rank, role.generation, node, note=True)
             yield line, number
         self.position = len(self._roles)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from keepstep.agent.logs.reader import Line, Query, Role, read_batch, read_roles, workers_with_logs
+from keepstep.agent.logs.reader import LoggedRole, LogLine, Query, read_batch, read_roles, workers_with_logs
 from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.workers.log_files import STREAMS, log_path
 
@@ -23,7 +23,7 @@ MAX_BATCHES = 8
 _LINE_END = re.compile(rb"[\r\n]")  # a progress bar can go hours without a newline
 
 
-def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
+def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[LogLine]:
     """Return the last lines of this node's workers in time order."""
     found = [
         number for number in workers_with_logs(run_dir) if _is_relevant(read_roles(run_dir, number), node)
@@ -34,7 +34,7 @@ def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
         for worker in workers
         for stream in STREAMS
     }
-    lines: list[Line] = []
+    lines: list[LogLine] = []
     for _ in range(MAX_BATCHES if workers else 0):  # a worker may write faster than it is read
         batch = read_batch(run_dir, Query(), cursors, workers)
         lines += [replace(line, text=redactor.clean_text(line.text)) for line in batch.lines]
@@ -44,7 +44,7 @@ def last_lines(run_dir: Path, node: str, redactor: Redactor) -> list[Line]:
     return lines
 
 
-def _is_relevant(roles: Sequence[Role], node: str) -> bool:
+def _is_relevant(roles: Sequence[LoggedRole], node: str) -> bool:
     """Return whether a worker ran on this node and either had a rank or exited abnormally."""
     return any(role.node == node for role in roles) and any(
         role.rank is not None if role.event == "plays" else role.how not in ("", "exit code 0")

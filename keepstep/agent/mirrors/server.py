@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Callable
 
 from keepstep.agent.mirrors.blocks import BLOCK_BYTES
-from keepstep.agent.mirrors.store import Handle, MirrorStore, RejectedError
+from keepstep.agent.mirrors.store import MirrorHandle, MirrorStore, RejectedError
 from keepstep.errors import WireError
 from keepstep.wire import codec
 from keepstep.wire.bulk import BulkConnection
@@ -114,7 +114,7 @@ class _Session:
         except RejectedError as error:
             self._connection.send_message(MirrorReply(error=str(error), refused=error.refused))
 
-    def _serve(self, handle: Handle, request: MirrorOpen) -> None:
+    def _serve(self, handle: MirrorHandle, request: MirrorOpen) -> None:
         connection = self._connection
         if request.mode == "discard":
             self._store.discard(handle, self._worker)
@@ -141,7 +141,7 @@ class _Session:
                 case _:
                     raise WireError(f"{type(message).__name__} is not a request for a mirror")
 
-    def _put(self, handle: Handle, entry: MirrorEntry, drop: tuple[str, ...]) -> None:
+    def _put(self, handle: MirrorHandle, entry: MirrorEntry, drop: tuple[str, ...]) -> None:
         if entry.size_bytes < 0 or len(entry.key) > MAX_KEY_CHARS or len(entry.meta) > MAX_META_BYTES:
             raise WireError("the size, key or metadata of an entry is out of bounds")
         try:
@@ -168,7 +168,7 @@ class _Session:
     def _receive_checksums(self, entry: MirrorEntry) -> bytes:
         return self._connection.receive_frame(64 + entry.size_bytes // 1024)
 
-    def _get(self, handle: Handle, request: MirrorGet) -> None:
+    def _get(self, handle: MirrorHandle, request: MirrorGet) -> None:
         value = self._store.pin(handle, request.key, request.serial)
         try:
             self._reply(handle)
@@ -178,7 +178,7 @@ class _Session:
         finally:
             self._store.release(handle, value)
 
-    def _reply(self, handle: Handle, entries: int = 0) -> None:
+    def _reply(self, handle: MirrorHandle, entries: int = 0) -> None:
         mirror = handle.mirror
         self._connection.send_message(
             MirrorReply(entries=entries, held_bytes=mirror.held_bytes, peak_bytes=mirror.peak_bytes)

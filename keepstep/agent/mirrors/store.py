@@ -51,7 +51,7 @@ class Value:
 
 
 @dataclass(eq=False, slots=True)
-class Mirror:
+class StoredMirror:
     """One rank's entries, oldest first. `held_bytes` includes idle blocks and incomplete entries."""
 
     rank: int
@@ -60,15 +60,15 @@ class Mirror:
     reserved_bytes: int = 0
     held_bytes: int = 0
     peak_bytes: int = 0
-    writer: Handle | None = None
+    writer: MirrorHandle | None = None
     handles: int = 0
 
 
 @dataclass(eq=False, slots=True)
-class Handle:
+class MirrorHandle:
     """One connection's access to a mirror. `revoked` says why it may no longer write."""
 
-    mirror: Mirror
+    mirror: StoredMirror
     generation: int
     entries: list[MirrorEntry]
     revoked: str = ""
@@ -88,7 +88,7 @@ class MirrorStore:
         self.limit_bytes = limit_bytes
         self._read_memory = read_memory
         self._lock = threading.Lock()
-        self._mirrors: dict[int, Mirror] = {}
+        self._mirrors: dict[int, StoredMirror] = {}
         self._owners: dict[int, tuple[int, int]] = {}  # rank -> its newest known (generation, worker)
         self._fresh_since = 0
         self._serials = itertools.count(1)
@@ -105,19 +105,19 @@ class MirrorStore:
 
     # ---- connections ----
 
-    def open(self, rank: int, worker: int, generation: int | None) -> Handle:
+    def open(self, rank: int, worker: int, generation: int | None) -> MirrorHandle:
         """Open a rank's mirror for reading. With a `generation`, no earlier writer can change it from now on."""
         with self._lock:
             if generation is not None:
                 self._claim(rank, worker, generation)
-            mirror = self._mirrors.setdefault(rank, Mirror(rank))
+            mirror = self._mirrors.setdefault(rank, StoredMirror(rank))
             if generation is not None:
                 _revoke(mirror, f"worker {worker} opened the mirror in generation {generation}")
             mirror.handles += 1
             entries = [value.entry for value in mirror.values.values()]
-            return Handle(mirror, -1 if generation is None else generation, entries)
+            return MirrorHandle(mirror, -1 if generation is None else generation, entries)
 
-    def begin_writing(self, handle: Handle, worker: int, reserve_bytes: int) -> None:
+    def begin_writing(self, handle: MirrorHandle, worker: int, reserve_bytes: int) -> None:
         """Admit `reserve_bytes` and make `handle` the mirror's only writer."""
         memory, mirror = self._read_memory(), handle.mirror
         with self._lock:
@@ -129,14 +129,14 @@ class MirrorStore:
             mirror.writer = handle
             handle.entries = [value.entry for value in mirror.values.values()]
 
-    def close(self, handle: Handle) -> None:
+    def close(self, handle: MirrorHandle) -> None:
         """End a connection's access. The entries stay."""
         with self._lock:
             handle.mirror.handles -= 1
             if handle.mirror.writer is handle:
                 handle.mirror.writer = None
 
-    def discard(self, handle: Handle, worker: int) -> None:
+    def discard(self, handle: MirrorHandle, worker: int) -> None:
         """Delete the mirror."""
         with self._lock:
             self._claim(handle.mirror.rank, worker, handle.generation)
@@ -145,7 +145,7 @@ class MirrorStore:
 
     # ---- entries ----
 
-    def allocate(self, handle: Handle, entry: MirrorEntry) -> Value:
+    def allocate(self, handle: MirrorHandle, entry: MirrorEntry) -> Value:
         """Return the memory for a new entry. Pass it to `commit`, or else to `release`."""
         mirror = handle.mirror
         with self._lock:
@@ -168,7 +168,7 @@ class MirrorStore:
             raise RejectedError(f"cannot allocate memory: {error.strerror}", refused=True) from None
         return value
 
-    def commit(self, handle: Handle, value: Value | None, drop: Iterable[str]) -> None:
+    def commit(self, handle: MirrorHandle, value: Value | None, drop: Iterable[str]) -> None:
         """Atomically delete the keys in `drop` and store `value`. After an error the caller still owns `value`."""
         mirror = handle.mirror
         with self._lock:
@@ -180,7 +180,7 @@ class MirrorStore:
             if value is not None:
                 mirror.values[value.entry.key] = value
 
-    def pin(self, handle: Handle, key: str, serial: int) -> Value:
+    def pin(self, handle: MirrorHandle, key: str, serial: int) -> Value:
         """Return a listed entry. Its memory is not reused until it is passed to `release`."""
         with self._lock:
             value = handle.mirror.values.get(key)
@@ -189,7 +189,7 @@ class MirrorStore:
             value.users += 1
             return value
 
-    def release(self, handle: Handle, value: Value) -> None:
+    def release(self, handle: MirrorHandle, value: Value) -> None:
         """Give back the result of `allocate` or `pin`."""
         with self._lock:
             _release(handle.mirror, value)
@@ -245,7 +245,7 @@ class MirrorStore:
 
     # ---- internals ----
 
-    def _grow(self, mirror: Mirror, block_bytes: int, overhead_bytes: int) -> None:
+    def _grow(self, mirror: StoredMirror, block_bytes: int, overhead_bytes: int) -> None:
         """Account for new blocks, which first displace idle ones if the reservation is used up."""
         memory = self._read_memory() if block_bytes else None
         with self._lock:
@@ -262,7 +262,7 @@ class MirrorStore:
             mirror.held_bytes, mirror.peak_bytes = held_bytes, max(mirror.peak_bytes, held_bytes)
         del garbage
 
-    def _reserve(self, mirror: Mirror, reserve_bytes: int, memory: HostMemory) -> None:
+    def _reserve(self, mirror: StoredMirror, reserve_bytes: int, memory: HostMemory) -> None:
         if reserve_bytes > mirror.reserved_bytes:
             others = [other for other in self._mirrors.values() if other is not mirror]
             promised_bytes = sum(other.reserved_bytes - other.held_bytes for other in others)
@@ -287,18 +287,18 @@ class MirrorStore:
             raise RejectedError(f"worker {owner} runs rank {rank} since generation {newest}")
         self._owners[rank] = (max(generation, newest), worker)
 
-    def _check_writer(self, handle: Handle) -> None:
+    def _check_writer(self, handle: MirrorHandle) -> None:
         if handle.mirror.writer is not handle:
             raise RejectedError(handle.revoked or "the mirror is open for reading", refused=handle.evicted)
 
-    def _victim(self, memory: HostMemory) -> Mirror | None:
+    def _victim(self, memory: HostMemory) -> StoredMirror | None:
         last_copies = memory.available_bytes < memory.headroom_bytes * EVICT_LAST_COPY_SHARE
         if memory.available_bytes >= memory.headroom_bytes * EVICT_SHARE:
             return None
         candidates = [one for one in self._mirrors.values() if one.held_bytes and (one.writer or last_copies)]
         return max(candidates, key=lambda one: (one.writer is not None, one.held_bytes), default=None)
 
-    def _delete(self, mirror: Mirror, reason: str, *, evicted: bool = False) -> object:
+    def _delete(self, mirror: StoredMirror, reason: str, *, evicted: bool = False) -> object:
         """Remove a mirror. Return its memory, which the caller drops after releasing the lock."""
         if self._mirrors.get(mirror.rank) is mirror:
             del self._mirrors[mirror.rank]
@@ -308,26 +308,26 @@ class MirrorStore:
         return garbage
 
 
-def _obsolete(mirror: Mirror, assigned: bool, published: int) -> bool:
+def _obsolete(mirror: StoredMirror, assigned: bool, published: int) -> bool:
     if mirror.handles:
         return False
     steps = [value.entry.step for value in mirror.values.values()]
     return not steps or (not assigned and max(steps) + 1 < published)
 
 
-def _revoke(mirror: Mirror, reason: str, *, evicted: bool = False) -> None:
+def _revoke(mirror: StoredMirror, reason: str, *, evicted: bool = False) -> None:
     if mirror.writer is not None:
         mirror.writer.revoked, mirror.writer.evicted = reason, evicted
         mirror.writer = None
 
 
-def _drop(mirror: Mirror, keys: Iterable[str]) -> None:
+def _drop(mirror: StoredMirror, keys: Iterable[str]) -> None:
     for key in keys:
         if (value := mirror.values.pop(key, None)) is not None:
             _release(mirror, value)
 
 
-def _release(mirror: Mirror, value: Value) -> None:
+def _release(mirror: StoredMirror, value: Value) -> None:
     value.users -= 1
     if value.users == 0:
         mirror.idle.add(value.blocks)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from keepstep.agent.peers.client import CALL_FAILURES, call
 from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
 from keepstep.agent.peers.replay_logs import ReplayLogs
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.messages import NEWEST, WHOLE, Fetch, Fetched, PeerFetch, PeerFetched
 
@@ -32,7 +32,7 @@ class StateLookup:
         self,
         node: str,
         token: str,
-        announcements: Membership,
+        announcements: AnnouncedMembership,
         records: LocalRecords,
         replay_logs: ReplayLogs,
         tls: ssl.SSLContext | None = None,

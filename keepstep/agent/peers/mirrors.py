@@ -15,7 +15,7 @@ from keepstep.agent.config import AgentConfig
 from keepstep.agent.mirrors.server import MirrorServer
 from keepstep.agent.mirrors.store import MirrorStore
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import WireError
 from keepstep.wire.address import parse_address
 from keepstep.wire.codec import encode
@@ -34,7 +34,9 @@ log = logging.getLogger(__name__)
 class MirrorService:
     """The mirrors on one node. `published` returns a step that all ranks have reached."""
 
-    def __init__(self, config: AgentConfig, announcements: Membership, published: Callable[[], int]) -> None:
+    def __init__(
+        self, config: AgentConfig, announcements: AnnouncedMembership, published: Callable[[], int]
+    ) -> None:
         self.store = MirrorStore(limit_bytes=config.mirror_memory_bytes)
         self.server = MirrorServer(
             self.store, config.node, config.token, config.peer_server_tls, announcements.fenced

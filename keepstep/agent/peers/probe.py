@@ -11,7 +11,7 @@ import random
 from collections.abc import Callable
 
 from keepstep.agent.peers.client import probe
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.detection.heartbeats import PROBE_TIMEOUT_S
 from keepstep.core.events import ReachabilityChanged
 
@@ -19,7 +19,7 @@ PAUSE_S = 0.5
 
 
 async def probe_backup_node(
-    node: str, announcements: Membership, send: Callable[[ReachabilityChanged], None]
+    node: str, announcements: AnnouncedMembership, send: Callable[[ReachabilityChanged], None]
 ) -> None:
     """Report each failed probe and the first successful one after a failure. Runs until cancelled."""
     missed = False

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from keepstep.agent.peers.backup_store import BackupStore
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.chunks import Chunk, read_chunk
 from keepstep.wire.messages import NEWEST, PeerFetch, PeerFetched
 from keepstep.wire.shared_memory import WorkerSegment
@@ -52,7 +52,7 @@ class LocalRecords:
 
     def __init__(
         self,
-        announcements: Membership,
+        announcements: AnnouncedMembership,
         segment_of: Callable[[int], WorkerSegment | None],
         backups: BackupStore,
     ) -> None:

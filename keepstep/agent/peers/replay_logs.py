@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from keepstep.agent.peers.client import CALL_FAILURES, call
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerFetched, PeerReplayLog
 
 BACKUP_TIMEOUT_S = 5.0
@@ -39,7 +39,7 @@ class ReplayLogs:
     """The replay logs on one node. `run` backs them up until cancelled."""
 
     def __init__(
-        self, node: str, token: str, announcements: Membership, tls: ssl.SSLContext | None = None
+        self, node: str, token: str, announcements: AnnouncedMembership, tls: ssl.SSLContext | None = None
     ) -> None:
         self._node = node
         self._token = token

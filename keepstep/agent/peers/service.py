@@ -25,7 +25,7 @@ from keepstep.agent.peers.server import PeerHandler, PeerListener, Send
 from keepstep.agent.peers.sessions import AgentHandler, BackupHandler, StoreHandler
 from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers import limits
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce, Probe
 from keepstep.core.events import ProbeAnswered, ReachabilityChanged
 from keepstep.errors import WireError
@@ -48,7 +48,7 @@ class PeerService:
     def __init__(
         self,
         config: AgentConfig,
-        announcements: Membership,
+        announcements: AnnouncedMembership,
         store: GenerationStore,
         segment_of: Callable[[int], WorkerSegment | None],
         published: Callable[[], int],

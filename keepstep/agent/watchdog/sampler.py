@@ -17,8 +17,8 @@ from keepstep.agent.tasks import tick
 from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
 from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name, step_of, validation_error
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.core.detection.hangs import HangConfig, HangDetector, Sample, Suspicion
 from keepstep.core.events import HealthSeen, NodeProgressed
 
@@ -68,12 +68,12 @@ class Sampler:
 
     def __init__(
         self,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         *,
         node: str,
         send: Callable[[NodeProgressed | HealthSeen], None],
-        suspect: Callable[[Worker, Suspicion], None],
+        suspect: Callable[[WorkerProcess, Suspicion], None],
         config: HangConfig | None = None,
     ) -> None:
         self._pacer = ReportPacer()
@@ -123,7 +123,7 @@ class Sampler:
                 assert worker is not None
                 self._suspect(worker, suspicion)
 
-    async def suspect_inactive(self, workers: Sequence[Worker]) -> bool:
+    async def suspect_inactive(self, workers: Sequence[WorkerProcess]) -> bool:
         """Watch workers for a few seconds, and report those that do nothing. Returns whether there were any.
 
         Call it when a process group's timeout has passed for ranks that wait for them. Without Keepstep the job would
@@ -147,7 +147,7 @@ class Sampler:
             await tick(CHILD_POLL_INTERVAL_S)
         return len(samples) < len(workers)  # one has exited
 
-    def _waited_for(self, watched: Iterable[Worker]) -> set[int]:
+    def _waited_for(self, watched: Iterable[WorkerProcess]) -> set[int]:
         """Return the ranks' workers that are furthest behind, provided that another one is ahead."""
         generation = self._announcements.generation
         members = [w for w in watched if self._announcements.rank_of(w.number) is not None]
@@ -195,7 +195,7 @@ def children_cpu_s(leaders: set[int]) -> dict[int, float]:
     return {leader: spent / _TICKS_PER_S for leader, spent in ticks.items()}
 
 
-def sample_worker(worker: Worker, others_wait: bool, children_s: Mapping[int, float]) -> Sample | None:
+def sample_worker(worker: WorkerProcess, others_wait: bool, children_s: Mapping[int, float]) -> Sample | None:
     """Read the counters of a worker. Returns None if its process is gone."""
     pid = worker.pid
     found = procfs.stat(pid)

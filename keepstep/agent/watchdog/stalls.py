@@ -13,8 +13,8 @@ from keepstep.agent.diagnostics import stacks
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.workers.counters import phase_name
-from keepstep.agent.workers.membership import Membership
-from keepstep.agent.workers.pool import Worker, WorkerPool
+from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.wire.shared_memory import Phase
 
 STACKS_WAIT_S = 3.0
@@ -35,8 +35,8 @@ class StallRequests:
 
     def __init__(
         self,
-        workers: WorkerPool,
-        announcements: Membership,
+        workers: NodeWorkers,
+        announcements: AnnouncedMembership,
         sampler: Sampler,
         redact: Callable[[str], str],
         rpc_handlers: RpcHandlers,
@@ -50,7 +50,7 @@ class StallRequests:
         rpc_handlers.add("suspect-inactive", self._suspect_inactive)
         rpc_handlers.add("expire-timeouts", self._expire_timeouts)
 
-    def _ranks(self) -> dict[int, Worker]:
+    def _ranks(self) -> dict[int, WorkerProcess]:
         ranks = ((self._announcements.rank_of(worker.number), worker) for worker in self._workers.living())
         return {rank: worker for rank, worker in ranks if rank is not None}
 
@@ -95,7 +95,7 @@ class StallRequests:
         return b"{}"
 
 
-async def _dump(worker: Worker) -> str:
+async def _dump(worker: WorkerProcess) -> str:
     """Request a worker's stacks. It is not signalled, because it may be healthy."""
     before, deadline_s, dump = stacks.size(worker.stacks), time.monotonic() + STACKS_WAIT_S, ""
     if stacks.ask(worker):

@@ -10,7 +10,7 @@ from typing import Any
 
 from keepstep.agent.diagnostics.worker_dump import DEADLINE_S, WorkerDiagnostics
 from keepstep.agent.watchdog.sampler import sample_worker
-from keepstep.agent.workers.pool import Worker
+from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.actions import KillWorker
 from keepstep.core.detection.hangs import STOPPED, Suspicion, has_resumed
 from keepstep.core.events import WorkerSuspected
@@ -37,7 +37,7 @@ class SuspectReporter:
         self._send = send
         self._collecting: dict[int, asyncio.Task[None]] = {}
 
-    async def report(self, worker: Worker, suspicion: Suspicion) -> None:
+    async def report(self, worker: WorkerProcess, suspicion: Suspicion) -> None:
         """Send WorkerSuspected, immediately for a stopped worker and with stacks (up to 2 s) for a hung one.
 
         Nothing is sent if the worker resumes in the meantime.
@@ -69,7 +69,7 @@ class SuspectReporter:
             )
         )
 
-    async def kill(self, worker: Worker, action: KillWorker) -> None:
+    async def kill(self, worker: WorkerProcess, action: KillWorker) -> None:
         """Kill a worker once its diagnostics are collected, waiting up to DEADLINE_S for them.
 
         The worker is already fenced, so this delay does not hold up recovery.
@@ -91,7 +91,7 @@ class SuspectReporter:
         for collecting in self._collecting.values():
             collecting.cancel()
 
-    async def _collect(self, worker: Worker, facts: dict[str, Any]) -> None:
+    async def _collect(self, worker: WorkerProcess, facts: dict[str, Any]) -> None:
         try:
             await self._dumps.dump_suspect(worker, facts)
         except OSError as error:  # a full disk must not keep a hung worker alive

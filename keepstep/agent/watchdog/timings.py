@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from keepstep.agent.workers.pool import Worker
+from keepstep.agent.workers.pool import WorkerProcess
 from keepstep.core.detection.stragglers import spread
 from keepstep.core.events import ComputeTimed, HealthSeen
 
@@ -25,7 +25,7 @@ class TimingReporter:
         self._reported: dict[int, int] = {}  # worker -> steps
         self._reported_s = 0.0
 
-    def report(self, workers: Iterable[Worker], now_s: float) -> HealthSeen | None:
+    def report(self, workers: Iterable[WorkerProcess], now_s: float) -> HealthSeen | None:
         """Return a report, or None if the last one is too recent or no step has finished since."""
         if now_s < self._reported_s + self.interval_s:
             return None
@@ -36,7 +36,7 @@ class TimingReporter:
         self._reported, self._reported_s = steps, now_s
         return HealthSeen(node=self._node, timed=tuple(found.values()))
 
-    def _timed(self, worker: Worker) -> ComputeTimed | None:
+    def _timed(self, worker: WorkerProcess) -> ComputeTimed | None:
         rank, sums = self._rank_of(worker.number), worker.segment.sums()
         if rank is None or sums.steps < MIN_STEPS:
             return None

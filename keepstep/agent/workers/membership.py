@@ -13,7 +13,7 @@ from keepstep.wire.deltas import apply_change
 from keepstep.wire.messages import AnnounceChange, Fenced
 
 
-class Membership:
+class AnnouncedMembership:
     """The job membership that the controller has announced to this node."""
 
     def __init__(self) -> None:

@@ -25,10 +25,10 @@ from keepstep.agent.workers.environment import (
 )
 from keepstep.agent.workers.forkserver import Preloader
 from keepstep.agent.workers.log_files import open_logs
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.oom import OomWatch
 from keepstep.agent.workers.process import Process
-from keepstep.agent.workers.server import Link
+from keepstep.agent.workers.server import WorkerConnection
 from keepstep.agent.workers.state_file import SavedWorker
 from keepstep.core.actions import Prepare
 from keepstep.core.events import WorkerExited
@@ -47,7 +47,7 @@ log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, slots=True)
-class Worker:
+class WorkerProcess:
     """A live or dead worker of this node. `python_pid` is the process that sent its Hello."""
 
     number: int
@@ -55,7 +55,7 @@ class Worker:
     segment: WorkerSegment
     stacks: Path
     process: Process
-    link: Link | None = None
+    link: WorkerConnection | None = None
     python_pid: int | None = None
     suspected_since_s: float | None = None
     killed_on_purpose: bool = False
@@ -93,7 +93,7 @@ class Worker:
         return self.segment.exit_status if self.dying is None else self.dying.status
 
 
-class WorkerPool:
+class NodeWorkers:
     """The workers of this node.
 
     `on_exit(worker, event)` runs once a process has exited and its segment has been read. For a process
@@ -106,8 +106,8 @@ class WorkerPool:
         node: str,
         token: str,
         run_dir: Path,
-        announcements: Membership,
-        on_exit: Callable[[Worker, WorkerExited], None],
+        announcements: AnnouncedMembership,
+        on_exit: Callable[[WorkerProcess, WorkerExited], None],
         tls: TlsFiles | None = None,
         cpus: Mapping[int, frozenset[int]] | None = None,
     ) -> None:
@@ -118,14 +118,14 @@ class WorkerPool:
         self._run_dir = run_dir
         self._announcements = announcements
         self._on_exit = on_exit
-        self._workers: dict[int, Worker] = {}
+        self._workers: dict[int, WorkerProcess] = {}
         self._oom = OomWatch()
         self._preloader = Preloader()
 
-    def __iter__(self) -> Iterator[Worker]:
+    def __iter__(self) -> Iterator[WorkerProcess]:
         return iter(list(self._workers.values()))
 
-    def get(self, number: int) -> Worker | None:
+    def get(self, number: int) -> WorkerProcess | None:
         return self._workers.get(number)
 
     def send_to(self, number: int, message: object) -> None:
@@ -136,7 +136,7 @@ class WorkerPool:
         if worker is not None and worker.link is not None:
             worker.link.send(message)
 
-    def living(self) -> list[Worker]:
+    def living(self) -> list[WorkerProcess]:
         return [worker for worker in self._workers.values() if worker.alive]
 
     def segment_of(self, number: int) -> WorkerSegment | None:
@@ -166,7 +166,7 @@ class WorkerPool:
         master_addr: str = "",
         restart_count: int = 0,
         bootstrap: str = "",
-    ) -> Worker:
+    ) -> WorkerProcess:
         """Start a worker. Raises UsageError if the command cannot be run, or OSError for other failures."""
         if number in self._workers:
             raise UsageError(f"worker {number} was already started: worker IDs are never reused")
@@ -191,7 +191,7 @@ class WorkerPool:
             segment.close()
             segment_path.unlink()
             raise
-        worker = Worker(number=number, slot=slot, segment=segment, stacks=stacks, process=process)
+        worker = WorkerProcess(number=number, slot=slot, segment=segment, stacks=stacks, process=process)
         self._workers[number] = worker
         return worker
 
@@ -213,7 +213,7 @@ class WorkerPool:
                 process = Process.adopt(known.pid, known.started, partial(self._ended, number))
             if process is None:
                 process = Process.exited(known.pid, known.started, known.status)
-            self._workers[number] = Worker(
+            self._workers[number] = WorkerProcess(
                 number=number,
                 slot=known.slot,
                 segment=segment,
@@ -296,14 +296,14 @@ class WorkerPool:
         for worker in self.living():
             worker.process.kill()
 
-    def forward(self, worker: Worker, number: int, grace_s: float, *, wrapper: bool) -> None:
+    def forward(self, worker: WorkerProcess, number: int, grace_s: float, *, wrapper: bool) -> None:
         """Pass a stop signal on to a rank. A spare is killed: its handler would save state that is not the job's."""
         if self.is_spare(worker):
             worker.process.kill()
         else:
             worker.process.forward(number, grace_s, wrapper=wrapper)
 
-    def is_spare(self, worker: Worker) -> bool:
+    def is_spare(self, worker: WorkerProcess) -> bool:
         """Return whether a worker has no rank. Before the first generation, only idle workers count as
         spares.
         """
@@ -372,7 +372,7 @@ class WorkerPool:
             worker.dying = replace(self._exit_event(worker, -fatal_signal), gone=False)
             self._on_exit(worker, worker.dying)
 
-    def _exit_event(self, worker: Worker, status: int | None) -> WorkerExited:
+    def _exit_event(self, worker: WorkerProcess, status: int | None) -> WorkerExited:
         return WorkerExited(
             worker=worker.number,
             status=status,
@@ -383,7 +383,7 @@ class WorkerPool:
             oom_killed=status in (-9, None) and self._oom.grew(),
         )
 
-    def _superseded(self, dead: Worker) -> bool:
+    def _superseded(self, dead: WorkerProcess) -> bool:
         if self.published() >= dead.segment.step + _SUPERSEDED_STEPS:
             return True  # every rank holds a later step
         for rank in self._announcements.ranks_run(dead.number):

@@ -31,7 +31,7 @@ MAX_UNSENT_BYTES = 4 * MAX_FRAME_BYTES
 log = logging.getLogger(__name__)
 
 
-class Link:
+class WorkerConnection:
     """One worker's control connection. Sending never blocks."""
 
     def __init__(self, writer: asyncio.StreamWriter, worker: int, pid: int) -> None:
@@ -53,15 +53,15 @@ class Service(Protocol):
     def rejection_reason(self, hello: Hello, pid: int) -> str | None:
         """Return the reason why this process may not connect as that worker, or None to accept it."""
 
-    def connected(self, link: Link) -> None: ...
+    def connected(self, link: WorkerConnection) -> None: ...
 
-    def received(self, link: Link, message: Any) -> None:
+    def received(self, link: WorkerConnection, message: Any) -> None:
         """Handle a message. Raises WireError if a worker may not send it."""
 
     def protocol_violated(self, worker: int, reason: str) -> None:
         """Handle a worker that sent an invalid message."""
 
-    def disconnected(self, link: Link) -> None: ...
+    def disconnected(self, link: WorkerConnection) -> None: ...
 
     def dying(self, worker: int, pid: int, number: int) -> None:
         """Handle a process that has received a fatal signal and no longer executes, but has not exited yet."""
@@ -145,7 +145,7 @@ class WorkerSocket:
     async def _serve_control(
         self, hello: Hello, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        link = Link(writer, hello.worker, pid)
+        link = WorkerConnection(writer, hello.worker, pid)
         self._service.connected(link)
         try:
             while (data := await read_frame(reader)) is not None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.agent.workers import cleanup
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import UsageError, WireError
 from keepstep.wire.codec import as_json, stored_job_spec
 from keepstep.wire.messages import PROTOCOL_VERSION, JobSpec
@@ -47,7 +47,7 @@ class SavedWorker:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SavedState:
+class SavedAgentState:
     """The state saved by this node's previous agent. `lock` is the directory lock, now held by this process."""
 
     segment_dir: Path
@@ -131,7 +131,7 @@ def lock(segment_dir: Path) -> int | None:
     return descriptor
 
 
-def load_state(node: str, run_dir: Path, token: str) -> SavedState | None:
+def load_state(node: str, run_dir: Path, token: str) -> SavedAgentState | None:
     """Load the state of the previous agent for this node and run, if any.
 
     Raises UsageError if that agent is still running, or if its workers are running with another protocol
@@ -183,7 +183,7 @@ def _read(file: Path) -> dict[str, Any] | None:
     return None
 
 
-def _parse(file: Path, descriptor: int) -> SavedState | None:
+def _parse(file: Path, descriptor: int) -> SavedAgentState | None:
     """Parse the file again under the lock, since the previous agent may have just written to it."""
     raw = _read(file)
     if raw is None:
@@ -191,8 +191,8 @@ def _parse(file: Path, descriptor: int) -> SavedState | None:
     spec = stored_job_spec(raw["spec"])
     if not isinstance(spec, JobSpec):
         raise ValueError("the state file has no job spec")
-    Membership().load(raw["announcements"])  # raises if malformed
-    return SavedState(
+    AnnouncedMembership().load(raw["announcements"])  # raises if malformed
+    return SavedAgentState(
         segment_dir=file.parent,
         socket=Path(raw["socket"]),
         lock=descriptor,

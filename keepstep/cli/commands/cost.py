@@ -9,7 +9,7 @@ import typer
 from keepstep.cli import trace_options
 
 if TYPE_CHECKING:
-    from keepstep.tools.cost.analysis import Analysis
+    from keepstep.tools.cost.analysis import CostAnalysis
 
 COMMAND = {"context_settings": {"max_content_width": 110}}
 MAX_OVERHEAD = 10.0  # steps that take eleven times as long
@@ -146,7 +146,7 @@ def cost(
     _write(replace(analysis, assumptions=rate.assumptions, trace=rate.trace), json_file, html, png)
 
 
-def _write(analysis: Analysis, json_file: str | None, html: str | None, png: str | None) -> None:
+def _write(analysis: CostAnalysis, json_file: str | None, html: str | None, png: str | None) -> None:
     import json
 
     from keepstep.cli.output import echo_json

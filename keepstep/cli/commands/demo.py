@@ -14,7 +14,7 @@ from keepstep.exit_codes import EXIT_FAILED
 
 if TYPE_CHECKING:
     from keepstep.client.views.console import Console
-    from keepstep.tools.demo.runs import Outcome
+    from keepstep.tools.demo.runs import DemoOutcome
 
 
 def demo(
@@ -30,11 +30,11 @@ def demo(
     every loss and the final state, bit for bit, with a run without failures.
     """
     from keepstep.client.views.console import Console
-    from keepstep.tools.demo.runs import MIN_STEPS, Plan, choose_script, run_demo
+    from keepstep.tools.demo.runs import MIN_STEPS, DemoFault, choose_script, run_demo
 
     if steps < MIN_STEPS:
         raise UsageError(f"--steps must be at least {MIN_STEPS}, not {steps}")
-    plan = Plan.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
+    plan = DemoFault.draw(random.SystemRandom().randrange(10_000) if seed is None else seed, steps)
     script, explanation = choose_script(mode)
     console = Console()
     console.print(explanation, soft_wrap=True)
@@ -49,7 +49,7 @@ def demo(
         raise typer.Exit(EXIT_FAILED)
 
 
-def show_outcome(console: Console, outcome: Outcome, chart: Path | None) -> None:
+def show_outcome(console: Console, outcome: DemoOutcome, chart: Path | None) -> None:
     from keepstep.client.views.console import Table, Text
 
     table = Table(

@@ -12,7 +12,7 @@ from keepstep.cli.job_options import Join, TokenFile, find_job
 from keepstep.cli.output import echo_script_output, warn
 
 if TYPE_CHECKING:
-    from keepstep.agent.logs.reader import Line
+    from keepstep.agent.logs.reader import LogLine
 
 
 def logs(
@@ -48,7 +48,7 @@ def logs(
     warn_failed_streams(streams, warn)
 
 
-def format_line(line: Line) -> str:
+def format_line(line: LogLine) -> str:
     """Format a log line with its time and origin."""
     when = datetime.datetime.fromtimestamp(line.time_ns / 1e9).strftime("%H:%M:%S.%f")[:-3]
     if line.note:

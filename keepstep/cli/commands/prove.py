@@ -81,7 +81,7 @@ def prove(
     from keepstep.tools.local_job import stoppable
     from keepstep.tools.prove.faults import read_faults
     from keepstep.tools.prove.folder import open_folder
-    from keepstep.tools.prove.runs import Inconclusive, Request, describe_result, run_proof
+    from keepstep.tools.prove.runs import Inconclusive, ProofRequest, describe_result, run_proof
     from keepstep.tools.prove.view import ProveView
 
     for name, message in UNSUPPORTED_FLAGS.items():
@@ -96,7 +96,7 @@ def prove(
         raise UsageError(
             f"--compare-steps {compare_steps} would stop before the fault in step {last_fault}: steps count from 0"
         )
-    request = Request(
+    request = ProofRequest(
         script=script,
         module=module,
         args=tuple(args or ()),

@@ -9,7 +9,7 @@ from typing import Any
 from keepstep.config.parsers import MAX_RANKS
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
-from keepstep.platforms.slurm.allocation import Step
+from keepstep.platforms.slurm.allocation import SlurmStep
 
 _ONE_TASK = "start one task per node (--ntasks-per-node=1), and Keepstep starts the ranks"
 
@@ -18,7 +18,7 @@ def has_endpoint(explicit: Mapping[str, str]) -> bool:
     return "rdzv_endpoint" in explicit or "master_addr" in explicit
 
 
-def is_manual(step: Step, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> bool:
+def is_manual(step: SlurmStep, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> bool:
     """Return whether the user has laid out the job, so that nothing is taken from the step."""
     if "standalone" in explicit or ("nnodes" in explicit and settings["nnodes"] == 1):
         return True
@@ -29,7 +29,7 @@ def is_manual(step: Step, explicit: Mapping[str, str], settings: Mapping[str, An
     return has_endpoint(explicit) and "nnodes" in explicit
 
 
-def layout(step: Step, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, str]:
+def layout(step: SlurmStep, explicit: Mapping[str, str], settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the text of the settings that the step determines, by key. Raises UsageError."""
     available = len(step.nodes)
     nnodes = settings["nnodes"] if "nnodes" in explicit else available
@@ -50,7 +50,7 @@ def layout(step: Step, explicit: Mapping[str, str], settings: Mapping[str, Any])
     return {key: str(value) for key, value in found.items() if key not in explicit}
 
 
-def _ranks_per_node(step: Step, local_spares: int) -> int:
+def _ranks_per_node(step: SlurmStep, local_spares: int) -> int:
     if step.tasks_per_node is None:
         raise UsageError(f"the nodes of this Slurm step have different numbers of tasks: {_ONE_TASK}")
     if step.tasks_per_node == 1:
@@ -63,7 +63,7 @@ def _ranks_per_node(step: Step, local_spares: int) -> int:
     return step.tasks_per_node
 
 
-def binding_warning(step: Step) -> str | None:
+def binding_warning(step: SlurmStep) -> str | None:
     """Return a warning if Slurm confines the launcher, and so all its workers, to one task's cores."""
     usable = len(os.sched_getaffinity(0))
     if step.tasks_per_node == 1 or usable >= step.cpus:

@@ -18,7 +18,7 @@ from keepstep.config.srun.layout import binding_warning, has_endpoint, is_manual
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
 from keepstep.platforms.slurm.allocation import (
-    Step,
+    SlurmStep,
     current_step,
     default_port,
     node_address,
@@ -103,7 +103,7 @@ def options_in_step(
 
 
 @contextlib.contextmanager
-def _ending_step_on_error(step: Step, options: RunOptions) -> Iterator[None]:
+def _ending_step_on_error(step: SlurmStep, options: RunOptions) -> Iterator[None]:
     """If the controller cannot start, keep the other nodes from waiting for it until --join-timeout."""
     try:
         yield
@@ -115,7 +115,7 @@ def _ending_step_on_error(step: Step, options: RunOptions) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _invitation(
-    step: Step,
+    step: SlurmStep,
     options: RunOptions,
     settings: Mapping[str, Any],
     directory: Path,

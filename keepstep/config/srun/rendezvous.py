@@ -19,7 +19,7 @@ from keepstep.config.addresses import Endpoint, parse_endpoint
 from keepstep.config.auth import TOKEN_VARIABLE, check_token, read_secret
 from keepstep.errors import ProtectionError, UsageError, in_short
 from keepstep.ledger.rundir import new_token, write_private
-from keepstep.platforms.slurm.allocation import PORTS, Step
+from keepstep.platforms.slurm.allocation import PORTS, SlurmStep
 
 POLL_S, MAX_POLL_S = 0.1, 2.0
 NOTICE_AFTER_S = 15.0
@@ -36,7 +36,7 @@ class Invitation:
     token: str
 
 
-def candidate_files(step: Step, command: Sequence[str], folders: Sequence[Path]) -> list[Path]:
+def candidate_files(step: SlurmStep, command: Sequence[str], folders: Sequence[Path]) -> list[Path]:
     """Return the file's path in each of the folders."""
     digest = hashlib.sha256(ascii((step.cluster, step.nodes, tuple(command))).encode()).hexdigest()[:12]
     return [folder / f".{step.name}-{digest}" for folder in folders]

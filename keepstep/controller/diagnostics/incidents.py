@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keepstep.core.detection.blame import assign_blame
-from keepstep.core.detection.desync import CallView, Finding, GroupView, RankView
+from keepstep.core.detection.desync import CallView, DesyncFinding, GroupView, RankView
 from keepstep.wire.messages import Answer
 
 log = logging.getLogger("keepstep.controller")
@@ -198,7 +198,9 @@ def parse_summary(answer: Answer) -> dict[str, Any]:
     return value if isinstance(value, dict) else {"error": "the answer is not a JSON object"}
 
 
-def compare(summaries: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()) -> Finding:
+def compare(
+    summaries: Sequence[Mapping[str, Any]], victims: Sequence[Mapping[str, Any]] = ()
+) -> DesyncFinding:
     """Determine the rank to blame from the nodes' summaries and the incident's victims."""
     return assign_blame(rank_views(summaries), {victim["rank"]: victim["cause"] for victim in victims})
 
@@ -251,7 +253,7 @@ def _call(sequence: int, operation: str, size: int, pending: bool, peer: int | N
     )
 
 
-def _adds_information(finding: Finding, summaries: Mapping[str, Mapping[str, Any]]) -> bool:
+def _adds_information(finding: DesyncFinding, summaries: Mapping[str, Mapping[str, Any]]) -> bool:
     """Return whether the finding adds anything to the failure that the incident already reported."""
     dead = {w["rank"] for summary in summaries.values() for w in summary.get("workers", ()) if not w["alive"]}
     if finding.kind == "outsider":
@@ -259,7 +261,9 @@ def _adds_information(finding: Finding, summaries: Mapping[str, Mapping[str, Any
     return finding.kind in ("mismatch", "deadlock")
 
 
-def _is_plain_death(case: _Incident, finding: Finding, summaries: Mapping[str, Mapping[str, Any]]) -> bool:
+def _is_plain_death(
+    case: _Incident, finding: DesyncFinding, summaries: Mapping[str, Mapping[str, Any]]
+) -> bool:
     """Return whether a death explains the incident: the victim was not waiting, and no live rank missed a
     collective.
     """
@@ -277,7 +281,7 @@ def _is_plain_death(case: _Incident, finding: Finding, summaries: Mapping[str, M
 
 
 def _body(
-    case: _Incident, nodes: Sequence[str], summaries: Mapping[str, Mapping[str, Any]], finding: Finding
+    case: _Incident, nodes: Sequence[str], summaries: Mapping[str, Mapping[str, Any]], finding: DesyncFinding
 ) -> dict[str, Any]:
     """Build the ledger note, bounded in size: file locations, waiting ranks and notable kernel messages."""
     workers = [(node, worker) for node, summary in summaries.items() for worker in summary.get("workers", ())]

@@ -3,7 +3,7 @@ result.
 
 The documentation of the guarantee lists these rules in the same order. Doubt never raises the rate: what lost
 progress counts unless the script demonstrably caused it, and what lost none counts only if something failed.
-The values of `Cause` and `Outcome`, and the strings matched here, appear in ledgers and reports and cannot
+The values of `Cause` and `FailureOutcome`, and the strings matched here, appear in ledgers and reports and cannot
 change.
 """
 
@@ -42,7 +42,7 @@ class Cause(enum.StrEnum):
     UNKNOWN = "unknown"
 
 
-class Outcome(enum.StrEnum):
+class FailureOutcome(enum.StrEnum):
     MIGRATED = "live migration"
     REPLICA = "rebuilt from a replica"
     MIRROR = "rebuilt from a mirror"
@@ -59,25 +59,25 @@ class Outcome(enum.StrEnum):
 
 # By the ledger's `resolution` value. No version writes `buddy` or `degraded` yet.
 OUTCOMES = {
-    "moved": Outcome.MIGRATED,
-    "rebuilt": Outcome.REPLICA,
-    "buddy": Outcome.BUDDY,
-    "same_map": Outcome.RECONNECTED,
-    "after_training": Outcome.AFTER_TRAINING,
-    "degraded": Outcome.DEGRADED,
-    "restarted_in_setup": Outcome.RESTARTED,
-    "rollback": Outcome.ROLLBACK,
-    "observed": Outcome.OBSERVED,
-    "unprotected": Outcome.LOST,
-    "unresolved": Outcome.LOST,
+    "moved": FailureOutcome.MIGRATED,
+    "rebuilt": FailureOutcome.REPLICA,
+    "buddy": FailureOutcome.BUDDY,
+    "same_map": FailureOutcome.RECONNECTED,
+    "after_training": FailureOutcome.AFTER_TRAINING,
+    "degraded": FailureOutcome.DEGRADED,
+    "restarted_in_setup": FailureOutcome.RESTARTED,
+    "rollback": FailureOutcome.ROLLBACK,
+    "observed": FailureOutcome.OBSERVED,
+    "unprotected": FailureOutcome.LOST,
+    "unresolved": FailureOutcome.LOST,
 }
 LOSSLESS_OUTCOMES = (
-    Outcome.MIGRATED,
-    Outcome.REPLICA,
-    Outcome.MIRROR,
-    Outcome.BUDDY,
-    Outcome.RECONNECTED,
-    Outcome.AFTER_TRAINING,
+    FailureOutcome.MIGRATED,
+    FailureOutcome.REPLICA,
+    FailureOutcome.MIRROR,
+    FailureOutcome.BUDDY,
+    FailureOutcome.RECONNECTED,
+    FailureOutcome.AFTER_TRAINING,
 )
 
 
@@ -144,7 +144,7 @@ class Classification:
     cause: Cause
     confidence: str
     because: str
-    outcome: Outcome
+    outcome: FailureOutcome
     counted: bool
     exempt: str
     supported: bool
@@ -166,8 +166,8 @@ def classify(record: FailureRecord) -> Classification:
     cause, confidence, because = _corrected(record) or recorded
     outcome = _outcome(record)
     lost, again = int(record.incident.get("steps_lost", 0)), int(record.incident.get("steps_recomputed", 0))
-    at_most = outcome in (Outcome.LOST, Outcome.ROLLBACK, Outcome.OBSERVED)
-    if outcome in (Outcome.LOST, Outcome.OBSERVED):
+    at_most = outcome in (FailureOutcome.LOST, FailureOutcome.ROLLBACK, FailureOutcome.OBSERVED)
+    if outcome in (FailureOutcome.LOST, FailureOutcome.OBSERVED):
         lost = max(lost, int(record.end.get("steps", 0)) - (record.saved_step or 0))
     if CHECKPOINT in (record.incident.get("evidence") or {}) or (
         record.saved_step and not record.uncounted_s
@@ -175,7 +175,7 @@ def classify(record: FailureRecord) -> Classification:
         at_most = False  # it is known where training continues
     stalled_s = float(record.incident.get("total_s") or 0.0)
     unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
-    nothing_restored = outcome is Outcome.AFTER_TRAINING and "inexact_reason" not in record.incident
+    nothing_restored = outcome is FailureOutcome.AFTER_TRAINING and "inexact_reason" not in record.incident
     exact = bool(record.incident.get("bit_exact", True) or unverified or nothing_restored)
     denied = any(one.get("resolved") is False for one in record.corrections)
     kept = outcome in LOSSLESS_OUTCOMES and not lost and again <= MAX_RECOMPUTED and not denied
@@ -190,7 +190,7 @@ def classify(record: FailureRecord) -> Classification:
         outcome=outcome,
         counted=not exempt,
         exempt=exempt,
-        supported=outcome is not Outcome.OBSERVED and (not by_script or (disputed and not resolved)),
+        supported=outcome is not FailureOutcome.OBSERVED and (not by_script or (disputed and not resolved)),
         resolved=resolved,
         unverified=unverified,
         steps_lost=lost,
@@ -201,15 +201,15 @@ def classify(record: FailureRecord) -> Classification:
     )
 
 
-def _exemption(record: FailureRecord, outcome: Outcome, *, kept: bool, denied: bool) -> str:
+def _exemption(record: FailureRecord, outcome: FailureOutcome, *, kept: bool, denied: bool) -> str:
     """Return why it does not count as a failure, or "". A corrected cause has no influence on this.
 
     `kept` means that it cost no progress, and `denied` that a correction marks it as unresolved.
     """
-    if outcome is Outcome.OPEN:
+    if outcome is FailureOutcome.OPEN:
         return "still open"
     stopped = record.end.get("by") == "stop" and not denied
-    if stopped and (not record.incident or (outcome is Outcome.LOST and _torn_down(record))):
+    if stopped and (not record.incident or (outcome is FailureOutcome.LOST and _torn_down(record))):
         return "the job was told to stop"
     return _why_nothing_failed(record) if kept else ""
 
@@ -253,16 +253,16 @@ def _torn_down(record: FailureRecord) -> bool:
     return matching and float(record.incident.get("total_s") or 0.0) <= TEARDOWN_S
 
 
-def _outcome(record: FailureRecord) -> Outcome:
+def _outcome(record: FailureRecord) -> FailureOutcome:
     if not record.incident:
-        return Outcome.LOST
+        return FailureOutcome.LOST
     if not record.closed:
-        return Outcome.OPEN
-    found = OUTCOMES.get(str(record.incident.get("resolution")), Outcome.LOST)
-    if found is Outcome.REPLICA and record.incident.get("rebuilt_from_mirrors"):
-        return Outcome.MIRROR
-    if found is Outcome.AFTER_TRAINING and record.end.get("exit_code", 0):
-        return Outcome.LOST  # the script's code after the last step did not complete
+        return FailureOutcome.OPEN
+    found = OUTCOMES.get(str(record.incident.get("resolution")), FailureOutcome.LOST)
+    if found is FailureOutcome.REPLICA and record.incident.get("rebuilt_from_mirrors"):
+        return FailureOutcome.MIRROR
+    if found is FailureOutcome.AFTER_TRAINING and record.end.get("exit_code", 0):
+        return FailureOutcome.LOST  # the script's code after the last step did not complete
     return found
 
 

@@ -15,7 +15,7 @@ from itertools import count
 from math import inf
 from typing import Any
 
-from keepstep.core.accounting.classify import Classification, FailureRecord, Outcome, classify
+from keepstep.core.accounting.classify import Classification, FailureOutcome, FailureRecord, classify
 from keepstep.core.accounting.job_history import JobHistory
 
 _ROUNDING = 1e-12  # 999 of 1,000 meets 99.9%, although 99.9 / 100 is the larger float
@@ -39,7 +39,7 @@ class Terms:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Failure:
+class CountedFailure:
     """One failure of one job. `ledger` is an index into the report's list of ledgers."""
 
     ledger: int
@@ -59,7 +59,7 @@ class Tally:
     moved_ahead: int  # resolved by migrating on a warning, before anything failed
 
     @classmethod
-    def of(cls, failures: Sequence[Failure]) -> Tally:
+    def of(cls, failures: Sequence[CountedFailure]) -> Tally:
         counted = [one.classified for one in failures if one.classified.counted]
         supported = [one for one in counted if one.supported]
         return cls(
@@ -67,7 +67,7 @@ class Tally:
             resolved=sum(one.resolved for one in counted),
             supported=len(supported),
             resolved_supported=sum(one.resolved for one in supported),
-            moved_ahead=sum(one.resolved and one.outcome is Outcome.MIGRATED for one in supported),
+            moved_ahead=sum(one.resolved and one.outcome is FailureOutcome.MIGRATED for one in supported),
         )
 
     def body(self) -> dict[str, Any]:
@@ -99,7 +99,7 @@ def report(
     hide a miss, and `node_uptime` covers whole jobs.
     """
     known = [
-        Failure(ledger=place, job=history.job, recorded=one, classified=classify(one))
+        CountedFailure(ledger=place, job=history.job, recorded=one, classified=classify(one))
         for place, history in enumerate(histories)
         for one in history.failures
     ]
@@ -171,17 +171,17 @@ def _checkpoints(histories: Sequence[JobHistory], from_s: float, to_s: float) ->
     }
 
 
-def _time_s(failure: Failure) -> float:
+def _time_s(failure: CountedFailure) -> float:
     return failure.recorded.time_s
 
 
-def _between(failures: Sequence[Failure], from_s: float, to_s: float) -> Sequence[Failure]:
+def _between(failures: Sequence[CountedFailure], from_s: float, to_s: float) -> Sequence[CountedFailure]:
     """Return the failures in [from_s, to_s). They must be sorted by time."""
     return failures[bisect_left(failures, from_s, key=_time_s) : bisect_left(failures, to_s, key=_time_s)]
 
 
 def _years(
-    failures: Sequence[Failure],
+    failures: Sequence[CountedFailure],
     terms: Terms,
     start: date,
     period_s: tuple[float, float],
@@ -237,7 +237,7 @@ def format_utc(time_s: float) -> str:
     return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
-def _line(failure: Failure) -> dict[str, Any]:
+def _line(failure: CountedFailure) -> dict[str, Any]:
     """Return the report row of one failure, with its ledger entries and the evidence for its cause."""
     record, found = failure.recorded, failure.classified
     return {

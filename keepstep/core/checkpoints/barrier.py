@@ -9,7 +9,7 @@ from __future__ import annotations
 import enum
 
 
-class Request(enum.IntEnum):
+class BarrierRequest(enum.IntEnum):
     """What the ranks do once this step is committed."""
 
     NONE = 0
@@ -17,15 +17,15 @@ class Request(enum.IntEnum):
     SAVE_AND_STOP = 2
 
 
-def encode(generation: int, planned: int, request: Request) -> int:
+def encode(generation: int, planned: int, request: BarrierRequest) -> int:
     """Return a rank's contribution. `planned` is the planned generation that it signals, or 0."""
     if planned:
-        return planned + Request.SAVE_AND_STOP
+        return planned + BarrierRequest.SAVE_AND_STOP
     return generation + request if request else 0
 
 
-def decode(generation: int, reduced: int) -> tuple[int, Request]:
+def decode(generation: int, reduced: int) -> tuple[int, BarrierRequest]:
     """Return the planned generation and the request in the barrier's result."""
-    if reduced > generation + Request.SAVE_AND_STOP:
-        return reduced - Request.SAVE_AND_STOP, Request.NONE
-    return 0, Request(reduced - generation) if reduced else Request.NONE
+    if reduced > generation + BarrierRequest.SAVE_AND_STOP:
+        return reduced - BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
+    return 0, BarrierRequest(reduced - generation) if reduced else BarrierRequest.NONE

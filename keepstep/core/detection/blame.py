@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from keepstep.core.detection.desync import Finding, RankView, find_missing_rank, name_ranks
+from keepstep.core.detection.desync import DesyncFinding, RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import STOPPED
 
 # A rank that died after waiting this long may have been killed by a collective timeout.
@@ -20,7 +20,7 @@ _FAILURES = {
 }
 
 
-def assign_blame(views: Sequence[RankView], victims: Mapping[int, str]) -> Finding:
+def assign_blame(views: Sequence[RankView], victims: Mapping[int, str]) -> DesyncFinding:
     """Name the ranks that failed, or else the rank that the others were waiting for.
 
     Args:
@@ -44,6 +44,8 @@ def assign_blame(views: Sequence[RankView], victims: Mapping[int, str]) -> Findi
     waited_long = any(view.waited_s >= SUSPICIOUS_WAIT_S for view in views if view.rank in failed)
     if finding.kind == "mismatch" or (waited_long and finding.kind != "nobody"):
         kind = "failure" if finding.kind == "outsider" else finding.kind
-        return Finding(kind=kind, text=f"{text}; before that, {finding.text}", ranks=ranks, at=finding.at)
+        return DesyncFinding(
+            kind=kind, text=f"{text}; before that, {finding.text}", ranks=ranks, at=finding.at
+        )
     at = {view.rank: view.at for view in views if view.rank in failed and view.at}
-    return Finding(kind="failure", text=text, ranks=ranks, at=at)
+    return DesyncFinding(kind="failure", text=text, ranks=ranks, at=at)

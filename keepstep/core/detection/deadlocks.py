@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 
 from keepstep.core.detection.desync import (
     BARRIER_PHASE,
-    Finding,
+    DesyncFinding,
     RankView,
     find_missing_rank,
     name_ranks,
@@ -39,7 +39,7 @@ class RankStack:
     has_script_threads: bool = False
 
 
-def suspect_deadlock(views: Sequence[RankView], *, barriers_yield: bool) -> Finding | None:
+def suspect_deadlock(views: Sequence[RankView], *, barriers_yield: bool) -> DesyncFinding | None:
     """Return calls that cannot complete, provided that the ranks in them are blocked (see `confirms`).
 
     Args:
@@ -77,7 +77,7 @@ def _has_matched_calls(views: Sequence[RankView]) -> bool:
     )
 
 
-def confirms(stacks: Mapping[int, RankStack], finding: Finding) -> bool:
+def confirms(stacks: Mapping[int, RankStack], finding: DesyncFinding) -> bool:
     """Return whether none of the ranks in `finding` can make another call."""
     involved = [stacks.get(rank) for rank in {*finding.ranks, *finding.waiting}]
     return all(

@@ -61,7 +61,7 @@ class RankView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class DesyncFinding:
     """A diagnosis: one sentence (`text`) and the `ranks` at fault.
 
     `kind` is "failure", "outsider" (a rank is missing from a collective), "mismatch", "deadlock" or "nobody".
@@ -101,11 +101,11 @@ class _Wait:
     missing: tuple[int, ...]
 
 
-def find_missing_rank(views: Iterable[RankView]) -> Finding:
+def find_missing_rank(views: Iterable[RankView]) -> DesyncFinding:
     """Find the ranks that block the others. `views` has one entry per reachable rank, from one generation."""
     ranks = {view.rank: view for view in views}
     if len(ranks) < 2:
-        return Finding(kind="nobody", text="too few ranks reported their collectives for a comparison")
+        return DesyncFinding(kind="nobody", text="too few ranks reported their collectives for a comparison")
     if (mismatch := _mismatch(ranks)) is not None:
         return mismatch
     waits = _waits(ranks)
@@ -220,7 +220,7 @@ def _p2p_waits(view: RankView, group: GroupView, members: Mapping[int, tuple[int
 
 def _missing_rank_finding(
     ranks: Mapping[int, RankView], waits: Sequence[_Wait], culprits: set[int]
-) -> Finding:
+) -> DesyncFinding:
     """Report the ranks missing from the collective in which the most ranks are waiting."""
     direct = [wait for wait in waits if culprits.intersection(wait.missing)]
     places = Counter((wait.label, wait.operation, wait.sequence) for wait in direct)
@@ -238,7 +238,7 @@ def _missing_rank_finding(
     if indirect:
         text += f" ({_count(indirect)} waited indirectly)"
     at = {rank: ranks[rank].at for rank in named if ranks[rank].at}
-    return Finding(
+    return DesyncFinding(
         kind="outsider",
         text=text + _where(ranks, named),
         ranks=named,
@@ -264,7 +264,7 @@ def _where(ranks: Mapping[int, RankView], named: Sequence[int]) -> str:
     return "".join(f"; {part}" for part in parts)
 
 
-def _mismatch(ranks: Mapping[int, RankView]) -> Finding | None:
+def _mismatch(ranks: Mapping[int, RankView]) -> DesyncFinding | None:
     """Find the first collective of a group in which its members made different calls."""
     for members in _members(ranks).values():
         by_sequence: dict[int, dict[int, CallView]] = {}
@@ -283,7 +283,7 @@ def _mismatch(ranks: Mapping[int, RankView]) -> Finding | None:
 
 def _differing(
     label: str, sequence: int, calls: Mapping[int, CallView], ranks: Mapping[int, RankView]
-) -> Finding | None:
+) -> DesyncFinding | None:
     kinds = Counter(_kind(call) for call in calls.values())
     if len(kinds) < 2:
         return None
@@ -296,7 +296,7 @@ def _differing(
         f"{_describe(_kind(odd_call))} but {name_ranks(others)} called {_describe(usual)}, which is a "
         "bug in the script"
     )
-    return Finding(
+    return DesyncFinding(
         kind="mismatch",
         text=text + _where(ranks, outliers),
         ranks=outliers,
@@ -318,14 +318,14 @@ def _describe(kind: tuple[str, int]) -> str:
     return name if size < 0 else f"{name} of {size} bytes"
 
 
-def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
+def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> DesyncFinding:
     parts = [
         f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
         for wait in sorted(waits, key=lambda wait: wait.rank)
     ]
     involved = tuple(sorted({wait.rank for wait in waits}))
     more = f" (and {len(parts) - _MAX_LISTED_RANKS} more)" if len(parts) > _MAX_LISTED_RANKS else ""
-    return Finding(
+    return DesyncFinding(
         kind="deadlock",
         text=f"the ranks are deadlocked: {'; '.join(parts[:_MAX_LISTED_RANKS])}{more}",
         ranks=involved,
@@ -334,13 +334,13 @@ def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> Finding:
     )
 
 
-def _no_finding(ranks: Mapping[int, RankView]) -> Finding:
+def _no_finding(ranks: Mapping[int, RankView]) -> DesyncFinding:
     in_barrier = [view for view in ranks.values() if view.phase == BARRIER_PHASE]
     if len(in_barrier) == len(ranks):
-        return Finding(
+        return DesyncFinding(
             kind="nobody", text=f"all ranks reached the commit barrier at step {in_barrier[0].step}"
         )
-    return Finding(kind="nobody", text="no rank was missing from a collective in which others waited")
+    return DesyncFinding(kind="nobody", text="no rank was missing from a collective in which others waited")
 
 
 def _name(label: str, operation: str, sequence: int) -> str:

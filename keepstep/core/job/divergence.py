@@ -19,7 +19,7 @@ from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.job.protection.replica_rules import ABOUT
 from keepstep.core.job.protection.self_checks import unprotected
-from keepstep.core.replicas.comparison import Kind, compare, decode_all, list_names
+from keepstep.core.replicas.comparison import ReplicaKind, compare, decode_all, list_names
 from keepstep.core.state.job_state import JobState
 from keepstep.core.text import numbers
 from keepstep.errors import WireError
@@ -70,7 +70,11 @@ def _replica_checked(state: JobState, event: ReplicaChecked, now_s: float) -> No
         return
     result = compare(tables)
     for worker, table in tables.items():
-        names = [name for name in result.by_design if name in table and table[name].kind is not Kind.PER_RANK]
+        names = [
+            name
+            for name in result.by_design
+            if name in table and table[name].kind is not ReplicaKind.PER_RANK
+        ]
         if names:
             state.actions.append(KeepPerRank(worker=worker, names=tuple(names)))
     if result.corrupted:

@@ -20,7 +20,7 @@ from keepstep.core.state.incident import incident_from_body
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
 from keepstep.core.state.migrations import POLICY, Migration, MigrationStage
-from keepstep.core.state.nodes import UNDATED, Link, NodeState
+from keepstep.core.state.nodes import UNDATED, AgentConnectionState, NodeState
 
 
 def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -> None:
@@ -73,7 +73,7 @@ def _restore_workers(state: JobState, lost: Mapping[str, bool]) -> None:
     in_use = {workers[number].node for number in members if number in workers}
     gone = {node for node in state.nodes if lost.get(node) and node not in in_use}
     for node in sorted(gone):
-        state.link(state.nodes[node], Link.LOST)
+        state.link(state.nodes[node], AgentConnectionState.LOST)
     state.absent = {worker.node for worker in workers.values()} - gone
     for worker in workers.values():
         alive = WorkerStage.RUNNING if worker.number in state.all_members else WorkerStage.STARTING
@@ -122,7 +122,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             labels = {str(key): str(value) for key, value in body["labels"].items()}
             state.nodes[name] = node = NodeState(name=name, labels=labels, peer=str(body["peer"]))
             node.since_s = UNDATED
-            state.link(node, Link.DISCONNECTED)  # until it joins again
+            state.link(node, AgentConnectionState.DISCONNECTED)  # until it joins again
             state.members.apply_labels(node)
         case "restart":
             state.restarting, state.setup_over, state.checkpoints.loading = True, False, set()

@@ -13,7 +13,7 @@ from keepstep.core.job.scheduling.spare_checks import passed_all_checks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.nodes import Link, NodeState
+from keepstep.core.state.nodes import AgentConnectionState, NodeState
 
 
 def job_phase(state: JobState) -> str:
@@ -131,7 +131,7 @@ def _notable_ranks(state: JobState, rank_workers: Sequence[int], most: int) -> I
     found = {steps.index(ahead), steps.index(behind or ahead)}
     found.update(islice((rank for rank, step in enumerate(steps) if step < ahead - 1), most))
     found.update(state.member_ranks[number] for number in state.gone()[:most])
-    away = (node.name for node in state.nodes.values() if node.link is not Link.CONNECTED)
+    away = (node.name for node in state.nodes.values() if node.link is not AgentConnectionState.CONNECTED)
     for place, node in enumerate(away):
         here = [
             worker.number for worker in state.members.of_node(node) if worker.number in state.member_ranks

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
-from keepstep.core.network.findings import Component, Finding
+from keepstep.core.network.findings import Component, NetworkFinding
 
 CONFIRM_WINDOWS = 2
 CLEAR_WINDOWS = 2
@@ -15,7 +15,7 @@ EXPIRE_WINDOWS = 8
 Identity = tuple[Component, bool]
 
 
-def identity(finding: Finding) -> Identity:
+def identity(finding: NetworkFinding) -> Identity:
     """Return what makes two findings the same: the component, and whether it is faulty or only slow.
 
     A fault may alternate between loss and corruption, and a queue between congestion and delay.
@@ -23,7 +23,7 @@ def identity(finding: Finding) -> Identity:
     return finding.component, finding.symptom in ("loss", "corruption")
 
 
-def _continued(finding: Finding, before: Finding | None) -> Finding:
+def _continued(finding: NetworkFinding, before: NetworkFinding | None) -> NetworkFinding:
     """Count the window. An alternative that an earlier window has ruled out stays ruled out."""
     if before is None:
         return replace(finding, windows=1)
@@ -33,7 +33,7 @@ def _continued(finding: Finding, before: Finding | None) -> Finding:
 
 @dataclass(slots=True)
 class _Suspect:
-    finding: Finding
+    finding: NetworkFinding
     absent: int = 0
     clean: int = 0
 
@@ -45,16 +45,18 @@ class Confirmation:
         self._suspects: dict[Identity, _Suspect] = {}
 
     @property
-    def confirmed(self) -> list[Finding]:
+    def confirmed(self) -> list[NetworkFinding]:
         """The confirmed findings, each with its latest evidence."""
         return [s.finding for s in self._suspects.values() if s.finding.windows >= CONFIRM_WINDOWS]
 
     @property
-    def unconfirmed(self) -> list[Finding]:
+    def unconfirmed(self) -> list[NetworkFinding]:
         """The findings that first appeared in the last window."""
         return [s.finding for s in self._suspects.values() if s.finding.windows < CONFIRM_WINDOWS]
 
-    def update(self, findings: Iterable[Finding], undecided: Collection[Identity] = ()) -> list[Finding]:
+    def update(
+        self, findings: Iterable[NetworkFinding], undecided: Collection[Identity] = ()
+    ) -> list[NetworkFinding]:
         """Record one window and return the confirmed findings.
 
         Args:

@@ -19,7 +19,7 @@ class Device:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class Link:
+class FabricLink:
     """One direction of a cable. `port` tells parallel links apart, usually by the receiving address."""
 
     source: Device
@@ -27,17 +27,17 @@ class Link:
     port: str = ""
 
 
-Component = Link | Device
-Path = tuple[Link, ...]
+Component = FabricLink | Device
+Path = tuple[FabricLink, ...]
 
 
 def ends_of(component: Component) -> tuple[Device, ...]:
     """Return both ends of a link, or the device itself."""
-    return (component.source, component.target) if isinstance(component, Link) else (component,)
+    return (component.source, component.target) if isinstance(component, FabricLink) else (component,)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finding:
+class NetworkFinding:
     """A suspect component and the evidence against it.
 
     Attributes:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from keepstep.core.events import SignalSeen
-from keepstep.core.network.findings import Component, Device, Finding, Link, ends_of
+from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding, ends_of
 
 SOURCE = "network"
 UPLINK_LOSS, UPLINK_DELAY = "uplink_loss", "uplink_delay"
@@ -25,7 +25,7 @@ class NetworkSignals:
     def __init__(self) -> None:
         self._active: dict[tuple[str, str, str], SignalSeen] = {}
 
-    def update(self, findings: Iterable[Finding], nodes: Collection[str]) -> list[SignalSeen]:
+    def update(self, findings: Iterable[NetworkFinding], nodes: Collection[str]) -> list[SignalSeen]:
         """Return one signal for each suspect, and a normal reading for each that is no longer suspected.
 
         A suspect that is not one host's own link is reported on the first affected host among `nodes`.
@@ -51,7 +51,9 @@ def is_shared(source: str, kind: str) -> bool:
     return source == SOURCE and kind in (FABRIC_LOSS, FABRIC_DELAY)
 
 
-def impairments(findings: Iterable[Finding], switches: Mapping[str, Collection[Device]]) -> dict[str, float]:
+def impairments(
+    findings: Iterable[NetworkFinding], switches: Mapping[str, Collection[Device]]
+) -> dict[str, float]:
     """Map each host behind a bad link or switch to the loss there, or to 0 if its own link only adds delay.
 
     A host is behind its own link, behind its first switch (given by `switches`), and behind that switch's
@@ -67,7 +69,7 @@ def impairments(findings: Iterable[Finding], switches: Mapping[str, Collection[D
     return found
 
 
-def _is_loss(finding: Finding) -> bool:
+def _is_loss(finding: NetworkFinding) -> bool:
     return finding.symptom in ("loss", "corruption")
 
 
@@ -75,14 +77,14 @@ def _hosts_at(component: Component) -> set[str]:
     return {end.name for end in ends_of(component) if end.kind == "host"}
 
 
-def _owner(finding: Finding) -> str | None:
+def _owner(finding: NetworkFinding) -> str | None:
     """Return the host to which every suspect belongs, if there is one. Only then does leaving it help."""
     hosts = _hosts_at(finding.component)
     alone = len(hosts) == 1 and all(_hosts_at(other) == hosts for other in finding.alternatives)
     return hosts.pop() if alone else None
 
 
-def _hosts_behind(finding: Finding, switches: Mapping[str, Collection[Device]]) -> set[str]:
+def _hosts_behind(finding: NetworkFinding, switches: Mapping[str, Collection[Device]]) -> set[str]:
     found: set[str] = set()
     suspect_switches: set[Device] = set()
     for suspect in (finding.component, *finding.alternatives):
@@ -95,7 +97,7 @@ def _hosts_behind(finding: Finding, switches: Mapping[str, Collection[Device]]) 
     return found
 
 
-def _signal(finding: Finding, nodes: Collection[str]) -> SignalSeen | None:
+def _signal(finding: NetworkFinding, nodes: Collection[str]) -> SignalSeen | None:
     owner = _owner(finding)
     affected = sorted(finding.hosts)
     node = next((host for host in (affected if owner is None else [owner]) if host in nodes), None)
@@ -128,7 +130,7 @@ def _signal(finding: Finding, nodes: Collection[str]) -> SignalSeen | None:
 
 def _name(component: Component) -> str:
     name = " -> ".join(end.name for end in ends_of(component))
-    port = component.port if isinstance(component, Link) and not _hosts_at(component) else ""
+    port = component.port if isinstance(component, FabricLink) and not _hosts_at(component) else ""
     return f"{name} ({port})" if port else name
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from keepstep.core.network.clocks import ClockEstimate
-from keepstep.core.network.findings import Device, Finding
+from keepstep.core.network.findings import Device, NetworkFinding
 
 DOCUMENTS = ("clocks", "matrix", "diagnosis")
 
@@ -48,7 +48,7 @@ class Summary:
     window: int = 0
     window_s: float = 0.0
     measured_at: float | None = None
-    findings: tuple[Finding, ...] = ()
+    findings: tuple[NetworkFinding, ...] = ()
     reference: str | None = None
     clocks: Mapping[str, ClockEstimate] = field(default_factory=dict)
     hosts: Mapping[str, HostSummary] = field(default_factory=dict)

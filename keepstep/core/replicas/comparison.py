@@ -16,7 +16,7 @@ MAX_OPEN_ROUNDS = 32
 MAX_LISTED_NAMES = 3
 
 
-class Kind(enum.IntEnum):
+class ReplicaKind(enum.IntEnum):
     """How strongly a piece of state is expected to be equal across replicas, weakest first."""
 
     PER_RANK = 0  # already known to differ
@@ -25,15 +25,15 @@ class Kind(enum.IntEnum):
     SYNCHRONIZED = 3  # kept equal by DDP or FSDP
 
 
-class Entry(NamedTuple):
+class ReplicaEntry(NamedTuple):
     """One tensor or protected object on one rank."""
 
     checksum: int
     bytes: int
-    kind: Kind
+    kind: ReplicaKind
 
 
-Table = Mapping[str, Entry]
+Table = Mapping[str, ReplicaEntry]
 
 
 def encode(table: Table) -> bytes:
@@ -41,11 +41,14 @@ def encode(table: Table) -> bytes:
     return zlib.compress(json.dumps(table, sort_keys=True, separators=(",", ":")).encode(), 1)
 
 
-def decode(data: bytes) -> dict[str, Entry]:
+def decode(data: bytes) -> dict[str, ReplicaEntry]:
     """Invert `encode`. Raises WireError for malformed data."""
     try:
         rows = json.loads(zlib.decompressobj().decompress(data, MAX_TABLE_BYTES))
-        return {name: Entry(int(value), int(size), Kind(kind)) for name, (value, size, kind) in rows.items()}
+        return {
+            name: ReplicaEntry(int(value), int(size), ReplicaKind(kind))
+            for name, (value, size, kind) in rows.items()
+        }
     except (zlib.error, ValueError, TypeError, AttributeError, OverflowError, RecursionError) as error:
         raise WireError(f"malformed checksum table: {error}") from None
 
@@ -66,9 +69,9 @@ def _partition(tables: Mapping[int, Table], members: Iterable[int], names: Seque
     return sorted(groups.values(), key=lambda group: -len(group))
 
 
-def _entries(tables: Iterable[Table]) -> dict[str, set[Entry]]:
+def _entries(tables: Iterable[Table]) -> dict[str, set[ReplicaEntry]]:
     """Return the distinct entries for each name. Callers share one object between ranks with equal tables."""
-    found: dict[str, set[Entry]] = {}
+    found: dict[str, set[ReplicaEntry]] = {}
     for table in {id(table): table for table in tables}.values():
         for name, entry in table.items():
             found.setdefault(name, set()).add(entry)
@@ -104,7 +107,7 @@ def compare(tables: Mapping[int, Table]) -> Comparison:
     by_design: list[str] = []
     for name, entries in sorted(_entries(tables.values()).items()):
         if len({entry.checksum for entry in entries}) > 1:
-            synchronized = min(entry.kind for entry in entries) is Kind.SYNCHRONIZED
+            synchronized = min(entry.kind for entry in entries) is ReplicaKind.SYNCHRONIZED
             (corrupted if synchronized else by_design).append(name)
     agreeing = _partition(tables, tables, corrupted)[0]
     outvoted = sorted(tables.keys() - agreeing) if 2 * len(agreeing) > len(tables) else []
@@ -186,7 +189,9 @@ def derive_sets(tables: Mapping[int, Table], per_rank_bytes: int) -> list[Replic
     }
     kinds = {name: min(entry.kind for entry in entries[name]) for name in partitions}
     sizes = {name: max(entry.bytes for entry in entries[name]) for name in partitions}
-    shared = [name for name, groups in partitions.items() if kinds[name] >= Kind.TRAINED and groups[-1][1:]]
+    shared = [
+        name for name, groups in partitions.items() if kinds[name] >= ReplicaKind.TRAINED and groups[-1][1:]
+    ]
     # Equal values can be a coincidence, such as unused experts. Such a split would leave ranks without a replica.
     if len(_partition(tables, tables, shared)[-1]) < 2:
         shared = []
@@ -196,7 +201,9 @@ def derive_sets(tables: Mapping[int, Table], per_rank_bytes: int) -> list[Replic
         split_by, room = list(shared), per_rank_bytes
         for name in sorted(partitions, key=sizes.__getitem__):
             groups = _partition(tables, ranks, [name])
-            if len(groups) == 1 or (kinds[name] is Kind.SYNCHRONIZED and 2 * len(groups[0]) > len(ranks)):
+            if len(groups) == 1 or (
+                kinds[name] is ReplicaKind.SYNCHRONIZED and 2 * len(groups[0]) > len(ranks)
+            ):
                 continue  # equal, or corrupted on a minority, which the periodic comparison reports
             room -= sizes[name]
             (per_rank if room >= 0 else split_by).append(name)

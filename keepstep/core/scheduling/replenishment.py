@@ -14,7 +14,7 @@ FIRST_RETRY_S, MAX_RETRY_S = 30.0, 600.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class JoinedNode:
     """A node that has joined the job at some time.
 
     Attributes:
@@ -65,7 +65,7 @@ class Replenisher:
         self._delay_s = FIRST_RETRY_S
 
     def step(
-        self, members: Mapping[str, Member], requests: Sequence[NodeRequest], now_s: float
+        self, members: Mapping[str, JoinedNode], requests: Sequence[NodeRequest], now_s: float
     ) -> list[RequestNode | ReleaseNode]:
         """Return what to do, given the job's nodes and its open requests, oldest first."""
         actions: list[RequestNode | ReleaseNode] = []
@@ -85,16 +85,16 @@ class Replenisher:
         if not joining:
             self._retry_s, self._delay_s = 0.0, FIRST_RETRY_S
         for request in sorted(kept, key=lambda one: not one.node)[::-1]:  # queued and newest first
-            member = members.get(request.node, Member(usable_slots=self._slots))
+            member = members.get(request.node, JoinedNode(usable_slots=self._slots))
             if not member.has_ranks and missing + member.usable_slots <= 0:
                 missing += member.usable_slots
                 actions.append(ReleaseNode(id=request.id, reason="the job has enough nodes again"))
         return actions
 
-    def _is_joining(self, name: str, members: Mapping[str, Member], now_s: float) -> bool:
+    def _is_joining(self, name: str, members: Mapping[str, JoinedNode], now_s: float) -> bool:
         return name not in members and now_s - self._expected_s.setdefault(name, now_s) < JOIN_TIMEOUT_S
 
-    def _why_useless(self, request: NodeRequest, members: Mapping[str, Member], now_s: float) -> str:
+    def _why_useless(self, request: NodeRequest, members: Mapping[str, JoinedNode], now_s: float) -> str:
         if not request.node or self._is_joining(request.node, members, now_s):
             return ""
         member = members.get(request.node)

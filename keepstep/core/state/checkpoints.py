@@ -53,7 +53,7 @@ class SaveRequest:
 
 
 @dataclass(slots=True, kw_only=True)
-class Rescue:
+class EmergencySaveOffers:
     """Survivors that were asked what they could save. `offers` has their steps and lineages."""
 
     asked: set[int]
@@ -74,7 +74,7 @@ class LastSave:
     reason: str
     signal: str
     until_s: float
-    rescue: Rescue | None = None
+    rescue: EmergencySaveOffers | None = None
     outcome: str = ""
 
 
@@ -127,7 +127,7 @@ def _without_kind(note: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(slots=True, kw_only=True)
-class Checkpoints:
+class CheckpointState:
     """The state of saving and resuming.
 
     Attributes:

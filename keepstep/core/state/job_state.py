@@ -30,14 +30,14 @@ from keepstep.core.replicas.fingerprints import FingerprintHistory
 from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
-from keepstep.core.state.checkpoints import Checkpoints
+from keepstep.core.state.checkpoints import CheckpointState
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.mirrors import Mirrors
-from keepstep.core.state.nodes import Link, NodeState, PeerDirectory
+from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeState
 from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.rank_index import RankIndex
 from keepstep.core.state.restarts import Restarts
@@ -149,7 +149,7 @@ class JobState:
     broadcast: BroadcastState = field(default_factory=BroadcastState)
     replicas: ReplicaTable = field(default_factory=lambda: ReplicaTable(0))
     nodes: dict[str, NodeState] = field(default_factory=dict)
-    peer_directory: PeerDirectory = field(default_factory=PeerDirectory)
+    peer_directory: NodeDirectory = field(default_factory=NodeDirectory)
     checked_s: float = 0.0  # when suspect nodes were last checked
     watch_due_s: float | None = None  # when their next check was due
     suspected: set[str] = field(default_factory=set)
@@ -177,7 +177,7 @@ class JobState:
     verification: Verification = field(default_factory=Verification)
     in_place: dict[int, int | None] = field(default_factory=dict)  # exited survivor -> successor on its slot
     unrestorable: str = ""  # why no worker can restore a vacant rank
-    checkpoints: Checkpoints = field(default_factory=Checkpoints)
+    checkpoints: CheckpointState = field(default_factory=CheckpointState)
     policy: PolicyEngine = field(init=False)
     policy_quarantined: set[tuple[str, int]] = field(default_factory=set)  # slots quarantined by the policy
 
@@ -305,7 +305,7 @@ class JobState:
         """Move the slots behind a bad link to the end."""
         return sorted(slots, key=lambda slot: self.impairment(slot[0])) if self.impaired else slots
 
-    def link(self, node: NodeState, link: Link) -> None:
+    def link(self, node: NodeState, link: AgentConnectionState) -> None:
         """Set the connection state of a node's agent."""
         node.link = link
         (self.suspected.add if node.suspect else self.suspected.discard)(node.name)

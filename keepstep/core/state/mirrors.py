@@ -10,7 +10,7 @@ ABOUT = "mirrors"  # `about` value of the ledger note that stores changed mirror
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Mirror:
+class MirrorState:
     """The mirror of a rank that should have one. The other fields are as in `events.MirrorChanged`.
 
     Attributes:
@@ -46,7 +46,7 @@ class Mirrors:
         saved_uncovered: Whether the ledger lists an assigned mirror as incomplete.
     """
 
-    by_rank: dict[int, Mirror] = field(default_factory=dict)
+    by_rank: dict[int, MirrorState] = field(default_factory=dict)
     uncovered: set[int] = field(default_factory=set)
     unreachable_s: dict[int, float] = field(default_factory=dict)
     reported_s: dict[int, float] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class Mirrors:
     _unsaved: set[int] = field(default_factory=set)
     _assigned: dict[int, str] | None = None
 
-    def put(self, rank: int, mirror: Mirror | None) -> None:
+    def put(self, rank: int, mirror: MirrorState | None) -> None:
         """Set a rank's mirror, or with None record that it needs none."""
         before = self.by_rank.get(rank)
         if mirror == before:
@@ -103,12 +103,13 @@ class Mirrors:
         """Apply a note from `take_changes`."""
         for rank, row in body["ranks"].items():
             self.put(
-                int(rank), None if row is None else Mirror(**{**row, "refused_by": tuple(row["refused_by"])})
+                int(rank),
+                None if row is None else MirrorState(**{**row, "refused_by": tuple(row["refused_by"])}),
             )
         self.saved_uncovered = not self.complete
         self.summarized = self.summarized or (self.complete and bool(self.assigned()))
         self._unsaved.clear()
 
 
-def _body(mirror: Mirror) -> dict[str, Any]:
+def _body(mirror: MirrorState) -> dict[str, Any]:
     return {**asdict(mirror), "refused_by": list(mirror.refused_by)}

@@ -18,7 +18,7 @@ UNDATED = -1.0
 SPARE_LABEL = ("keepstep", "spare")  # a node that offers its slots for spares only
 
 
-class Link(enum.StrEnum):
+class AgentConnectionState(enum.StrEnum):
     """The state of the controller's connection to a node's agent."""
 
     CONNECTED = "connected"
@@ -53,7 +53,7 @@ class NodeState:
     name: str
     labels: Mapping[str, str] = field(default_factory=dict)
     peer: str = ""
-    link: Link = Link.CONNECTED
+    link: AgentConnectionState = AgentConnectionState.CONNECTED
     since_s: float = 0.0
     silent_s: float = 0.0
     published_then: int = 0
@@ -67,7 +67,7 @@ class NodeState:
 
     @property
     def suspect(self) -> bool:
-        return self.link in (Link.SILENT, Link.DISCONNECTED)
+        return self.link in (AgentConnectionState.SILENT, AgentConnectionState.DISCONNECTED)
 
     @property
     def for_spares(self) -> bool:
@@ -119,7 +119,7 @@ class PartitionCheck:
 
 
 @dataclass(slots=True)
-class PeerDirectory:
+class NodeDirectory:
     """Agent addresses and connected nodes, updated one node at a time. Call `changed` after setting a link.
 
     Attributes:
@@ -138,7 +138,7 @@ class PeerDirectory:
 
     def changed(self, node: NodeState) -> None:
         """Record that a node is new or its connection state has changed."""
-        connected = node.link is Link.CONNECTED
+        connected = node.link is AgentConnectionState.CONNECTED
         if connected:
             self.connected_nodes[node.name] = node
         else:
@@ -147,11 +147,11 @@ class PeerDirectory:
             self.connected_peers.put(node.name, natural_key(node.name))
         else:
             self.connected_peers.discard(node.name)
-        if node.peer and node.link is not Link.LOST:
+        if node.peer and node.link is not AgentConnectionState.LOST:
             self._peers[node.name] = node.peer
         else:
             self._peers.pop(node.name, None)
-        self.losses += node.link is Link.LOST
+        self.losses += node.link is AgentConnectionState.LOST
         self._snapshot = None
 
     def peers(self) -> dict[str, str]:

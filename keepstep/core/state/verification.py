@@ -16,7 +16,7 @@ PASSED, STEPS_DIFFER, STATE_DIFFERS, CANNOT_RESTORE = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Drill:
+class RunningDrill:
     """A drill that is running on the spare `worker`, and is given up at `until_s`."""
 
     number: int
@@ -58,7 +58,7 @@ class Verification:
     steps_differ: str = ""
     drill_skipped: str = ""
     crashes: dict[int, int] = field(default_factory=dict)
-    running: Drill | None = None
+    running: RunningDrill | None = None
     next_drill_s: float | None = None
     retry_s: float = FIRST_RETRY_S
 

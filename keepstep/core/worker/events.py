@@ -118,7 +118,7 @@ class CheckpointLoaded:
     """The checkpoint named in the recovery plan has been loaded."""
 
 
-WorkerEvent = (
+WorkerMachineEvent = (
     StepStarted
     | GradientsCompleted
     | BarrierPassed

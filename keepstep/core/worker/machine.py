@@ -68,7 +68,7 @@ from keepstep.core.worker.events import (
     UpdateTorn,
     VotesCounted,
     WorkerAction,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import INTERRUPTIBLE, MASKED, WorkerPhase
 from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
@@ -195,7 +195,7 @@ class WorkerMachine(PlannedSwitch):
         self._ahead: tuple[Generation, Lineage, Attempt, Lineage] | None = None
         self.recovery_plan: RecoveryPlan | None = None
         self._votes: tuple[Vote, ...] = ()
-        self._history: deque[tuple[WorkerPhase, WorkerEvent]] = deque(maxlen=HISTORY_LENGTH)
+        self._history: deque[tuple[WorkerPhase, WorkerMachineEvent]] = deque(maxlen=HISTORY_LENGTH)
 
     @property
     def masked(self) -> bool:
@@ -239,7 +239,7 @@ class WorkerMachine(PlannedSwitch):
 
     # ---- dispatch --------------------------------------------------------------------------------
 
-    def step(self, event: WorkerEvent) -> list[WorkerAction]:
+    def step(self, event: WorkerMachineEvent) -> list[WorkerAction]:
         """Apply one event. Raises InvariantError if it cannot happen in the current phase."""
         self._history.append((self.phase, event))
         if self.phase is WorkerPhase.LEFT:
@@ -326,7 +326,7 @@ class WorkerMachine(PlannedSwitch):
         self.has_state, self.attempt, self._current = False, None, False
         return self._fail_masked(CollectiveFailed(reason=event.reason))
 
-    def _ignore(self, event: WorkerEvent) -> list[WorkerAction]:
+    def _ignore(self, event: WorkerMachineEvent) -> list[WorkerAction]:
         return []
 
     def _interrupt(self, event: Interrupted) -> list[WorkerAction]:
@@ -352,7 +352,7 @@ class WorkerMachine(PlannedSwitch):
             self.phase = WorkerPhase.TURN
         return [AbortGroups()]
 
-    def _reach_safe_point(self, event: WorkerEvent) -> list[WorkerAction]:
+    def _reach_safe_point(self, event: WorkerMachineEvent) -> list[WorkerAction]:
         """Enter the next generation, or wait for one, now that the user's thread is at a safe point."""
         if self.next_generation is not None:
             return self._enter_next()

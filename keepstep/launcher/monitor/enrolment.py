@@ -12,7 +12,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 
 from keepstep.controller.agents.connection import ON_AUTHENTICATED
 from keepstep.errors import KeepstepError, WireError
-from keepstep.launcher.monitor.protocol import CLOSE_LEAVING, VERSION, Hello, pack, unpack
+from keepstep.launcher.monitor.protocol import CLOSE_LEAVING, VERSION, MonitorHello, pack, unpack
 from keepstep.wire.auth import read_token, same_token
 
 HELLO_TIMEOUT_S = 10.0
@@ -99,7 +99,7 @@ class Enrolment:
             await socket.accept()
             try:
                 message = await asyncio.wait_for(socket.receive(), HELLO_TIMEOUT_S)
-                hello = Hello.decode(message.get("text") or "")
+                hello = MonitorHello.decode(message.get("text") or "")
                 await self._admit(hello)
             except WireError as error:
                 await socket.send_text(str(error))
@@ -110,7 +110,7 @@ class Enrolment:
                 await self._serve_host(hello.host, _Connection(socket, hello.session))
             await socket.close()
 
-    async def _admit(self, hello: Hello) -> None:
+    async def _admit(self, hello: MonitorHello) -> None:
         """Raise WireError with the reason if the host may not join."""
         if not same_token(hello.token, self._token):
             if same_token(hello.token, read_token(self._token)):

@@ -20,7 +20,7 @@ from keepstep.launcher.monitor.protocol import (
     JOB_NAME,
     MAX_MESSAGE_BYTES,
     PATH,
-    Hello,
+    MonitorHello,
     pack,
     unpack,
 )
@@ -33,16 +33,18 @@ PING_S = 10.0
 
 def run_member(options: ProberOptions, collector: Endpoint) -> None:
     """Probe until stopped. Raises UsageError if the collector rejects this host."""
-    run_until_stopped(lambda log_line: Member(options, collector, log_line).run())
+    run_until_stopped(lambda log_line: MonitoredHost(options, collector, log_line).run())
 
 
-class Member:
+class MonitoredHost:
     """A host's connection to the collector."""
 
     def __init__(self, options: ProberOptions, collector: Endpoint, log_line: LogLine) -> None:
         assert options.trust.token is not None
         self._options, self._collector, self._log_line = options, collector, log_line
-        self._hello = Hello(token=options.trust.token, host=options.host, session=secrets.token_hex(16))
+        self._hello = MonitorHello(
+            token=options.trust.token, host=options.host, session=secrets.token_hex(16)
+        )
         self._backoff_s = FIRST_BACKOFF_S
         self._last_problem = ""
 

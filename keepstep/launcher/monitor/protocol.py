@@ -22,7 +22,7 @@ _HEADER = struct.Struct(">Q?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Hello:
+class MonitorHello:
     """`session` is random for each process. It tells a reconnection from a second host with the same name."""
 
     token: str
@@ -34,7 +34,7 @@ class Hello:
         return json.dumps(asdict(self))
 
     @classmethod
-    def decode(cls, text: str) -> Hello:
+    def decode(cls, text: str) -> MonitorHello:
         """Raises WireError."""
         try:
             fields = json.loads(text)

@@ -14,7 +14,7 @@ FOLDER = "slurm"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Attempt:
+class SlurmAttempt:
     """What a node needs to join the job and, if the batch host is lost, to requeue it.
 
     Attributes:
@@ -93,10 +93,10 @@ class Attempt:
         return self.folder / f"{self.job}.{self.restarts}.{kind}"
 
 
-def load_attempt(file: Path) -> Attempt:
-    """Read what `Attempt.save` wrote. Raises UsageError."""
+def load_attempt(file: Path) -> SlurmAttempt:
+    """Read what `SlurmAttempt.save` wrote. Raises UsageError."""
     try:
-        return Attempt(**json.loads(file.read_text()))
+        return SlurmAttempt(**json.loads(file.read_text()))
     except (OSError, ValueError, TypeError) as error:
         raise UsageError(
             f"cannot read {file} ({getattr(error, 'strerror', error)}): all nodes must share the run directory"

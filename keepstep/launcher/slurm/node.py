@@ -17,7 +17,7 @@ from keepstep.core.state.nodes import NODE_RANK_LABEL
 from keepstep.errors import UsageError
 from keepstep.exit_codes import EXIT_USAGE
 from keepstep.launcher.console import Terminal
-from keepstep.launcher.slurm.attempt import Attempt, load_attempt
+from keepstep.launcher.slurm.attempt import SlurmAttempt, load_attempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.requeue import LogLine, request_stop, requeue
 from keepstep.platforms.api import SchedulerError
@@ -36,7 +36,7 @@ def agent_name(node: str, replacement_job: str = "") -> str:
 
 
 class _Task:
-    def __init__(self, attempt: Attempt, signals: Signals, log_line: LogLine) -> None:
+    def __init__(self, attempt: SlurmAttempt, signals: Signals, log_line: LogLine) -> None:
         self._attempt, self._signals, self._log_line = attempt, signals, log_line
         node, own_job = os.environ["SLURMD_NODENAME"], os.environ["SLURM_JOB_ID"]
         self._index = attempt.nodes.index(node) if own_job == attempt.job else None

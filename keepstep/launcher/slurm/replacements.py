@@ -8,10 +8,10 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.scheduling.replenishment import Member, NodeRequest, ReleaseNode, Replenisher
-from keepstep.core.state.nodes import Link
+from keepstep.core.scheduling.replenishment import JoinedNode, NodeRequest, ReleaseNode, Replenisher
+from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.launcher.slurm import node
-from keepstep.launcher.slurm.attempt import Attempt
+from keepstep.launcher.slurm.attempt import SlurmAttempt
 from keepstep.launcher.slurm.requeue import LogLine
 from keepstep.platforms.api import SchedulerError, Submission
 from keepstep.platforms.slurm import jobs
@@ -24,7 +24,12 @@ class Replacements:
     """Executes the decisions of `Replenisher`. Slurm's errors are logged, and never affect training."""
 
     def __init__(
-        self, attempt: Attempt, submission: Submission, options: BatchOptions, slots: int, log_line: LogLine
+        self,
+        attempt: SlurmAttempt,
+        submission: Submission,
+        options: BatchOptions,
+        slots: int,
+        log_line: LogLine,
     ) -> None:
         self._attempt, self._submission, self._options = attempt, submission, options
         self._log_line = log_line
@@ -71,7 +76,7 @@ class Replacements:
             self._requests.append(NodeRequest(id=job, node=name))
         self._list_s = time.monotonic() + LIST_INTERVAL_S if self._requests else None
 
-    def _submit(self, members: Mapping[str, Member]) -> str:
+    def _submit(self, members: Mapping[str, JoinedNode]) -> str:
         avoided = self._faulty | {name for name, member in members.items() if not member.lost}
         options = replacement_options(
             self._submission,
@@ -83,15 +88,15 @@ class Replacements:
         return jobs.submit(batch_script((), os.getcwd(), [[*node.COMMAND, str(self._attempt.file)]]), options)
 
 
-def members_of(status: Mapping[str, Any]) -> dict[str, Member]:
+def members_of(status: Mapping[str, Any]) -> dict[str, JoinedNode]:
     """Return the nodes of a live status, by name."""
     quarantined = Counter(one["node"] for one in status["kept_out"])
     return {
-        one["node"]: Member(
+        one["node"]: JoinedNode(
             usable_slots=0
             if one["node"] in status["draining"]
             else max(0, one["slots"] - quarantined[one["node"]]),
-            lost=one["state"] == Link.LOST,
+            lost=one["state"] == AgentConnectionState.LOST,
             has_ranks=bool(one["ranks"]),
         )
         for one in status["nodes"]

@@ -10,7 +10,7 @@ from pathlib import Path
 from keepstep.client.job import request
 from keepstep.core.scheduling.requeue import MAX_REQUEUES_WITHOUT_PROGRESS, is_stalled
 from keepstep.errors import KeepstepError
-from keepstep.launcher.slurm.attempt import Attempt
+from keepstep.launcher.slurm.attempt import SlurmAttempt
 from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.platforms.api import SchedulerError
 from keepstep.platforms.slurm import jobs
@@ -21,7 +21,7 @@ RETRY_S = 5.0
 LogLine = Callable[[str, str], None]
 
 
-def request_stop(attempt: Attempt) -> bool:
+def request_stop(attempt: SlurmAttempt) -> bool:
     """Ask the controller to save and stop, and return whether it agreed.
 
     Unlike a second signal, a second request does not skip the save.
@@ -33,7 +33,7 @@ def request_stop(attempt: Attempt) -> bool:
     return True
 
 
-def requeue(attempt: Attempt, reason: str, log_line: LogLine, *, counted: bool = True) -> bool:
+def requeue(attempt: SlurmAttempt, reason: str, log_line: LogLine, *, counted: bool = True) -> bool:
     """Requeue the job unless that is futile, and return whether this attempt is being replaced or ended.
 
     Args:
@@ -72,7 +72,7 @@ def requeue(attempt: Attempt, reason: str, log_line: LogLine, *, counted: bool =
             return True
 
 
-def newest_step(attempt: Attempt) -> int:
+def newest_step(attempt: SlurmAttempt) -> int:
     """Return the step of the newest checkpoint, or 0."""
     try:
         entries = list_checkpoints(Path(attempt.checkpoint_dir)) if attempt.checkpoint_dir else []

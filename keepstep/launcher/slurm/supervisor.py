@@ -20,13 +20,13 @@ from keepstep.config.auth import FILE_VARIABLE, TOKEN_VARIABLE
 from keepstep.config.options import RunOptions, format_host, resolve_run_options
 from keepstep.config.settings import resolve
 from keepstep.core.scheduling.requeue import JobEnd, reason_to_requeue
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.errors import KeepstepError, UsageError
 from keepstep.exit_codes import EXIT_FAILED, EXIT_TEMPFAIL, EXIT_USAGE
 from keepstep.launcher.archive import move_run_files
 from keepstep.launcher.console import Terminal
 from keepstep.launcher.slurm import node
-from keepstep.launcher.slurm.attempt import Attempt
+from keepstep.launcher.slurm.attempt import SlurmAttempt
 from keepstep.launcher.slurm.processes import POLL_S, Daemon, Signals
 from keepstep.launcher.slurm.replacements import Replacements
 from keepstep.launcher.slurm.requeue import LogLine, newest_step, request_stop, requeue
@@ -91,7 +91,7 @@ class _Supervisor:
             settings["slots"] or options.ranks_per_node,
         )
         can_fail_over = options.takeover_s > 0 and len(nodes) > 2
-        self._attempt = Attempt(
+        self._attempt = SlurmAttempt(
             job=job,
             restarts=int(os.environ.get("SLURM_RESTART_COUNT", "0")),
             run_dir=str(run_dir),
@@ -215,7 +215,9 @@ class _Supervisor:
     def _should_stop(self, status: Mapping[str, Any], srun: subprocess.Popen[bytes]) -> bool:
         if self._signals.terminated or self._stopped_for:
             return True
-        if srun.poll() is not None and all(one["state"] == Link.LOST for one in status["nodes"]):
+        if srun.poll() is not None and all(
+            one["state"] == AgentConnectionState.LOST for one in status["nodes"]
+        ):
             self._stopped_for = f"no node is running, and srun exited with code {srun.returncode}"
             self._log_line(self._stopped_for, "error")
             self._rejected = srun.returncode == EXIT_USAGE

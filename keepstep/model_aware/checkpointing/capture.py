@@ -11,15 +11,20 @@ from torch import Tensor
 from keepstep.checkpoint.manifest import MODEL_AWARE
 from keepstep.checkpoint.names import module_paths
 from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
-from keepstep.checkpoint.writer import Part
+from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.optimizer_state import state_name, state_tensors
 from keepstep.model_aware.checkpointing.outline import Outline, TensorOutline
-from keepstep.model_aware.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState, StateTensor
+from keepstep.model_aware.checkpointing.saved_state import (
+    RECORD_BLOB,
+    VALUES_BLOB,
+    SavedRankState,
+    StateTensor,
+)
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.mirror.distribution import distribution_of
 from keepstep.worker.tensors import rng
@@ -40,10 +45,10 @@ def state_path(owner: str, parameter: str, key: str, parameter_paths: Sequence[K
     return owner.removesuffix(".optim"), "state", name, str(key)
 
 
-class Capture:
+class StateCapture:
     """Reads this worker's state. Create it before the first forward pass, which may hide parameters."""
 
-    def __init__(self, session: ModelAwareSession, recorder: Recorder) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: StateRecorder) -> None:
         self._session = session
         self._protected = session.protected
         self._recorder = recorder
@@ -77,10 +82,10 @@ class Capture:
         gradients = {name + SUFFIX: one.grad for name, one in self._protected.parameters().items()}
         return {name: one for name, one in gradients.items() if one is not None and not one.is_sparse}
 
-    def state(self, cursor: dict[str, Any] | None, final_barriers: int) -> SavedState:
+    def state(self, cursor: dict[str, Any] | None, final_barriers: int) -> SavedRankState:
         """Return a copy of everything but the tensors and the state record."""
         protected = self._protected
-        return SavedState(
+        return SavedRankState(
             values=protected.values(),
             modes=protected.modes.snapshot(),
             optimizers={name: type(one).__name__ for name, one in protected.optimizers.items()},
@@ -135,10 +140,10 @@ class Capture:
         return stage(tensors, paths=paths, groups=groups, rank=rank, copy=copy)
 
     def part(
-        self, rank: int, lineage: Lineage, state: SavedState, pieces: list[Piece], record: bytes | None
-    ) -> Part:
+        self, rank: int, lineage: Lineage, state: SavedRankState, pieces: list[Piece], record: bytes | None
+    ) -> CheckpointPart:
         """Assemble the part of `rank`."""
-        return Part(
+        return CheckpointPart(
             rank=rank,
             world_size=self._session.world_size,
             step=lineage.step,

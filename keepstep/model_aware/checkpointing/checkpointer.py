@@ -11,17 +11,17 @@ import torch
 from keepstep.checkpoint.background import describe_error
 from keepstep.checkpoint.manifest import MODEL_AWARE, CheckpointError, DamagedError
 from keepstep.checkpoint.reader import PartReader
-from keepstep.checkpoint.writer import Part
+from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.errors import UsageError, WireError
-from keepstep.model_aware.checkpointing.capture import Capture
-from keepstep.model_aware.checkpointing.rescue import Rescue
+from keepstep.model_aware.checkpointing.capture import StateCapture
+from keepstep.model_aware.checkpointing.rescue import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resume import load_part
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.recovery.warmup import steps_needed
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.part_writer import PartWriter
 from keepstep.worker.tensors.tensors import local_part
@@ -36,9 +36,9 @@ class Checkpointer:
     def __init__(
         self,
         session: ModelAwareSession,
-        recorder: Recorder,
+        recorder: StateRecorder,
         replicas: ReplicaChecker,
-        mirror: RankMirror,
+        mirror: ModelAwareMirror,
         *,
         set_position: SetPosition,
         step_start: StepStart,
@@ -50,9 +50,9 @@ class Checkpointer:
         self._set_position = set_position
         self._writer = PartWriter(session, Phase.ASIDE)
         if self._control.enabled:
-            self._capture = Capture(session, recorder)
+            self._capture = StateCapture(session, recorder)
             self._first_step = steps_needed()  # before it, DDP has not chosen its buckets
-            self._control.rescuer = Rescue(
+            self._control.rescuer = ModelAwareEmergencySaver(
                 session, self._capture, replicas, mirror, step_start, self._first_step
             )
 
@@ -101,7 +101,7 @@ class Checkpointer:
         self._writer.save(functools.partial(self._stage, cursor))
         self._session.segment.enter(Phase.BETWEEN)
 
-    def _stage(self, cursor: dict[str, Any] | None, should_copy: Callable[[int], bool]) -> Part:
+    def _stage(self, cursor: dict[str, Any] | None, should_copy: Callable[[int], bool]) -> CheckpointPart:
         session = self._session
         assert session.rank is not None
         state, tensors = self._capture.state(cursor, 0), self._capture.tensors()

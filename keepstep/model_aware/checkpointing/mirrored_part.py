@@ -16,9 +16,9 @@ from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.capture import state_path
 from keepstep.model_aware.checkpointing.optimizer_state import state_name
 from keepstep.model_aware.checkpointing.outline import Outline
-from keepstep.model_aware.checkpointing.saved_state import SavedState, StateTensor
+from keepstep.model_aware.checkpointing.saved_state import SavedRankState, StateTensor
 from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
-from keepstep.model_aware.mirroring.values import MODES, Values, ValueTracker, leftover_gradients, predict
+from keepstep.model_aware.mirroring.values import MODES, RankValues, ValueTracker, leftover_gradients, predict
 from keepstep.model_aware.state.gradients import SUFFIX
 from keepstep.model_aware.state.recorder import decode_record
 from keepstep.worker.mirror.client import MirrorReader
@@ -33,7 +33,7 @@ _ZERO = "ZeroRedundancyOptimizer"  # has no state of its own; its inner optimize
 
 def mirrored_values(
     reader: MirrorReader, lineage: Lineage, own: ValueTracker | None
-) -> tuple[Values, list[str]]:
+) -> tuple[RankValues, list[str]]:
     """Return the mirrored rank's values at `lineage`, and why they may be inexact.
 
     If the rank did not finish its step, this worker's `own` values show what the end of the block does.
@@ -43,11 +43,11 @@ def mirrored_values(
         raise CheckpointError(
             f"the mirror on {reader.node} lacks the registered values of step {lineage.step}"
         )
-    values = Values.from_bytes(data)
+    values = RankValues.from_bytes(data)
     if at_start or values.final:
         return values, []
     before, after = (None, None) if own is None else (own.before_update, own.at_start)
-    values, uncertain = predict(values, before or Values({}), after or Values({}))
+    values, uncertain = predict(values, before or RankValues({}), after or RankValues({}))
     return values, [UNCERTAIN.format(names=list_names(uncertain))] if uncertain else []
 
 
@@ -84,8 +84,8 @@ class ScratchRank:
                 self._tensors.update(zip(names, group["params"], strict=True))
 
     def part(
-        self, values: Values, record: bytes, inexact: list[str], buckets: dict[str, list[list[int]]]
-    ) -> tuple[SavedState, list[Piece]]:
+        self, values: RankValues, record: bytes, inexact: list[str], buckets: dict[str, list[list[int]]]
+    ) -> tuple[SavedRankState, list[Piece]]:
         """Return what the rank itself would have saved."""
         outline = self._outline
         pieces = [self._piece(name, tensor) for name, tensor in self._tensors.items()]
@@ -102,7 +102,7 @@ class ScratchRank:
                 in_memory_order(gradient).copy_(left[name])
             pieces.append(Piece(name, gradient, group="gradients"))
         objects = {name: serialization.from_bytes(data) for name, data in values.items.items()}
-        state = SavedState(
+        state = SavedRankState(
             values={
                 "groups": {
                     owner: list(objects[f"{owner}.param_groups"].values()) for owner in outline.optimizers

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 
-from keepstep.checkpoint.pieces import KeyPath, Position
+from keepstep.checkpoint.pieces import KeyPath, ShardPosition
 from keepstep.model_aware.checkpointing.saved_state import StateTensor
 from keepstep.worker.mirror.distribution import Distribution
 from keepstep.worker.tensors import serialization
@@ -25,7 +25,7 @@ class TensorOutline:
     on_host: bool
     distribution: Distribution
     paths: list[KeyPath]
-    position: Position | None
+    position: ShardPosition | None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,7 +57,7 @@ class Outline:
         """Raises WireError for malformed data."""
         content = serialization.from_bytes(data)
         content["tensors"] = {
-            name: TensorOutline(**one | {"position": one["position"] and Position(**one["position"])})
+            name: TensorOutline(**one | {"position": one["position"] and ShardPosition(**one["position"])})
             for name, one in content["tensors"].items()
         }
         return cls(**content)

@@ -13,14 +13,14 @@ from keepstep.checkpoint.pieces import Piece
 from keepstep.checkpoint.writer import write_part
 from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
-from keepstep.model_aware.checkpointing.capture import Capture
+from keepstep.model_aware.checkpointing.capture import StateCapture
 from keepstep.model_aware.checkpointing.mirrored_part import ScratchRank, mirrored_values
 from keepstep.model_aware.checkpointing.optimizer_state import state_name
 from keepstep.model_aware.checkpointing.outline import Outline
-from keepstep.model_aware.checkpointing.saved_state import SavedState
+from keepstep.model_aware.checkpointing.saved_state import SavedRankState
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.replay_log import ReplayLog
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.mirroring.values import ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
@@ -31,7 +31,7 @@ from keepstep.worker.mirror.rebuild import reachable
 from keepstep.worker.session.fetch import fetch_record
 
 
-class Rescue:
+class ModelAwareEmergencySaver:
     """The `Rescuer` of a model-aware worker.
 
     Args:
@@ -42,9 +42,9 @@ class Rescue:
     def __init__(
         self,
         session: ModelAwareSession,
-        capture: Capture,
+        capture: StateCapture,
         replicas: ReplicaChecker,
-        mirror: RankMirror,
+        mirror: ModelAwareMirror,
         step_start: Callable[[], tuple[dict[str, Any] | None, int]],
         first_step: int,
     ) -> None:
@@ -119,7 +119,7 @@ class Rescue:
         except Exception as error:
             raise CheckpointError(describe_error(error)) from error
 
-    def _collect(self, rank: int, lineage: Lineage) -> tuple[SavedState, list[Piece], bytes | None]:
+    def _collect(self, rank: int, lineage: Lineage) -> tuple[SavedRankState, list[Piece], bytes | None]:
         session, capture = self._session, self._capture
         record = fetch_record(session, rank, lineage.digest).data
         if not (session.machine.has_state and session.machine.lineage == lineage):
@@ -140,7 +140,7 @@ class Rescue:
 
     def _from_mirror(
         self, rank: int, lineage: Lineage, outline: Outline, record: bytes | None, own: ValueTracker | None
-    ) -> tuple[SavedState, list[Piece], bytes]:
+    ) -> tuple[SavedRankState, list[Piece], bytes]:
         """Rebuild a rank. `own` are this worker's values, if it is at `lineage` itself."""
         with self._mirrors_of(rank) as readers:
             reader = next((one for one in readers if lineage in reachable(one)), None)
@@ -154,7 +154,7 @@ class Rescue:
         inexact += filter(None, [scratch.inexact, "" if values.at_start else self._mirror.surprise])
         return *scratch.part(values, record, inexact, ddp.known_layouts()), record
 
-    def _as_replica(self, state: SavedState, rank: int) -> tuple[SavedState, list[Piece]]:
+    def _as_replica(self, state: SavedRankState, rank: int) -> tuple[SavedRankState, list[Piece]]:
         """Return what a replacement would copy from this worker. The rank's record corrects it when it is loaded."""
         own = self._replicas.excluded
         others = {name: value for name, value in state.values["others"].items() if name not in own}

@@ -13,14 +13,14 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.errors import UsageError
 from keepstep.model_aware.checkpointing import optimizer_state
 from keepstep.model_aware.checkpointing.capture import model_tensors
-from keepstep.model_aware.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedState
+from keepstep.model_aware.checkpointing.saved_state import RECORD_BLOB, VALUES_BLOB, SavedRankState
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.state.diverged import DIVERGED
 from keepstep.model_aware.state.gradients import SUFFIX, fit_gradients
 from keepstep.model_aware.state.optimizers import Shape
-from keepstep.model_aware.state.recorder import Recorder, decode_record
+from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.tensors import dtype_named, local_part
@@ -31,7 +31,7 @@ RECORD_LOST = "the rank's per-rank state was lost before the checkpoint was save
 def load_part(
     reader: PartReader,
     protected: Protected,
-    recorder: Recorder,
+    recorder: StateRecorder,
     replicas: ReplicaChecker,
     set_position: SetPosition,
 ) -> None:
@@ -41,7 +41,7 @@ def load_part(
         UsageError: If the script has registered other state than the checkpoint holds.
         CheckpointError, WireError: If the part is damaged. The rank's state is then invalid.
     """
-    saved = SavedState.from_bytes(reader.blob(VALUES_BLOB))
+    saved = SavedRankState.from_bytes(reader.blob(VALUES_BLOB))
     payload = reader.blob(RECORD_BLOB)
     _check_objects(protected, saved, decode_record(payload) if payload else None)
     _load_tensors(reader, protected, saved)
@@ -65,7 +65,7 @@ def load_part(
     rng.restore(generators)
 
 
-def _check_objects(protected: Protected, saved: SavedState, record: Mapping[str, Any] | None) -> None:
+def _check_objects(protected: Protected, saved: SavedRankState, record: Mapping[str, Any] | None) -> None:
     _check_names("the optimizer", saved.optimizers, protected.optimizers)
     for name, optimizer in protected.optimizers.items():
         if (kind := type(optimizer).__name__) != saved.optimizers[name]:
@@ -91,7 +91,7 @@ def _check_names(
         raise UsageError(f"{kind} {added[0]} is registered by the script, but is not in the checkpoint")
 
 
-def _load_tensors(reader: PartReader, protected: Protected, saved: SavedState) -> None:
+def _load_tensors(reader: PartReader, protected: Protected, saved: SavedRankState) -> None:
     derived = {optimizer_state.state_name(*one[:3]) for one in saved.state_tensors}.union(
         saved.gradients or ()
     )

@@ -16,7 +16,7 @@ StateTensor = tuple[str, str, str, bool, Distribution]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class SavedState:
+class SavedRankState:
     """A rank's replicated values at the start of a step, and the roles of its tensors.
 
     Attributes:
@@ -48,7 +48,7 @@ class SavedState:
         return serialization.to_bytes({one.name: getattr(self, one.name) for one in dataclasses.fields(self)})
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> SavedState:
+    def from_bytes(cls, data: bytes) -> SavedRankState:
         """Ignores fields that a later release has added to this format. Raises WireError."""
         content = serialization.from_bytes(data)
         return cls(**{one.name: content[one.name] for one in dataclasses.fields(cls) if one.name in content})

@@ -45,7 +45,7 @@ from keepstep.worker.groups.barriers import BARRIER_TAG, NetworkBarrier
 from keepstep.worker.groups.cuda_group import NcclGroup
 from keepstep.worker.groups.forwarding import BACKEND_NAME, IN_LOADER_WORKER, ForwardingGroup
 from keepstep.worker.groups.p2p import wrap_p2p
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
 from keepstep.worker.process import error_classifier
 
@@ -58,17 +58,17 @@ IGNORED_TIMEOUT = "Keepstep ignores a process group's timeout: set --hang-timeou
 RECOVERING = "{name}: the job is recovering from a failure; discard this thread's work."
 
 MISPLACED_MESSAGES = {
-    Place.AFTER_BARRIER: (
+    ScriptPlace.AFTER_BARRIER: (
         "{name} after optimizer.step() in the same block: a failure between the two could not be "
         "recovered exactly. Move it before optimizer.step(), or into `with step.aside():` of the next "
         "iteration. A second update with its own forward and backward needs its own block."
     ),
-    Place.OUTSIDE: (
+    ScriptPlace.OUTSIDE: (
         "{name} outside a step: it could not be retried after a failure. Move it into `with step:` "
         "before optimizer.step(), or into `with step.aside():` at the start of the iteration "
         "(evaluation, logging, checkpoints; every forward of an FSDP model communicates)."
     ),
-    Place.FINISH: (
+    ScriptPlace.FINISH: (
         "{name} inside run.finish(): only rank 0 runs that function. Move code that needs all ranks, "
         "such as gathering a sharded model's state dict, into `with step.aside():` of one extra step "
         "(docs/guides/checkpoints.md)."
@@ -193,11 +193,11 @@ class ElasticGroup(ForwardingGroup):
         registry = self.registry
         if registry.forked or registry.solo:
             return False
-        if registry.place is Place.AFTER_BREAK:
+        if registry.place is ScriptPlace.AFTER_BREAK:
             all_ranks = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_P2P_CODE
             if all_ranks and threading.get_ident() == _MAIN:
                 registry.close_loop()
-        elif registry.place in (Place.AFTER_BARRIER, Place.OUTSIDE) and not registry.poisoned:
+        elif registry.place in (ScriptPlace.AFTER_BARRIER, ScriptPlace.OUTSIDE) and not registry.poisoned:
             registry.on_misplaced(name, MISPLACED_MESSAGES[registry.place].format(name=name))
         else:
             return False
@@ -250,7 +250,7 @@ class ElasticGroup(ForwardingGroup):
             interrupt_if_aborted(registry)
             self._fake_poisoned(name, arguments)
             return DoneWork(result_of(arguments))
-        if registry.place is Place.FINISH and self.size() == 1:
+        if registry.place is ScriptPlace.FINISH and self.size() == 1:
             fake_collectives.fill_outputs(name, 1, 0, arguments)  # no other rank is involved
             return DoneWork(result_of(arguments))
         if registry.place in MISPLACED_MESSAGES:
@@ -278,9 +278,9 @@ class ElasticGroup(ForwardingGroup):
         registry.poisoned_collectives += 1
         if _is_background_thread():
             raise ConnectionError(RECOVERING.format(name=name))
-        if registry.place is Place.SETUP:
+        if registry.place is ScriptPlace.SETUP:
             registry.on_setup_failure()  # setup is never recovered: all ranks restart
-        if registry.place is not Place.STEP and registry.place is not Place.AFTER_BARRIER:
+        if registry.place is not ScriptPlace.STEP and registry.place is not ScriptPlace.AFTER_BARRIER:
             raise StepInterrupted(f"{name} was interrupted by a recovery ({registry.place.value})")
         if registry.poisoned_collectives > MAX_POISONED_COLLECTIVES:
             raise StepInterrupted(
@@ -349,7 +349,7 @@ def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> No
     c10d_compat.install(ElasticGroup)
 
     def setup_log() -> ReplayLog | None:
-        return registry.replay_log if registry.solo and registry.place is Place.SETUP else None
+        return registry.replay_log if registry.solo and registry.place is ScriptPlace.SETUP else None
 
     patch_broadcast_object_list(setup_log)
 

@@ -15,7 +15,7 @@ from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.collectives.work import Operation
 from keepstep.wire.flight_recorder import GroupRecorder
 from keepstep.worker.groups.cuda_work import DeviceWork
-from keepstep.worker.groups.status import GroupStatus, Place
+from keepstep.worker.groups.status import GroupStatus, ScriptPlace
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
@@ -29,7 +29,7 @@ def reject(reason: str) -> None:
     raise UsageError(reason)
 
 
-class Member(Protocol):
+class RegisteredGroup(Protocol):
     """A process group, as the registry uses it."""
 
     ranks: list[int]
@@ -39,7 +39,7 @@ class Member(Protocol):
     waiting: bool
 
 
-Group = TypeVar("Group", bound=Member)
+Group = TypeVar("Group", bound=RegisteredGroup)
 
 
 class GroupRegistry(GroupStatus, Generic[Group]):
@@ -60,22 +60,22 @@ class GroupRegistry(GroupStatus, Generic[Group]):
     @property
     def in_aborted_step(self) -> bool:
         """Whether the training thread is in an aborted block, before its commit barrier."""
-        return self.poisoned and not self.solo and self.place is Place.STEP
+        return self.poisoned and not self.solo and self.place is ScriptPlace.STEP
 
     @property
     def in_step(self) -> bool:
         """Whether a commit barrier will check what is computed now."""
-        return self.place is Place.STEP
+        return self.place is ScriptPlace.STEP
 
     @property
     def in_aside(self) -> bool:
-        return self.place is Place.ASIDE
+        return self.place is ScriptPlace.ASIDE
 
     def add(self, group: Group) -> None:
         """Register a new group and connect it at once, because building a model runs collectives."""
-        if self.place not in (Place.SETUP, Place.AFTER_BREAK, Place.CLOSING):
+        if self.place not in (ScriptPlace.SETUP, ScriptPlace.AFTER_BREAK, ScriptPlace.CLOSING):
             # Only rank 0 runs the work of run.finish(), so a group made there could never connect.
-            unsupported = reject if self.place is Place.FINISH else self.on_unsupported
+            unsupported = reject if self.place is ScriptPlace.FINISH else self.on_unsupported
             unsupported("dist.new_group() after the first step: create all groups before run.steps().")
         self.members.append(group)
         if self.flight_recorder is not None:

@@ -35,7 +35,7 @@ class PipelineGenerators:
     def __init__(self, loader: Any) -> None:
         self.found: dict[str, Any] = {}
         self.visited: dict[str, Any] = {}
-        self._walker = objects.Walker("__main__")
+        self._walker = objects.ObjectWalker("__main__")
         self._functions: list[FunctionType] = []
         loader = base_loader(loader)
         pending = [("loader", loader)]

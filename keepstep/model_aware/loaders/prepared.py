@@ -26,7 +26,7 @@ from keepstep.worker.tensors import generators
 
 
 @dataclass
-class Fetched:
+class FetchedBatch:
     """A batch and its place in the epoch."""
 
     data: Any
@@ -90,13 +90,13 @@ class PreparedCursor(DataCursor):
             self.loader.end()
             raise StopIteration
 
-    def _next_group(self) -> Fetched:
+    def _next_group(self) -> FetchedBatch:
         while (fetched := self._advance()).index < self.loader.skip_batches:
             if fetched.is_last:
                 raise UsageError(NO_BATCH)
         return fetched
 
-    def _advance(self) -> Fetched:
+    def _advance(self) -> FetchedBatch:
         if self._index == 0:
             self._inner.epochs = self._epoch + 1
             self.loader.reset()
@@ -106,11 +106,11 @@ class PreparedCursor(DataCursor):
         group, self._ahead = self._ahead, []
         if len(group) == self._group_size:
             self._read_ahead()
-        fetched = Fetched(group, self._epoch, self._index, is_last=not self._ahead)
+        fetched = FetchedBatch(group, self._epoch, self._index, is_last=not self._ahead)
         self._move_past(fetched)
         return fetched
 
-    def _move_past(self, fetched: Fetched) -> None:
+    def _move_past(self, fetched: FetchedBatch) -> None:
         self._epoch = fetched.epoch + fetched.is_last
         self._index = 0 if fetched.is_last else fetched.index + 1
 
@@ -124,7 +124,7 @@ class PreparedCursor(DataCursor):
                 group.append(self._inner.next_batch())
         self._ahead = [] if self.loader._drop_last and len(group) < self._group_size else group
 
-    def _set_flags(self, fetched: Fetched) -> None:
+    def _set_flags(self, fetched: FetchedBatch) -> None:
         """Set what `accumulate` and `gather_for_metrics` read."""
         loader = self.loader
         loader.end()
@@ -146,7 +146,7 @@ class ShardCursor(PreparedCursor):
     def warnings(self, world_size: int) -> tuple[str, ...]:
         return self._inner.warnings(world_size)
 
-    def next_batch(self) -> Fetched:
+    def next_batch(self) -> FetchedBatch:
         self._stop_after_last_epoch()
         synced_rng = b""
         if self._index == 0 and self.communicates:
@@ -157,7 +157,7 @@ class ShardCursor(PreparedCursor):
         self._served += 1
         return fetched
 
-    def deliver(self, fetched: Fetched, *, retry: bool = False) -> Any:
+    def deliver(self, fetched: FetchedBatch, *, retry: bool = False) -> Any:
         if retry and fetched.synced_rng:
             current = generators.capture(self._generators)
             generators.restore(fetched.synced_rng, self._generators)
@@ -217,7 +217,7 @@ class DispatchCursor(PreparedCursor):
                 self._on_inexact("the data source did not repeat the samples that pad the epoch's last batch")
         super().restore(state, verify=verify)
 
-    def next_batch(self) -> Fetched | None:
+    def next_batch(self) -> FetchedBatch | None:
         self._stop_after_last_epoch()
         self._served += 1
         if self._reads_data():
@@ -227,7 +227,7 @@ class DispatchCursor(PreparedCursor):
                 return self._next_group()
         return None
 
-    def deliver(self, fetched: Fetched | None, *, retry: bool = False) -> Any:
+    def deliver(self, fetched: FetchedBatch | None, *, retry: bool = False) -> Any:
         utils, loader = self._utils, self.loader
         header: list[Any] = [None]
         if fetched is not None:
@@ -243,9 +243,9 @@ class DispatchCursor(PreparedCursor):
         size = fetched.samples // self._ranks + self._needs_padding(fetched)
         return self._slice(data, loader.state.process_index * size, size)
 
-    def _allocate(self, structure: Any, *place: Any) -> Fetched:
+    def _allocate(self, structure: Any, *place: Any) -> FetchedBatch:
         """Make the receive buffers of a rank that does not read, and follow rank 0's position."""
-        fetched = Fetched(self._utils.initialize_tensors(structure), *place)
+        fetched = FetchedBatch(self._utils.initialize_tensors(structure), *place)
         if self._is_warming_up():
             self._utils.recursively_apply(torch.Tensor.zero_, fetched.data)
             return fetched
@@ -260,7 +260,7 @@ class DispatchCursor(PreparedCursor):
     def _reads_data(self) -> bool:
         return bool(self.loader.state.process_index == 0)
 
-    def _advance(self) -> Fetched:
+    def _advance(self) -> FetchedBatch:
         fetched = super()._advance()
         fetched.data = self._join(fetched.data)
         fetched.samples = self._utils.find_batch_size(fetched.data)
@@ -270,7 +270,7 @@ class DispatchCursor(PreparedCursor):
             fetched.data = self._utils.concatenate([fetched.data, self._padding])
         return fetched
 
-    def _needs_padding(self, fetched: Fetched) -> bool:
+    def _needs_padding(self, fetched: FetchedBatch) -> bool:
         return bool(fetched.is_last and not self.loader._drop_last and fetched.samples % self._ranks)
 
     def _keep_padding(self, data: Any) -> None:

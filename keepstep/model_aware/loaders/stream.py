@@ -19,7 +19,7 @@ from keepstep.model_aware.loaders.checksum import Checksum
 from keepstep.model_aware.loaders.components import epoch_setter, is_map_loader, is_prepared, is_torch_loader
 from keepstep.model_aware.loaders.loader_rng import LoaderRng
 from keepstep.model_aware.loaders.samplers import NO_BATCH, sampler_chain, unsharded_warning
-from keepstep.model_aware.loaders.source import Source
+from keepstep.model_aware.loaders.source import DataSource
 
 SNAPSHOT_INTERVAL = 8  # batches; a restore verifies between one and two intervals
 
@@ -50,7 +50,7 @@ class StreamCursor(DataCursor):
         self.loader = loader
         self.epochs = epochs
         self.epoch = self.batch = self._served = 0
-        self.source = Source(loader, log)
+        self.source = DataSource(loader, log)
         self.generators = self.source.generators
         # A wrapped Accelerate loader sets end_of_dataloader as a side effect of fetching.
         self.replayable = not any(map(is_prepared, self.source.components))

@@ -20,21 +20,21 @@ from keepstep.model_aware.collectives.interrupt import install_backward_hooks
 from keepstep.model_aware.loaders.cuda_prefetch import BufferPrefetch
 from keepstep.model_aware.loop.scalers import Scalers
 from keepstep.model_aware.loop.step_hooks import BarrierHook
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror
-from keepstep.model_aware.recovery.migration_source import MigrationSource
-from keepstep.model_aware.recovery.recovery import Outcome
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
+from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
+from keepstep.model_aware.recovery.recovery import RecoveryOutcome
 from keepstep.model_aware.recovery.state_sync import StateExchange
 from keepstep.model_aware.recovery.warmup import Warmup
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.validation.late_backward import reject_late_backward
 from keepstep.model_aware.validation.update_inputs import RegistrationChecker
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.barriers import NetworkBarrier
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.tensors.tensor_bytes import StartedCopy
 from keepstep.worker.tensors.zero import is_zero
@@ -52,9 +52,9 @@ class BarrierLoop(Protocol):
 
     def begin_update(self) -> None: ...
 
-    def recover(self) -> Outcome: ...
+    def recover(self) -> RecoveryOutcome: ...
 
-    def interrupt(self, outcome: Outcome) -> None: ...
+    def interrupt(self, outcome: RecoveryOutcome) -> None: ...
 
 
 class CommitBarrier:
@@ -65,13 +65,13 @@ class CommitBarrier:
         session: ModelAwareSession,
         loop: BarrierLoop,
         *,
-        progress: Progress,
+        progress: LoopProgress,
         faults: Faults,
-        migration_source: MigrationSource,
-        recorder: Recorder,
+        migration_source: ModelAwareMigrationSource,
+        recorder: StateRecorder,
         exchange: StateExchange,
         warmup: Warmup,
-        mirror: RankMirror,
+        mirror: ModelAwareMirror,
     ) -> None:
         self._mirror = mirror
         self._session = session
@@ -109,10 +109,10 @@ class CommitBarrier:
         if not self._loop.in_block:
             place = self._session.groups.place
             # Before the first step, `get_state_dict` creates the optimizer's state with an empty update.
-            at_start = place is Place.SETUP or (
-                place is Place.ASIDE and self._session.machine.step_count == 0
+            at_start = place is ScriptPlace.SETUP or (
+                place is ScriptPlace.ASIDE and self._session.machine.step_count == 0
             )
-            after_loop = place in (Place.AFTER_BREAK, Place.CLOSING)
+            after_loop = place in (ScriptPlace.AFTER_BREAK, ScriptPlace.CLOSING)
             if self._session.live and not at_start and not after_loop:
                 self._session.unsupported(
                     "optimizer.step() outside `with step:`: it could not be retried after a failure. "
@@ -210,7 +210,7 @@ class CommitBarrier:
                         self._migration_source.after_barrier(
                             passed, self._recorder, self._progress.final_barriers
                         )
-                    session.groups.set_state(place=Place.AFTER_BARRIER)
+                    session.groups.set_state(place=ScriptPlace.AFTER_BARRIER)
                     if self._faults.ordered:
                         self._faults.at("after_gate")
                     session.groups.waits.end(session.segment.phase_since_ns)
@@ -219,8 +219,8 @@ class CommitBarrier:
                         self._faults.begin_update()
                     return
         outcome = loop.recover()
-        if outcome is Outcome.ROLL:
-            session.groups.set_state(place=Place.AFTER_BARRIER)
+        if outcome is RecoveryOutcome.ROLL:
+            session.groups.set_state(place=ScriptPlace.AFTER_BARRIER)
             session.segment.enter(Phase.UPDATE)
             return
         loop.interrupt(outcome)

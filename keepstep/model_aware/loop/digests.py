@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 from keepstep.model_aware.state import stateful
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors import fingerprint
 
 if TYPE_CHECKING:
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 class DigestWriter:
     """Writes digests to the reports if KEEPSTEP_FINGERPRINT is set (to 1 or "steps")."""
 
-    def __init__(self, session: ModelAwareSession, reports: Reports) -> None:
+    def __init__(self, session: ModelAwareSession, reports: ReportWriter) -> None:
         self._session = session
         self._reports = reports
         self._mode = os.environ.get("KEEPSTEP_FINGERPRINT", "")

@@ -26,25 +26,25 @@ from keepstep.model_aware.loop.commit_barrier import CommitBarrier
 from keepstep.model_aware.loop.digests import DigestWriter
 from keepstep.model_aware.loop.state_report import describe_state
 from keepstep.model_aware.loop.torn_updates import UpdateGuard
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror
-from keepstep.model_aware.mirroring.rebuilding import Rebuilder
-from keepstep.model_aware.recovery.migration_source import MigrationSource
-from keepstep.model_aware.recovery.migration_target import MigrationTarget
-from keepstep.model_aware.recovery.recovery import Outcome, Recovery
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
+from keepstep.model_aware.mirroring.rebuilding import ModelAwareRebuilder
+from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
+from keepstep.model_aware.recovery.migration_target import ModelAwareMigrationTarget
+from keepstep.model_aware.recovery.recovery import Recovery, RecoveryOutcome
 from keepstep.model_aware.recovery.state_sync import StateExchange
 from keepstep.model_aware.recovery.warmup import Warmup
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.accelerate_state import protect_accelerators
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.step import Step
 from keepstep.model_aware.validation.weight_mutation import WeightMutationChecker
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_resumed
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Released
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, is_due
 from keepstep.worker.tensors import rng
@@ -68,11 +68,11 @@ class Loop:
     def __init__(
         self,
         session: ModelAwareSession,
-        reports: Reports,
+        reports: ReportWriter,
         *,
-        progress: Progress,
+        progress: LoopProgress,
         faults: Faults,
-        migration_source: MigrationSource,
+        migration_source: ModelAwareMigrationSource,
         cursor: DataCursor | None,
         until: int | None,
         become_rank: Callable[[], bool],
@@ -85,11 +85,11 @@ class Loop:
         self._migration_source = migration_source
         protect_accelerators(session.protected)
         limit = session.link.welcome.record_bytes
-        self.recorder = Recorder(session.segment, session.protected, limit, session.checks)
+        self.recorder = StateRecorder(session.segment, session.protected, limit, session.checks)
         self.recorder.on_record = session.backup.send
         self.exchange = StateExchange(session, self.recorder, faults, self.set_position)
         self._weight_checker = WeightMutationChecker(session)
-        self.mirror = RankMirror(session, self.recorder, self.exchange.replicas)
+        self.mirror = ModelAwareMirror(session, self.recorder, self.exchange.replicas)
         self.checkpointer = Checkpointer(
             session,
             self.recorder,
@@ -107,9 +107,9 @@ class Loop:
             progress=progress,
             faults=faults,
             migration_source=migration_source,
-            rebuilding=Rebuilder(session, self.mirror, self.recorder, faults, self.set_position),
+            rebuilding=ModelAwareRebuilder(session, self.mirror, self.recorder, faults, self.set_position),
         )
-        migration_target = MigrationTarget(session, self.recorder, faults, self.set_position)
+        migration_target = ModelAwareMigrationTarget(session, self.recorder, faults, self.set_position)
         self.warmup = Warmup(
             session,
             self,
@@ -207,7 +207,7 @@ class Loop:
         """Recover if something failed since the last block, and rewind to the step's start."""
         session = self.session
         while session.needs_recovery:
-            if self.recover() is Outcome.REDO:
+            if self.recover() is RecoveryOutcome.REDO:
                 self.progress.rewind_due = True
             session.segment.enter(Phase.BETWEEN)  # no longer waiting; other ranks may wait for its batch
         if self.progress.rewind_due:
@@ -280,11 +280,11 @@ class Loop:
         if not self._cursor.communicates:
             return method(*args, **kwargs)
         groups = self.session.groups
-        groups.set_state(place=Place.ASIDE)
+        groups.set_state(place=ScriptPlace.ASIDE)
         try:
             return method(*args, **kwargs)
         finally:
-            groups.set_state(place=Place.OUTSIDE)
+            groups.set_state(place=ScriptPlace.OUTSIDE)
 
     def _make_step(self, batch: Any, *, retry: bool = False) -> Step:
         if self._cursor is not None:
@@ -384,7 +384,7 @@ class Loop:
         session = self.session
         if not session.warming_up:
             session.segment.enter(Phase.STEP)
-            session.groups.set_state(place=Place.STEP)
+            session.groups.set_state(place=ScriptPlace.STEP)
             if self._faults.ordered:
                 self._faults.begin_block()
 
@@ -411,7 +411,7 @@ class Loop:
             self.progress.rewind_due = True
         else:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
-        session.groups.set_state(place=Place.OUTSIDE)
+        session.groups.set_state(place=ScriptPlace.OUTSIDE)
         return False
 
     def begin_update(self) -> None:
@@ -423,7 +423,7 @@ class Loop:
         session = self.session
         if not self._guard.end_update() or not isinstance(error, Exception | StepInterrupted | None):
             return False
-        session.groups.set_state(place=Place.OUTSIDE)
+        session.groups.set_state(place=ScriptPlace.OUTSIDE)
         session.groups.poison(TORN, report=False)
         session.dispatch(UpdateTorn(reason=TORN))
         session.dispatch(_BLOCK_ENDED)
@@ -433,7 +433,7 @@ class Loop:
     def _handle_block_error(self, error: BaseException) -> bool:
         session = self.session
         groups = session.groups
-        groups.set_state(place=Place.OUTSIDE)
+        groups.set_state(place=ScriptPlace.OUTSIDE)
         self.reports.drop()
         if isinstance(error, StepInterrupted):
             return True  # the barrier has recovered and set `rewind_due`
@@ -469,7 +469,7 @@ class Loop:
         if self._faults.ordered:
             self._faults.at("gate")
 
-    def recover(self) -> Outcome:
+    def recover(self) -> RecoveryOutcome:
         """Recover into a new generation. Call only at a safe point of the training thread."""
         self.reports.drop()
         self.recorder.write_committed(self.session.machine.step_count, self.session.machine.lineage.digest)
@@ -480,9 +480,9 @@ class Loop:
         self._guard.zero.recovered()
         return outcome
 
-    def interrupt(self, outcome: Outcome) -> None:
+    def interrupt(self, outcome: RecoveryOutcome) -> None:
         """Unwind the block with StepInterrupted, after a recovery that did not commit the step."""
-        self.progress.rewind_due = outcome is Outcome.REDO
+        self.progress.rewind_due = outcome is RecoveryOutcome.REDO
         raise StepInterrupted(f"step {self.session.machine.step_count} will be retried ({outcome.value})")
 
     def _commit(self) -> None:
@@ -515,7 +515,7 @@ class Loop:
 
     # ---- asides ---------------------------------------------------------------------------------
 
-    def enter_aside(self, place: Place, caller: CodeType) -> None:
+    def enter_aside(self, place: ScriptPlace, caller: CodeType) -> None:
         """Enter `with step.aside():`, which is a statement of `caller`."""
         if self.in_block:
             raise UsageError("step.aside() inside `with step:`: move it before the block.")
@@ -535,7 +535,7 @@ class Loop:
         if self.session.warming_up:
             return False
         groups = self.session.groups
-        groups.set_state(place=Place.OUTSIDE)
+        groups.set_state(place=ScriptPlace.OUTSIDE)
         if isinstance(error, StepInterrupted):
             run_always_call_hooks(error)
         if error is None or isinstance(error, StepInterrupted):
@@ -554,7 +554,7 @@ class Loop:
         """
         session = self.session
         self.checkpointer.wait()  # the process may exit after this barrier
-        session.groups.set_state(place=Place.CLOSING)
+        session.groups.set_state(place=ScriptPlace.CLOSING)
         retried, self._trailing = self._trailing, self._trailing or list(self._served)
         self._served.clear()
         self._replay.clear()
@@ -573,13 +573,13 @@ class Loop:
             self.progress.final_barriers += 1
             session.dispatch(_BLOCK_ENDED)
             session.segment.step = session.machine.step_count
-            session.groups.set_state(place=Place.CLOSING)
+            session.groups.set_state(place=ScriptPlace.CLOSING)
             self._serve_remaining_targets()
             self.mirror.end_step()
             self.mirror.flush()  # the process may exit now
         except StepInterrupted:
             session.segment.loop_exit_step = None
-            session.groups.set_state(place=Place.OUTSIDE)
+            session.groups.set_state(place=ScriptPlace.OUTSIDE)
             self.progress.rewind_due = False
             return False
         except Released:
@@ -597,7 +597,7 @@ class Loop:
         with contextlib.suppress(StepInterrupted):  # the barrier below recovers
             for served in trailing:
                 self._call_loader(self._cursor.deliver, served.batch, retry=True)
-        self.session.groups.set_state(place=Place.CLOSING)
+        self.session.groups.set_state(place=ScriptPlace.CLOSING)
 
     def _serve_remaining_targets(self) -> None:
         """Keep a finished rank available as a source until its targets have copied the state."""

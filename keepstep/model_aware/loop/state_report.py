@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING
 
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.model_aware.recovery.promotion import send_replay_log
-from keepstep.model_aware.state.manifest import Manifest
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.manifest import StateSummary
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.state_report import FINGERPRINT_STEP, end_dry_run
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
 
 
-def describe_state(session: ModelAwareSession, recorder: Recorder) -> None:
+def describe_state(session: ModelAwareSession, recorder: StateRecorder) -> None:
     """Send the manifest and the complete replay log.
 
     Digests are only sent at FINGERPRINT_STEP, since a later replacement has no other rank's digests to
@@ -26,7 +26,7 @@ def describe_state(session: ModelAwareSession, recorder: Recorder) -> None:
     protected, step = session.protected, session.machine.step_count
     split = session.machine.shard != protected.identity()
     replica_set = session.machine.shard if split else ""
-    manifest = Manifest(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
+    manifest = StateSummary(protected, recorder.recorded_buffers, recorder.written_bytes, replica_set)
     state_bytes = sum(tensor.nbytes for tensor in protected.tensors().values())
     started_now = step == session.checkpoints.start_step + FINGERPRINT_STEP
     timeouts.measure(session, state_bytes, started_now=started_now)

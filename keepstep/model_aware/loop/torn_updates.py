@@ -10,17 +10,17 @@ from __future__ import annotations
 from torch.distributed.tensor import DTensor
 
 from keepstep.model_aware.loop.zero_broadcasts import ZeroBroadcasts
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.session import IN_OPTIMIZER, ModelAwareSession, inside_optimizer_step
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.error_origin import at_script_line
 
 
 class UpdateGuard:
     """Watches the collectives between the commit barrier and the end of the block."""
 
-    def __init__(self, session: ModelAwareSession, mirror: RankMirror) -> None:
+    def __init__(self, session: ModelAwareSession, mirror: ModelAwareMirror) -> None:
         self._session = session
         self._mirror = mirror
         self.zero = ZeroBroadcasts(session, self._confirm_broadcast)
@@ -55,7 +55,7 @@ class UpdateGuard:
         if self._communicated and inside_optimizer_step():
             return
         if (
-            self._session.groups.place is Place.AFTER_BARRIER
+            self._session.groups.place is ScriptPlace.AFTER_BARRIER
             and self._may_be_mirrored()
             and inside_optimizer_step()
         ):

@@ -17,8 +17,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook
 
 from keepstep.core.job.protection.self_checks import LOOP
 from keepstep.model_aware.parallel import resets
-from keepstep.worker.groups.status import Place
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.groups.status import ScriptPlace
+from keepstep.worker.session.reports import ReportWriter
 
 if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
@@ -57,7 +57,7 @@ def track_joins() -> None:
 class UnmanagedUpdates:
     """Counts the optimizer updates that a rank makes outside the protected loop."""
 
-    def __init__(self, session: ModelAwareSession, reports: Reports) -> None:
+    def __init__(self, session: ModelAwareSession, reports: ReportWriter) -> None:
         self._session = session
         self._reports = reports
         self._by_optimizer: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
@@ -75,7 +75,7 @@ class UnmanagedUpdates:
     def start_unprotected_loop(self, reason: str) -> None:
         """Stay in the setup phase for the rest of the job."""
         self._session.groups.replay_log = None
-        self._session.groups.set_state(place=Place.SETUP)
+        self._session.groups.set_state(place=ScriptPlace.SETUP)
         self._session.checks.passed(LOOP)  # a warm-up's reason no longer applies
         self._session.checks.failed(LOOP, reason, self.count)
 

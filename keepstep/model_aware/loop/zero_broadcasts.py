@@ -18,7 +18,7 @@ from torch.utils._pytree import tree_leaves
 from keepstep.core.worker.machine import WorkerPhase
 from keepstep.errors import StepInterrupted
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.tensors import zero
 
 
@@ -62,7 +62,7 @@ class ZeroBroadcasts:
 
     def _after_update(self, broadcast: Callable[[], None]) -> None:
         session = self._session
-        if session.groups.place is not Place.AFTER_BARRIER:
+        if session.groups.place is not ScriptPlace.AFTER_BARRIER:
             broadcast()
             return
         rolling = session.machine.phase is WorkerPhase.ROLL  # the other ranks are past this update
@@ -77,7 +77,7 @@ class ZeroBroadcasts:
     def _run(self, broadcast: Callable[[], None]) -> None:
         groups = self._session.groups
         place, faked = groups.place, groups.poisoned_collectives
-        groups.set_state(place=Place.ASIDE)
+        groups.set_state(place=ScriptPlace.ASIDE)
         try:
             broadcast()
         finally:

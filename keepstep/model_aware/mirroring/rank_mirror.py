@@ -11,10 +11,10 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.model_aware.mirroring.job_facts import JobFacts
-from keepstep.model_aware.mirroring.values import Values, ValueTracker
+from keepstep.model_aware.mirroring.values import RankValues, ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.shard import Shard
@@ -22,7 +22,7 @@ from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.tensors import serialization, zero
 
 
-def values_key(lineage: Lineage, at_barrier: Values | None = None) -> str:
+def values_key(lineage: Lineage, at_barrier: RankValues | None = None) -> str:
     """Return the store key of a survivor's values: of any, or of one that had `at_barrier` before its update."""
     if at_barrier is None:
         return f"values/{lineage.digest}"
@@ -32,14 +32,14 @@ def values_key(lineage: Lineage, at_barrier: Values | None = None) -> str:
     return f"values/{lineage.digest}/{digest}"
 
 
-class RankMirror:
+class ModelAwareMirror:
     """Sends each step's state, update and values. Runs on the training thread.
 
     Attributes:
         active: Whether the current step is mirrored.
     """
 
-    def __init__(self, session: ModelAwareSession, recorder: Recorder, replicas: ReplicaChecker) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: StateRecorder, replicas: ReplicaChecker) -> None:
         self.facts = JobFacts(replicas)
         self._session = session
         self._recorder = recorder
@@ -134,7 +134,9 @@ class RankMirror:
             finally:
                 self._flushing = False
 
-    def _capture(self, take: Callable[..., Values], lineage: Lineage, **options: bool) -> Values | None:
+    def _capture(
+        self, take: Callable[..., RankValues], lineage: Lineage, **options: bool
+    ) -> RankValues | None:
         try:
             return replace(take(lineage, **options), job=self.facts.pack())
         except serialization.UnpackableError as error:

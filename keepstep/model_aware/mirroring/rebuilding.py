@@ -8,11 +8,11 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Course, Lineage
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, RebuildState
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.mirroring.rank_mirror import RankMirror, values_key
-from keepstep.model_aware.mirroring.values import Values, predict
+from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror, values_key
+from keepstep.model_aware.mirroring.values import RankValues, predict
 from keepstep.model_aware.recovery.state_sync import SetPosition
 from keepstep.model_aware.session import ModelAwareSession
-from keepstep.model_aware.state.recorder import Recorder, is_incomplete
+from keepstep.model_aware.state.recorder import StateRecorder, is_incomplete
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.codec import CODEC
@@ -30,14 +30,14 @@ UNCERTAIN = (
 )
 
 
-class Rebuilder:
+class ModelAwareRebuilder:
     """This worker's part in a recovery that may need mirrors."""
 
     def __init__(
         self,
         session: ModelAwareSession,
-        mirror: RankMirror,
-        recorder: Recorder,
+        mirror: ModelAwareMirror,
+        recorder: StateRecorder,
         faults: Faults,
         set_position: SetPosition,
     ) -> None:
@@ -122,7 +122,7 @@ class Rebuilder:
                 usable.append(lineage)
         return usable
 
-    def _values(self, reader: MirrorReader, lineage: Lineage) -> Values:
+    def _values(self, reader: MirrorReader, lineage: Lineage) -> RankValues:
         found = self._find_values(reader, lineage)
         if found is None:
             self._lookup.reject(lineage)
@@ -132,24 +132,24 @@ class Rebuilder:
             self._session.protected.inexact.mark(UNCERTAIN.format(names=list_names(uncertain)), once=True)
         return values
 
-    def _find_values(self, reader: MirrorReader, lineage: Lineage) -> tuple[Values, list[str]] | None:
+    def _find_values(self, reader: MirrorReader, lineage: Lineage) -> tuple[RankValues, list[str]] | None:
         """Return the values at `lineage` and the names of those that may be wrong, or None."""
         at_start, at_barrier = extras(reader, lineage, CODEC)
         if at_start is not None:
-            return Values.from_bytes(at_start), []
+            return RankValues.from_bytes(at_start), []
         if not at_barrier:
             return None
-        own, store = Values.from_bytes(at_barrier), self._session.store
+        own, store = RankValues.from_bytes(at_barrier), self._session.store
         if own.final:
             return own, []
         assert store is not None
         for key in (values_key(lineage, own), values_key(lineage)):
             if store.check([key]):
                 before, context, after = serialization.from_bytes(store.get(key))
-                return predict(own, Values(before, context=context), Values(after))
+                return predict(own, RankValues(before, context=context), RankValues(after))
         return None
 
-    def _find_record(self, lineage: Lineage, values: Values) -> bytes:
+    def _find_record(self, lineage: Lineage, values: RankValues) -> bytes:
         """Return the rank's state record, or no bytes. Its backups may have a later one than the barrier's."""
         session, rank = self._session, self._session.rank
         assert rank is not None
@@ -157,7 +157,7 @@ class Rebuilder:
             return values.record
         return fetch_record(session, rank, lineage.digest).data or values.record
 
-    def _load_rank_state(self, lineage: Lineage, values: Values, data: bytes) -> None:
+    def _load_rank_state(self, lineage: Lineage, values: RankValues, data: bytes) -> None:
         record = self._recorder.load(data)
         self._mirror.facts.restore(values.job, record["annex"])
         self._set_position(lineage.step, record["cursor"], record["closed"], own=True)

@@ -18,7 +18,7 @@ from keepstep.core.types import Lineage
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.optimizers import Shape
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.tensors import in_memory_order, local_part
@@ -29,7 +29,7 @@ _ZEROED = "zeroed"  # in place of the leftover gradients
 
 
 @dataclass(frozen=True, slots=True)
-class Values:
+class RankValues:
     """One rank's values at a step's start or at a commit barrier.
 
     Attributes:
@@ -58,7 +58,7 @@ class Values:
         return serialization.to_bytes([getattr(self, one.name) for one in fields(self)])
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Values:
+    def from_bytes(cls, data: bytes) -> RankValues:
         """Raises WireError for malformed data."""
         return cls(*serialization.from_bytes(data))
 
@@ -71,16 +71,16 @@ class ValueTracker:
         before_update: The values at the barrier that led to the current step, if this worker passed it.
     """
 
-    def __init__(self, protected: Protected, recorder: Recorder) -> None:
+    def __init__(self, protected: Protected, recorder: StateRecorder) -> None:
         self._recorder = recorder
         self._protected = protected
         self._objects = protected.objects()
         self._late: set[str] | None = None  # unknown until a whole step was seen
-        self._at_barrier: Values | None = None
-        self.at_start: Values | None = None
-        self.before_update: Values | None = None
+        self._at_barrier: RankValues | None = None
+        self.at_start: RankValues | None = None
+        self.before_update: RankValues | None = None
 
-    def begin_step(self, lineage: Lineage) -> Values:
+    def begin_step(self, lineage: Lineage) -> RankValues:
         """Capture the values at the start of a step."""
         items, gradients = self._items(), None
         if self._recorder.gradients.reused:
@@ -92,7 +92,7 @@ class ValueTracker:
             before = self.before_update.items
             changed = {name for name, data in items.items() if before.get(name, data) != data}
             self._late = changed.union(self._late or ())
-        self.at_start = Values(
+        self.at_start = RankValues(
             items,
             sorted(items if self._late is None else self._late),
             gradients,
@@ -102,7 +102,7 @@ class ValueTracker:
         )
         return self.at_start
 
-    def at_barrier(self, after: Lineage, *, final: bool) -> Values:
+    def at_barrier(self, after: Lineage, *, final: bool) -> RankValues:
         """Capture the values before the update."""
         items, gradients = self._items(), None
         if self._recorder.gradients.reused:
@@ -110,7 +110,7 @@ class ValueTracker:
             zeroed = serialization.to_bytes(_ZEROED)
             if final or (self.at_start is not None and self.at_start.items.get(GRADIENTS) == zeroed):
                 items[GRADIENTS] = zeroed  # otherwise they cannot be predicted
-        self._at_barrier = Values(
+        self._at_barrier = RankValues(
             items,
             sorted(items if self._late is None else self._late),
             gradients,
@@ -121,7 +121,7 @@ class ValueTracker:
         )
         return self._at_barrier
 
-    def restore(self, values: Values) -> None:
+    def restore(self, values: RankValues) -> None:
         """Load the values with which a step starts."""
         for name, data in values.items.items():
             if name in self._objects:
@@ -169,7 +169,7 @@ class ValueTracker:
         return items | {MODES: serialization.to_bytes(self._protected.modes.snapshot())}
 
 
-def leftover_gradients(values: Values) -> dict[str, torch.Tensor] | None:
+def leftover_gradients(values: RankValues) -> dict[str, torch.Tensor] | None:
     """Return the gradients with which the step starts, or None if they are zero."""
     left = serialization.from_bytes(values.items[GRADIENTS]) if GRADIENTS in values.items else _ZEROED
     return left if isinstance(left, dict) else None
@@ -183,7 +183,7 @@ def _all_zero(tensors: Mapping[str, torch.Tensor]) -> bool:
     return not any(torch.stack(found).any() for found in flags.values())
 
 
-def predict(own: Values, before: Values, after: Values) -> tuple[Values, list[str]]:
+def predict(own: RankValues, before: RankValues, after: RankValues) -> tuple[RankValues, list[str]]:
     """Return the values with which a lost rank would have started its next step, and the uncertain names.
 
     Args:

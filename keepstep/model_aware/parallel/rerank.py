@@ -35,7 +35,7 @@ if not _UNAVAILABLE:
     from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
 
-class ElasticGroup(Protocol):
+class RankedGroup(Protocol):
     """The part of a process group's interface that re-ranking uses."""
 
     ranks: list[int]  # global ranks, by group rank
@@ -47,7 +47,7 @@ class ElasticGroup(Protocol):
 class Reranker:
     """Collects rank-dependent objects when the spare becomes idle (slow), so that `apply` is fast."""
 
-    def __init__(self, groups: Sequence[ElasticGroup], modules: Iterable[nn.Module] = ()) -> None:
+    def __init__(self, groups: Sequence[RankedGroup], modules: Iterable[nn.Module] = ()) -> None:
         """Scan the heap. The local shapes of the sharded parameters in `modules` are checked later."""
         self._groups = list(groups)
         if _UNAVAILABLE:  # a spare can still take the rank that it was built as
@@ -93,7 +93,7 @@ class Reranker:
 
     # ---- groups ---------------------------------------------------------------------------------
 
-    def _group_changes(self, old: int, new: int) -> list[tuple[ElasticGroup, list[int]]]:
+    def _group_changes(self, old: int, new: int) -> list[tuple[RankedGroup, list[int]]]:
         if _UNAVAILABLE:
             raise UsageError(_UNAVAILABLE)
         return [(group, self._ranks_after(group.ranks, old, new)) for group in self._groups]

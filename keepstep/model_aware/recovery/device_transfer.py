@@ -16,7 +16,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors.checksums import checksums
-from keepstep.worker.transfer import Manifest
+from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.device_copy import DeviceCopy
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer
 
@@ -39,7 +39,7 @@ def serve(
     session: ModelAwareSession,
     faults: Faults,
     targets: Sequence[int],
-    manifest: Manifest,
+    manifest: TransferManifest,
     buffers: Sequence[Buffer],
 ) -> None:
     """Send to the targets that pick this source, and wait until all targets have called `release_sources`."""
@@ -62,7 +62,7 @@ def fetch(
     session: ModelAwareSession,
     faults: Faults,
     sources: Sequence[int],
-    manifest: Manifest,
+    manifest: TransferManifest,
     buffers: Sequence[Buffer],
 ) -> set[int]:
     """Fill the buffers that are on a GPU at both ends, and return their indices. TCP must deliver the rest."""

@@ -12,7 +12,7 @@ from keepstep.worker.tensors import rng, serialization
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.tensors.fingerprint import device_checksums
-from keepstep.worker.transfer import Manifest, TensorSpec
+from keepstep.worker.transfer import TensorSpec, TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 from keepstep.worker.transfer.staging import outgoing
 
@@ -28,7 +28,7 @@ def build_manifest(
     tensors: Mapping[str, Tensor] | None = None,
     extra: Mapping[str, Any] | None = None,
     lineage: str | None = None,
-) -> tuple[Manifest, list[Buffer]]:
+) -> tuple[TransferManifest, list[Buffer]]:
     """Return the manifest of this worker's state, and the buffers of its tensors in the same order.
 
     `tensors` replaces the protected tensors, `extra` adds values, and `lineage` overrides the state machine's
@@ -43,7 +43,7 @@ def build_manifest(
         "rng": rng.capture(),
         **(extra or {}),
     }
-    manifest = Manifest(
+    manifest = TransferManifest(
         tensors=tuple(
             TensorSpec(
                 name=name,

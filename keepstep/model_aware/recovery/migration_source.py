@@ -26,7 +26,7 @@ from keepstep.worker.transfer.pinned import Buffer
 
 if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
-    from keepstep.model_aware.state.recorder import Recorder
+    from keepstep.model_aware.state.recorder import StateRecorder
 
 
 # How long, and in how many steps, a source waits at the commit barrier for a copy in progress.
@@ -43,7 +43,7 @@ class MigrationKeys:
         self.checksums = f"move/{target}/proof"
 
 
-class MigrationSource:
+class ModelAwareMigrationSource:
     """Offers this rank's state to one target at a time. `begin` runs on the listener thread."""
 
     def __init__(self, session: ModelAwareSession) -> None:
@@ -56,7 +56,7 @@ class MigrationSource:
         self._waits_left = 0
         self._held_step: int | None = None  # as reported by the target
         self._forced = False
-        self._recorder: Recorder | None = None  # set when the switch is decided
+        self._recorder: StateRecorder | None = None  # set when the switch is decided
         self._offered: set[str] = set()
 
     def begin(self, target: int) -> None:
@@ -130,7 +130,7 @@ class MigrationSource:
             with self._reported:
                 self._reported.wait_for(lambda: self._held_step == step or self._forced, COPY_WAIT_S)
 
-    def after_barrier(self, passed: int, recorder: Recorder, final_barriers: int) -> None:
+    def after_barrier(self, passed: int, recorder: StateRecorder, final_barriers: int) -> None:
         """Withdraw the state before the update, and offer the gradients if the ranks switch.
 
         `passed` is the barrier's result. It equals the plan's number if the switch happens at the end of this

@@ -24,7 +24,7 @@ from keepstep.model_aware.recovery.migration_source import MigrationKeys
 from keepstep.model_aware.recovery.state_sync import SetPosition, copy_in_place, load_shared_values
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.step import Step
 from keepstep.wire.chunks import digests_of
 from keepstep.wire.shared_memory import Phase
@@ -34,7 +34,14 @@ from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
-from keepstep.worker.transfer import Manifest, Received, TransferError, fetch_manifest, notify_source, receive
+from keepstep.worker.transfer import (
+    Received,
+    TransferError,
+    TransferManifest,
+    fetch_manifest,
+    notify_source,
+    receive,
+)
 from keepstep.worker.transfer.staging import ReceiveBuffers
 
 POLL_S = 0.1  # how often a waiting target checks whether a generation includes it
@@ -50,11 +57,11 @@ class MigrationChangedError(Exception):
     """The controller sent a new `Prepare`, which invalidates the state copied so far."""
 
 
-class MigrationTarget:
+class ModelAwareMigrationTarget:
     """Follows one source until the switch. Runs entirely on the training thread."""
 
     def __init__(
-        self, session: ModelAwareSession, recorder: Recorder, faults: Faults, set_position: SetPosition
+        self, session: ModelAwareSession, recorder: StateRecorder, faults: Faults, set_position: SetPosition
     ) -> None:
         self._session = session
         self._recorder = recorder
@@ -194,7 +201,7 @@ class MigrationTarget:
 
     # ---- the switch -----------------------------------------------------------------------------
 
-    def _await_switch(self, keys: MigrationKeys) -> Manifest | None:
+    def _await_switch(self, keys: MigrationKeys) -> TransferManifest | None:
         """Return the manifest of the switch, or None if the source starts another step instead."""
         while True:
             self._check_interrupted()
@@ -205,7 +212,7 @@ class MigrationTarget:
             if copies and self._manifest(keys.state, 0.02, self._seen) is not None:
                 return None
 
-    def _take_gradients(self, key: str, switch: Manifest, step: Step) -> bool:
+    def _take_gradients(self, key: str, switch: TransferManifest, step: Step) -> bool:
         """Receive the gradients at the switch. Return False if this worker must join without state."""
         session = self._session
         session.announced = session.announced or session.plan
@@ -319,7 +326,7 @@ class MigrationTarget:
         if self._session.prepare is not self._prepare:
             raise MigrationChangedError
 
-    def _manifest(self, key: str, wait_s: float, after: int = -1) -> Manifest | None:
+    def _manifest(self, key: str, wait_s: float, after: int = -1) -> TransferManifest | None:
         """Wait up to `wait_s` for the source to offer a step later than `after`. Return None if it does not."""
         token = self._session.identity.token
         try:

@@ -21,7 +21,7 @@ from keepstep.model_aware.parallel import resets
 from keepstep.model_aware.parallel.rerank import Reranker
 from keepstep.wire.messages import WHOLE, ReplayLogStored
 from keepstep.wire.shared_memory import Phase
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import priority
 from keepstep.worker.session.rank_environment import exit_if_child_read_rank, set_rank_environment
 from keepstep.worker.session.spare_check import device_of, held_bytes
@@ -126,7 +126,7 @@ class Promotion:
         set_rank_environment(rank)
         session.learn_shard()
         session.groups.replay_log = None
-        session.groups.set_state(solo=False, place=Place.OUTSIDE, poisoned=True)
+        session.groups.set_state(solo=False, place=ScriptPlace.OUTSIDE, poisoned=True)
         session.warming_up = False
         session.join()
         return True

@@ -28,13 +28,13 @@ from keepstep.core.worker.events import (
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.parallel import resets
 from keepstep.model_aware.recovery.eager_setup import EagerSetup
-from keepstep.model_aware.recovery.migration_source import MigrationSource
+from keepstep.model_aware.recovery.migration_source import ModelAwareMigrationSource
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.faults import Faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import (
     TransferResult,
     attempt,
@@ -48,7 +48,7 @@ from keepstep.worker.session.recovery_steps import (
 from keepstep.worker.tensors.wrappers import with_wrappers
 
 
-class Outcome(enum.Enum):
+class RecoveryOutcome(enum.Enum):
     """How the training thread continues after a recovery."""
 
     REDO = "redo"
@@ -78,9 +78,9 @@ class Recovery:
         serve: Callable[[ServeState], None],
         replicas: ReplicaChecker | None = None,
         *,
-        progress: Progress,
+        progress: LoopProgress,
         faults: Faults,
-        migration_source: MigrationSource,
+        migration_source: ModelAwareMigrationSource,
         rebuilding: Rebuilding,
     ) -> None:
         self._rebuilding = rebuilding
@@ -95,7 +95,7 @@ class Recovery:
         self._eager_setup = EagerSetup(session)
         self.in_step = False  # whether the recovery interrupted a step that must be retried
 
-    def run(self) -> Outcome:
+    def run(self) -> RecoveryOutcome:
         """Recover, and return how to continue. Raises Released if all ranks have finished."""
         session = self._session
         session.segment.enter(Phase.WAITING)
@@ -115,11 +115,11 @@ class Recovery:
                     )
                 case ReceiveState() | RebuildState():
                     if attempt(session, self._copy, self._generation(), action):
-                        return Outcome.RECEIVED
+                        return RecoveryOutcome.RECEIVED
                 case RedoStep():
-                    return Outcome.REDO
+                    return RecoveryOutcome.REDO
                 case ApplyUpdate():
-                    return Outcome.ROLL
+                    return RecoveryOutcome.ROLL
                 case LoadCheckpoint(recovery_plan=recovery_plan):
                     # The controller restarts every rank, from a checkpoint if there is one.
                     session.log(f"rollback: {recovery_plan.reason}")

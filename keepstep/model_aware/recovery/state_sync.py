@@ -22,7 +22,7 @@ from keepstep.model_aware.recovery.manifests import build_manifest
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
-from keepstep.model_aware.state.recorder import Recorder, decode_record
+from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session.faults import Faults
@@ -31,7 +31,14 @@ from keepstep.worker.session.recovery_steps import TransferResult
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng, serialization
-from keepstep.worker.transfer import Manifest, Received, StateServer, TransferError, fetch_manifest, receive
+from keepstep.worker.transfer import (
+    Received,
+    StateServer,
+    TransferError,
+    TransferManifest,
+    fetch_manifest,
+    receive,
+)
 from keepstep.worker.transfer.pinned import Buffer
 from keepstep.worker.transfer.staging import ReceiveBuffers
 
@@ -50,7 +57,7 @@ class StateExchange:
     """Serves and receives state for one session."""
 
     def __init__(
-        self, session: ModelAwareSession, recorder: Recorder, faults: Faults, set_position: SetPosition
+        self, session: ModelAwareSession, recorder: StateRecorder, faults: Faults, set_position: SetPosition
     ) -> None:
         self._session = session
         self._faults = faults
@@ -102,7 +109,7 @@ class StateExchange:
         if waits:
             self._serve_and_wait(manifest, buffers)
 
-    def _serve_and_wait(self, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
+    def _serve_and_wait(self, manifest: TransferManifest, buffers: Sequence[Buffer]) -> None:
         """Serve GPU state and block. This costs no time: the step cannot end before the targets compute it
         too.
         """
@@ -197,7 +204,7 @@ class StateExchange:
         data = fetch_record(self._session, self._session.rank, lineage).data
         return b"" if data is None else decode_record(data)["annex"]
 
-    def _load_rank_state(self, manifest: Manifest, lineage: str) -> bool:
+    def _load_rank_state(self, manifest: TransferManifest, lineage: str) -> bool:
         """Load the non-tensor values and the state record. Return False if no matching record exists."""
         session = self._session
         shared = serialization.from_bytes(manifest.values)
@@ -226,7 +233,7 @@ def copy_in_place(
     faults: Faults,
     sources: list[str],
     key: str,
-    manifest: Manifest,
+    manifest: TransferManifest,
     tls: ssl.SSLContext | None,
     own: dict[str, torch.Tensor] | None = None,
     gradients: dict[str, torch.Tensor] | None = None,
@@ -264,7 +271,7 @@ def copy_in_place(
     return dataclasses.replace(result, bytes=manifest.state_bytes)
 
 
-def load_shared_values(session: ModelAwareSession, recorder: Recorder, shared: dict[str, Any]) -> None:
+def load_shared_values(session: ModelAwareSession, recorder: StateRecorder, shared: dict[str, Any]) -> None:
     """Load the non-tensor state from a source's manifest."""
     session.protected.load_values(shared["values"])
     session.protected.modes.restore(shared["modes"])

@@ -10,11 +10,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.errors import StepInterrupted
 from keepstep.model_aware.loaders.base import DataCursor
-from keepstep.model_aware.recovery.migration_target import MigrationTarget
+from keepstep.model_aware.recovery.migration_target import ModelAwareMigrationTarget
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.step import Step, StepLoop
-from keepstep.worker.session.progress import Progress
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.progress import LoopProgress
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 
 WARMUP_STEPS = 2  # DDP rebuilds its buckets at the start of the second iteration
@@ -44,10 +44,10 @@ class Warmup:
         self,
         session: ModelAwareSession,
         loop: StepLoop,
-        migration_target: MigrationTarget,
+        migration_target: ModelAwareMigrationTarget,
         *,
-        progress: Progress,
-        reports: Reports,
+        progress: LoopProgress,
+        reports: ReportWriter,
         cursor: DataCursor | None,
         become_rank: Callable[[], bool],
     ) -> None:

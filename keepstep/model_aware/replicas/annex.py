@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
-from keepstep.model_aware.replicas.inventory import Inventory
+from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import serialization
@@ -35,7 +35,7 @@ ANY_KEY = ""
 class Samples:
     """The bytes of tensors outside DDP and FSDP: all of the smallest ones, and a slice of the others."""
 
-    def __init__(self, protected: Protected, inventory: Inventory) -> None:
+    def __init__(self, protected: Protected, inventory: ReplicaInventory) -> None:
         self._protected = protected
         sizes = {name: local_part(tensor).nbytes for name, tensor in inventory.unwrapped.items()}
         self.whole: set[str] = set()
@@ -116,7 +116,7 @@ def _to_host(joined: Tensor) -> Segment:
 class Annex:
     """Takes the snapshots of one rank and applies one to its replacement."""
 
-    def __init__(self, protected: Protected, inventory: Inventory) -> None:
+    def __init__(self, protected: Protected, inventory: ReplicaInventory) -> None:
         self._protected = protected
         self._objects = protected.objects()
         self._samples = Samples(protected, inventory)

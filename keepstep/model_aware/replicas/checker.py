@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.core.events import ReplicaChecked, SourcesDiverged
 from keepstep.core.replicas.comparison import (
-    Entry,
-    Kind,
+    ReplicaEntry,
+    ReplicaKind,
     choose_sources,
     compare,
     decode_all,
@@ -21,13 +21,13 @@ from keepstep.core.replicas.comparison import (
 from keepstep.core.text import numbers
 from keepstep.errors import ProtectionError
 from keepstep.model_aware.replicas.annex import Annex
-from keepstep.model_aware.replicas.inventory import Inventory
+from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.replicas.sets import ReplicaSets
 from keepstep.worker.session.state_report import ROUNDS
 
 if TYPE_CHECKING:
     from keepstep.model_aware.session import ModelAwareSession
-    from keepstep.model_aware.state.recorder import Recorder
+    from keepstep.model_aware.state.recorder import StateRecorder
     from keepstep.worker.groups.store import AgentStore
 
 # The sets are fixed before step 2 commits, counted from the job's start or its checkpoint. Until then a failure
@@ -42,11 +42,11 @@ class ReplicaChecker:
     check.
     """
 
-    def __init__(self, session: ModelAwareSession, recorder: Recorder) -> None:
+    def __init__(self, session: ModelAwareSession, recorder: StateRecorder) -> None:
         self._session = session
         self._recorder = recorder
         self._protected = session.protected
-        self._inventory = Inventory(session.protected)
+        self._inventory = ReplicaInventory(session.protected)
         self._annex = Annex(session.protected, self._inventory)
         self._sets = ReplicaSets()
         self._knows_set = self._lacks_sets = False
@@ -102,11 +102,11 @@ class ReplicaChecker:
             self._in_annex -= grown
             self._promote(grown)
 
-    def _table(self, selected: Callable[[str], bool] = lambda name: True) -> dict[str, Entry]:
+    def _table(self, selected: Callable[[str], bool] = lambda name: True) -> dict[str, ReplicaEntry]:
         skipped = self.excluded.union(self._recorder.recorded_buffers)
         table = self._inventory.table(lambda name: name not in skipped and selected(name))
         for name in table.keys() & self._protected.diverged.known:
-            table[name] = Entry(0, 0, Kind.PER_RANK)
+            table[name] = ReplicaEntry(0, 0, ReplicaKind.PER_RANK)
         return table
 
     def _warn(self, reason: str, *, once: bool = False) -> None:
@@ -212,7 +212,7 @@ class ReplicaChecker:
     def as_source(self, store: AgentStore, *, alone: bool) -> dict[str, Any]:
         """Publish checksums of all state unless this is the only source. Returns data for `after_copy`."""
         if not alone:
-            table: dict[str, Entry] = {}
+            table: dict[str, ReplicaEntry] = {}
             self._guarded(lambda: table.update(self._table()))
             slices: list[dict[str, int]] = [{}, {}]  # now, and before the last update
             self._guarded(lambda: self._read_slices(slices))

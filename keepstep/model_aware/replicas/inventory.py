@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
-from keepstep.core.replicas.comparison import Entry, Kind
+from keepstep.core.replicas.comparison import ReplicaEntry, ReplicaKind
 from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors import serialization
@@ -46,7 +46,7 @@ def _sample(tensor: Tensor) -> Tensor:
     return flat[:: flat.numel() // SAMPLED_ELEMENTS + 1].clone()
 
 
-class Inventory:
+class ReplicaInventory:
     """The tensors and other objects that the script registered as replicated. Create it when the loop starts."""
 
     def __init__(self, protected: Protected) -> None:
@@ -83,26 +83,26 @@ class Inventory:
         owner, _, rest = name.partition("/")
         return rest.rpartition("/")[0] if owner in self._protected.optimizers else name
 
-    def _kind(self, name: str, tensor: Tensor, checksum: int) -> Kind:
+    def _kind(self, name: str, tensor: Tensor, checksum: int) -> ReplicaKind:
         parameter = self.parameter_of(name)
         if parameter in self.trained:
-            return Kind.SYNCHRONIZED if parameter in self._wrapped else Kind.TRAINED
+            return ReplicaKind.SYNCHRONIZED if parameter in self._wrapped else ReplicaKind.TRAINED
         if name in self._frozen and self._frozen[name].was_written(tensor, checksum):
             del self._frozen[name]
-        return Kind.SYNCHRONIZED if name in self._frozen else Kind.UNMANAGED
+        return ReplicaKind.SYNCHRONIZED if name in self._frozen else ReplicaKind.UNMANAGED
 
-    def table(self, selected: Callable[[str], bool]) -> dict[str, Entry]:
+    def table(self, selected: Callable[[str], bool]) -> dict[str, ReplicaEntry]:
         """Checksum the items whose names are selected."""
         whole = {name: one for name, one in self._protected.whole_tensors().items() if selected(name)}
         local = {
             name: in_memory_order(part) for name, one in whole.items() if is_plain(part := local_part(one))
         }
         table = {
-            name: Entry(checksum, local[name].nbytes, self._kind(name, whole[name], checksum))
+            name: ReplicaEntry(checksum, local[name].nbytes, self._kind(name, whole[name], checksum))
             for name, checksum in checksums(local).items()
         }
         for name, owner in self._protected.objects().items():
             if selected(name):
                 data = serialization.to_comparable(stateful.snapshot(owner))
-                table[name] = Entry(zlib.crc32(data), len(data), Kind.UNMANAGED)
+                table[name] = ReplicaEntry(zlib.crc32(data), len(data), ReplicaKind.UNMANAGED)
         return table

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 
-from keepstep.core.replicas.comparison import Kind, ReplicaSet, Table, decode_all, derive_sets, encode
+from keepstep.core.replicas.comparison import ReplicaKind, ReplicaSet, Table, decode_all, derive_sets, encode
 from keepstep.worker.groups.store import AgentStore
 
 _SETS = "replicas/sets"
@@ -74,5 +74,5 @@ def _derive(store: AgentStore, world_size: int, per_rank_bytes: int, mirrored_sh
 
 def _trained_share(table: Table, names: tuple[str, ...]) -> float:
     """Return the share of the trained bytes that belongs to `names`."""
-    trained = {name: one.bytes for name, one in table.items() if one.kind >= Kind.TRAINED}
+    trained = {name: one.bytes for name, one in table.items() if one.kind >= ReplicaKind.TRAINED}
     return sum(trained.get(name, 0) for name in names) / max(1, sum(trained.values()))

@@ -24,7 +24,7 @@ from keepstep.worker.tensors.tensors import in_memory_order, local_part
 OTHER_RANK_STATE = "random state and place in the data"
 
 
-class Manifest:
+class StateSummary:
     """A snapshot of this rank's state, grouped into parts.
 
     Args:

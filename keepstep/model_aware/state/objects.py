@@ -254,7 +254,7 @@ def differs(before: tuple[str, Any], after: tuple[str, Any]) -> bool:
     return before != after or after[0] == "iterator"
 
 
-class Walker:
+class ObjectWalker:
     """Visits user objects breadth first. `package` is user code even if it is installed.
 
     Attributes:

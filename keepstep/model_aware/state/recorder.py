@@ -149,7 +149,7 @@ def _too_large(size_bytes: int, largest: str) -> str:
     return f"the per-rank state has {size_bytes} bytes, but {problem} ({largest})."
 
 
-class Recorder:
+class StateRecorder:
     """Writes and restores this rank's state records."""
 
     def __init__(self, page: WorkerSegment, protected: Protected, record_bytes: int, checks: Checks) -> None:

@@ -58,7 +58,7 @@ class Detector:
         self._location = f"{frame.f_code.co_filename}:{loop.lineno}"
         self._protected, self._loader, self._restored = protected, loader, restored
         self._loader_generators: dict[str, tuple[Any, Any]] = {}
-        self._walker = objects.Walker(frame.f_globals.get("__name__", "").partition(".")[0])
+        self._walker = objects.ObjectWalker(frame.f_globals.get("__name__", "").partition(".")[0])
         clocks = {name for name, value in objects.variables(frame).items() if id(value) in map(id, CLOCKS)}
         self._flow = Dataflow(loop, self._functions(frame), sources, clocks)
         self._walker.assigned = self._flow.assigned

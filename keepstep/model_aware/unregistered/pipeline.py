@@ -46,7 +46,7 @@ class PipelineState:
         self._has_workers = base_loader(loader).num_workers > 0
         # Such a loader has used the state for later batches by the time the state is saved.
         self._reads_ahead = self._has_workers or is_prepared(loader)
-        self._walker = objects.Walker("__main__")
+        self._walker = objects.ObjectWalker("__main__")
         self._previous: dict[Path, tuple[str, Any]] = {}
         functions: dict[str, dict[CodeType, None]] = defaultdict(dict)
         for name, value in PipelineGenerators(loader).visited.items():

@@ -33,7 +33,7 @@ class AnalysisError(KeepstepError):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Analysis:
+class WindowAnalysis:
     """The results of one window, and the encoded plans for the next, which lasts `window_s`."""
 
     summary: Summary
@@ -51,7 +51,7 @@ class AnalysisProcess:
 
     async def analyse(
         self, hosts: Sequence[str], reports: Mapping[str, bytes], failures: Mapping[str, str]
-    ) -> Analysis:
+    ) -> WindowAnalysis:
         """Send the answers to the previous plans, and request plans for `hosts`. Raises AnalysisError."""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S):
@@ -59,7 +59,7 @@ class AnalysisProcess:
                 for payload in (request, *reports.values()):
                     await write_frame(self._writer, payload)
                 header = json.loads(await self._read())
-                return Analysis(
+                return WindowAnalysis(
                     summary=decode_summary(await self._read()),
                     documents={name: await self._read() for name in DOCUMENTS},
                     plans={host: await self._read() for host in header["plans"]},

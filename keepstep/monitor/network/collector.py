@@ -11,22 +11,22 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import fields, replace
 from itertools import repeat
 
-from keepstep.core.network.findings import Device, Finding, Link
+from keepstep.core.network.findings import Device, FabricLink, NetworkFinding
 from keepstep.core.network.summary import Summary
 from keepstep.inputs.messages import quoted
 from keepstep.monitor.network.clocks.tracker import ClockTracker
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
 from keepstep.monitor.network.diagnosis.localiser import Localiser
 from keepstep.monitor.network.documents import Document, device_json, finding_json, link_json
-from keepstep.monitor.network.matrix import Cell, Direction, Matrix, join_reports
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, REPORT_LAG, Plan, Report
+from keepstep.monitor.network.matrix import Direction, Matrix, MatrixCell, join_reports
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, REPORT_LAG, ProbePlan, Report
 from keepstep.monitor.network.paths.resolver import PathResolver
 from keepstep.monitor.network.paths.topology import Topology
 from keepstep.monitor.network.roster import Roster
 from keepstep.monitor.network.windows import choose_window_s
 
 _MAX_DRIFT_PPB = 1e9
-_CELL_KEYS = tuple(field.name for field in fields(Cell))
+_CELL_KEYS = tuple(field.name for field in fields(MatrixCell))
 
 
 class Collector:
@@ -50,13 +50,13 @@ class Collector:
         self._localiser = Localiser()
         self._matrix = Matrix()
         self._measured_at: float | None = None
-        self._cells: list[Cell] = []  # of the last window that had any
-        self._inbound: Mapping[str, Sequence[Cell]] = {}  # of the last window, by target
-        self._links: set[Link] = set()
-        self._findings: Sequence[Finding] = ()
+        self._cells: list[MatrixCell] = []  # of the last window that had any
+        self._inbound: Mapping[str, Sequence[MatrixCell]] = {}  # of the last window, by target
+        self._links: set[FabricLink] = set()
+        self._findings: Sequence[NetworkFinding] = ()
         self._too_slow = False
 
-    def plans(self, hosts: Iterable[str], *, busy_s: float = 0.0) -> dict[str, Plan]:
+    def plans(self, hosts: Iterable[str], *, busy_s: float = 0.0) -> dict[str, ProbePlan]:
         """Start a window and return a plan for each of `hosts`. `busy_s` is how long the analysis takes."""
         self._window += 1
         self._roster.enrol(hosts)
@@ -73,7 +73,7 @@ class Collector:
                 for peer in names
                 if host in drifts_ppb and peer in drifts_ppb
             }
-            plans[host] = Plan(
+            plans[host] = ProbePlan(
                 collector=self._id,
                 window=self._window,
                 window_s=self.window_s,
@@ -239,7 +239,7 @@ class Collector:
         unconfirmed = self._localiser.unconfirmed
         for finding in (*self._findings, *unconfirmed):
             for suspect in (finding.component, *finding.alternatives):
-                if isinstance(suspect, Link):
+                if isinstance(suspect, FabricLink):
                     links.add(suspect)
                 else:
                     devices.add(suspect)

@@ -6,7 +6,7 @@ import json
 from typing import Any, Literal
 
 from keepstep.core.network.clocks import ClockEstimate
-from keepstep.core.network.findings import Component, Device, Finding, Link
+from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding
 from keepstep.core.network.summary import HostSummary, Summary
 
 State = Literal["starting", "live", "stale", "ended"]
@@ -44,7 +44,7 @@ def device_json(device: Device) -> Document:
     return {"name": device.name, "kind": device.kind}
 
 
-def link_json(link: Link) -> Document:
+def link_json(link: FabricLink) -> Document:
     return {"source": link.source.name, "target": link.target.name, "port": link.port}
 
 
@@ -54,7 +54,7 @@ def component_json(component: Component) -> Document:
     return {"kind": "link", "name": component_name(component), **link_json(component)}
 
 
-def finding_json(finding: Finding) -> Document:
+def finding_json(finding: NetworkFinding) -> Document:
     return {
         **_fields(finding),
         "component": component_json(finding.component),
@@ -83,14 +83,14 @@ def _fields(value: Any) -> Document:
     return {name: getattr(value, name) for name in value.__dataclass_fields__}
 
 
-def _finding(fields: Document) -> Finding:
+def _finding(fields: Document) -> NetworkFinding:
     fields["component"] = _component(fields["component"])
     fields["alternatives"] = tuple(map(_component, fields["alternatives"]))
     fields["hosts"] = tuple(fields["hosts"])
-    return Finding(**fields)
+    return NetworkFinding(**fields)
 
 
 def _component(fields: Document) -> Component:
     if "kind" in fields:
         return Device(**fields)
-    return Link(Device(**fields["source"]), Device(**fields["target"]), fields["port"])
+    return FabricLink(Device(**fields["source"]), Device(**fields["target"]), fields["port"])

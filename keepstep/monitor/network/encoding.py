@@ -14,7 +14,14 @@ from itertools import pairwise
 from typing import Any
 
 from keepstep.errors import WireError
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Inbound, Outbound, Plan, Report
+from keepstep.monitor.network.messages import (
+    FLOWS_PER_PAIR,
+    Inbound,
+    Outbound,
+    ProbePlan,
+    ProberEndpoint,
+    Report,
+)
 
 VERSION = 1
 MAX_MESSAGE_BYTES = 1 << 20
@@ -26,14 +33,14 @@ MAX_WINDOW_S = 3600.0
 _Check = Callable[[Any], Any]
 
 
-def encode_plan(plan: Plan) -> bytes:
+def encode_plan(plan: ProbePlan) -> bytes:
     """Return the bytes that `decode_plan` accepts."""
     return _encode(plan)
 
 
-def decode_plan(data: bytes) -> Plan:
+def decode_plan(data: bytes) -> ProbePlan:
     """Return the plan in `data`. Raises WireError."""
-    plan: Plan = _decode(data, "plan", _plan)
+    plan: ProbePlan = _decode(data, "plan", _plan)
     _require_distinct("plan", [peer.host for peer in plan.peers])
     _require_distinct("plan", [peer.incarnation for peer in plan.peers])
     return plan
@@ -52,7 +59,7 @@ def decode_report(data: bytes) -> Report:
     return report
 
 
-def _encode(message: Plan | Report) -> bytes:
+def _encode(message: ProbePlan | Report) -> bytes:
     return json.dumps([VERSION, message], default=_plain, separators=(",", ":")).encode()
 
 
@@ -194,14 +201,14 @@ def _envelope(value: Any) -> Any:
 
 
 _endpoint = _record(
-    Endpoint,
+    ProberEndpoint,
     host=_name,
     incarnation=_unsigned,
     address=_host_address,
     ports=_per_flow(_number(1, 65535, int)),
 )
 _plan = _record(
-    Plan,
+    ProbePlan,
     collector=_unsigned,
     window=_unsigned,
     window_s=_number(0.001, MAX_WINDOW_S, float, int),

@@ -36,7 +36,7 @@ class Direction:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Cell:
+class MatrixCell:
     """One entry of the matrix document. None stands for a value that could not be measured."""
 
     source: str
@@ -114,13 +114,13 @@ class Matrix:
         self._floors_ns: dict[tuple[str, str], int] = {}
         self._older_floors_ns: dict[tuple[str, str], int] = {}
 
-    def update(self, directions: Iterable[Direction]) -> list[Cell]:
+    def update(self, directions: Iterable[Direction]) -> list[MatrixCell]:
         self._windows += 1
         if self._windows % FLOOR_WINDOWS == 0:
             self._floors_ns, self._older_floors_ns = {}, self._floors_ns
         return [self._cell(direction) for direction in directions]
 
-    def _cell(self, direction: Direction) -> Cell:
+    def _cell(self, direction: Direction) -> MatrixCell:
         sent, lost, corrupt = sum(direction.sent), sum(direction.lost), sum(direction.corrupt)
         min_ns = p50_ns = p99_ns = queueing_ns = None
         if (excess_ns := direction.excess_ns) is not None:
@@ -131,7 +131,7 @@ class Matrix:
                 # Adding the bound keeps a poor clock estimate from looking like a queue later.
                 floor_ns = self._floor_ns((direction.source, direction.target), min_ns + direction.bound_ns)
                 queueing_ns = max(queueing_ns, p50_ns - floor_ns)
-        return Cell(
+        return MatrixCell(
             source=direction.source,
             target=direction.target,
             sent=sent,

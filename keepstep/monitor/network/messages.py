@@ -15,7 +15,7 @@ REPORT_LAG = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class ProberEndpoint:
     """A prober's identity and sockets. `incarnation` is random, and changes when the prober restarts."""
 
     host: str
@@ -25,7 +25,7 @@ class Endpoint:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class ProbePlan:
     """Starts a window on one host. A prober that receives no further plan soon stops sending.
 
     Attributes:
@@ -39,7 +39,7 @@ class Plan:
     collector: int
     window: int
     window_s: float
-    peers: tuple[Endpoint, ...] = ()
+    peers: tuple[ProberEndpoint, ...] = ()
     drift_ppb: Mapping[str, float] = field(default_factory=dict)
     trace: bool = True
     retrace: tuple[str, ...] = ()
@@ -110,7 +110,7 @@ class Report:
         cpu_s: CPU time since the prober started.
     """
 
-    endpoint: Endpoint
+    endpoint: ProberEndpoint
     collector: int
     window: int | None = None
     outbound: tuple[Outbound, ...] = ()

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from keepstep.core.network.summary import HostSummary
-from keepstep.monitor.network.matrix import Cell
+from keepstep.monitor.network.matrix import MatrixCell
 from keepstep.monitor.network.mesh import choose_peers
-from keepstep.monitor.network.messages import Endpoint, Report
+from keepstep.monitor.network.messages import ProberEndpoint, Report
 
 # A host stays in the mesh until it has missed this many windows, so that one late answer changes nothing.
 MAX_MISSED_WINDOWS = 3
@@ -41,7 +41,7 @@ class Host:
             status = "starting"
         self.status, self.detail = status, detail or self.detail
 
-    def summary(self, inbound: Sequence[Cell]) -> HostSummary:
+    def summary(self, inbound: Sequence[MatrixCell]) -> HostSummary:
         return HostSummary(
             reporting=self.report is not None and not self.missed,
             p50_s=_worst_s(cell.p50_ns for cell in inbound),
@@ -60,8 +60,8 @@ class Roster:
 
     def __init__(self) -> None:
         self.hosts: dict[str, Host] = {}
-        self.peers: dict[str, tuple[Endpoint, ...]] = {}
-        self._endpoints: dict[str, Endpoint] = {}
+        self.peers: dict[str, tuple[ProberEndpoint, ...]] = {}
+        self._endpoints: dict[str, ProberEndpoint] = {}
         self._networks: Mapping[str, Sequence[str]] = {}
 
     def enrol(self, names: Iterable[str]) -> None:

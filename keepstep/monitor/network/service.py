@@ -7,9 +7,9 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 
-from keepstep.core.network.findings import Finding
+from keepstep.core.network.findings import NetworkFinding
 from keepstep.core.network.summary import Summary
-from keepstep.monitor.network.analysis_process import Analysis, start_analysis
+from keepstep.monitor.network.analysis_process import WindowAnalysis, start_analysis
 from keepstep.monitor.network.documents import EMPTY, State, component_name, to_json, with_header
 from keepstep.monitor.network.windows import DEFAULT_WINDOW_S
 from keepstep.wire.framing import MAX_FRAME_BYTES
@@ -67,7 +67,7 @@ class CollectorService:
         self._windows = 0
         self._exchanges: dict[str, asyncio.Task[bytes | str]] = {}
         self._warnings: set[str] = set()
-        self._findings: dict[str, Finding] = {}
+        self._findings: dict[str, NetworkFinding] = {}
 
     def document(self, name: str) -> bytes:
         """Return the latest version of a document, as JSON."""
@@ -147,7 +147,7 @@ class CollectorService:
             return f"its report has {len(report)} bytes"
         return "" if report is None else report
 
-    def _publish(self, analysis: Analysis) -> None:
+    def _publish(self, analysis: WindowAnalysis) -> None:
         summary = analysis.summary
         if summary.measured_at not in (None, self._summary.measured_at):
             self._fresh_until_s = time.monotonic() + max(STALE_WINDOWS * analysis.window_s, MIN_STALE_S)
@@ -169,7 +169,7 @@ class CollectorService:
                 self._log_line(f"network monitor: cannot apply the results: {reason}", "warning")
             self._callback_error = reason
 
-    def _log_changes(self, findings: Iterable[Finding]) -> None:
+    def _log_changes(self, findings: Iterable[NetworkFinding]) -> None:
         current = {_subject(finding): finding for finding in findings}
         for subject in self._findings:
             if subject not in current:
@@ -185,14 +185,14 @@ def _reason(error: Exception) -> str:
     return (str(error) or type(error).__name__)[:_MAX_DETAIL_CHARS]
 
 
-def _subject(finding: Finding) -> str:
+def _subject(finding: NetworkFinding) -> str:
     """Name a finding. Suspects that cannot be told apart may swap places between windows."""
     names = sorted(map(component_name, (finding.component, *finding.alternatives)))
     more = f" or {len(names) - 3} more" if len(names) > 3 else ""
     return f"{finding.symptom} on {' or '.join(names[:3])}{more}"
 
 
-def _evidence(finding: Finding) -> str:
+def _evidence(finding: NetworkFinding) -> str:
     lossy = finding.symptom in ("loss", "corruption")
     value = f"{finding.value:.2%} of packets" if lossy else f"{finding.value * 1e6:,.0f} us of added delay"
     return f"{value}, seen on {finding.bad_flows} of {finding.flows} probe flows"

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from keepstep.core.job.scheduling.migration import LEAVING_REASON
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.platforms.kubernetes.api import JobsApi
 from keepstep.platforms.kubernetes.manifests import nodes_job
 
@@ -32,7 +32,7 @@ def unusable_pods(status: Mapping[str, Any]) -> int:
     unusable = slots = 0
     for node in status["nodes"]:
         reason = status["draining"].get(node["node"])
-        if node["state"] == Link.CONNECTED and not (reason or "").startswith(LEAVING_REASON):
+        if node["state"] == AgentConnectionState.CONNECTED and not (reason or "").startswith(LEAVING_REASON):
             unusable += quarantined[node["node"]] if reason is None else node["slots"]
             slots = max(slots, node["slots"])
     return math.ceil(unusable / slots) if slots else 0

@@ -26,7 +26,7 @@ _TASK_COUNT = re.compile(r"([0-9]{1,10})(?:\(x[0-9]+\))?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class SlurmStep:
     """A job step, as seen by one of its tasks.
 
     Attributes:
@@ -57,7 +57,7 @@ class Step:
         return f"slurm-{self.job}.{self.number}" + (f"-r{self.restarts}" if self.restarts else "")
 
 
-def current_step(environ: Mapping[str, str]) -> Step | None:
+def current_step(environ: Mapping[str, str]) -> SlurmStep | None:
     """Return the step, or None outside Slurm, in a batch script and in an interactive shell.
 
     Raises:
@@ -75,7 +75,7 @@ def current_step(environ: Mapping[str, str]) -> Step | None:
     nodes, index = node_names(environ["SLURM_STEP_NODELIST"]), _number(environ, "SLURM_NODEID")
     if index >= len(nodes):
         raise UsageError(f"SLURM_NODEID is {index}, but SLURM_STEP_NODELIST has no such node")
-    return Step(
+    return SlurmStep(
         cluster=environ.get("SLURM_CLUSTER_NAME", ""),
         job=_number(environ, "SLURM_JOB_ID"),
         restarts=_number(environ, "SLURM_RESTART_COUNT"),
@@ -108,7 +108,7 @@ def node_address(name: str) -> str:
     return found[1] if found else name
 
 
-def terminate_other_tasks(step: Step) -> None:
+def terminate_other_tasks(step: SlurmStep) -> None:
     """Send SIGTERM to the tasks of this process's own step, if scancel is available. This one ignores it."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(SchedulerError):

@@ -56,7 +56,7 @@ class Sensitivity:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Analysis:
+class CostAnalysis:
     """Everything that `keepstep cost` prints."""
 
     inputs: Inputs
@@ -74,7 +74,7 @@ class Analysis:
 
 def analyse(
     inputs: Inputs, *, failures: int = 10_000, seed: int = 1, deviations: Deviations | None = None
-) -> Analysis:
+) -> CostAnalysis:
     """Evaluate every strategy with both the closed form and the simulation."""
     rows = []
     for strategy in strategies(inputs):
@@ -93,7 +93,7 @@ def analyse(
             )
         )
     units = sorted({inputs.node_gpus, 1}, reverse=True)
-    return Analysis(
+    return CostAnalysis(
         inputs=inputs,
         deviations=deviations or Deviations(),
         rows=tuple(rows),
@@ -160,7 +160,7 @@ def mttf_for(share: float, inputs: Inputs) -> float:
     return high if high < 1e6 else float("inf")
 
 
-def body(analysis: Analysis) -> dict[str, Any]:
+def body(analysis: CostAnalysis) -> dict[str, Any]:
     """Return the analysis as JSON values. GPU-hours and costs are per year."""
     inputs = analysis.inputs
     return {
@@ -196,7 +196,7 @@ def body(analysis: Analysis) -> dict[str, Any]:
     }
 
 
-def caveats(analysis: Analysis) -> list[str]:
+def caveats(analysis: CostAnalysis) -> list[str]:
     """Return the arguments against live migration, with this cluster's figures."""
     inputs = analysis.inputs
     today, moving = analysis.row("checkpoint"), analysis.row("migration")

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import io
 
-from keepstep.tools.cost.analysis import Analysis, yearly
+from keepstep.tools.cost.analysis import CostAnalysis, yearly
 from keepstep.tools.cost.inputs import YEAR_H
 from keepstep.tools.cost.strategies import migration
 
 WASTE, IDLE, INK = "#1f4e79", "#9ec5e8", "#333333"
 
 
-def png(analysis: Analysis) -> bytes:
+def png(analysis: CostAnalysis) -> bytes:
     """Return the chart as PNG data. Raises ImportError without matplotlib."""
     import matplotlib
 

@@ -6,8 +6,8 @@ from base64 import b64encode
 from collections.abc import Iterable, Sequence
 
 from keepstep.escaping import for_html
-from keepstep.tools.cost.analysis import Analysis
-from keepstep.tools.cost.tables import Table, describe_inputs, tables, text_sections
+from keepstep.tools.cost.analysis import CostAnalysis
+from keepstep.tools.cost.tables import CostTable, describe_inputs, tables, text_sections
 
 _STYLE = """
 body { font: 15px/1.5 system-ui, sans-serif; color: #222; max-width: 62rem; margin: 2rem auto; padding: 0 1rem }
@@ -19,7 +19,7 @@ img { width: 100% } p { margin: .3rem 0 }
 """
 
 
-def page(analysis: Analysis, picture: bytes) -> str:
+def page(analysis: CostAnalysis, picture: bytes) -> str:
     """Return the page's HTML. `picture` is the chart as PNG data."""
     parts = [
         "<!doctype html>",
@@ -37,7 +37,7 @@ def page(analysis: Analysis, picture: bytes) -> str:
     return "\n".join(parts) + "\n"
 
 
-def _table(table: Table) -> str:
+def _table(table: CostTable) -> str:
     head = "".join(f"<th>{for_html(name)}</th>" for name in table.columns)
     return f"<table><tr>{head}</tr>{''.join(map(_row, table.rows))}</table>"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.tools.cost.analysis import Analysis, caveats, count, hours, money
+from keepstep.tools.cost.analysis import CostAnalysis, caveats, count, hours, money
 from keepstep.tools.cost.simulation import Deviations
 
 LLAMA_MFU = "Llama 3 reports 38-43%"
@@ -26,16 +26,16 @@ FORMULAS = (
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Table:
+class CostTable:
     title: str
     columns: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
 
 
-def tables(analysis: Analysis) -> list[Table]:
+def tables(analysis: CostAnalysis) -> list[CostTable]:
     """Return the tables of strategies, spare counts and sensitivities."""
     job = analysis.inputs.job_h is not None
-    strategies = Table(
+    strategies = CostTable(
         title="Per year",
         columns=(
             "strategy",
@@ -61,7 +61,7 @@ def tables(analysis: Analysis) -> list[Table]:
             for row in analysis.rows
         ),
     )
-    spares = Table(
+    spares = CostTable(
         title="Cheapest number of spares",
         columns=("spare", "count", "cost", "of which idle"),
         rows=tuple(
@@ -74,7 +74,7 @@ def tables(analysis: Analysis) -> list[Table]:
             for one in analysis.spares
         ),
     )
-    sensitivities = Table(
+    sensitivities = CostTable(
         title="Sensitivity: annual cost when one input is halved or doubled",
         columns=("input", "current, half", "double", "migrating, half", "double"),
         rows=tuple((one.name, *map(money, (*one.today, *one.migrating))) for one in analysis.sensitivities),
@@ -82,7 +82,7 @@ def tables(analysis: Analysis) -> list[Table]:
     return [strategies, spares, sensitivities]
 
 
-def describe_inputs(analysis: Analysis) -> list[str]:
+def describe_inputs(analysis: CostAnalysis) -> list[str]:
     """Describe all inputs, including defaults, so that the reader can judge the figures."""
     one = analysis.inputs
     return [
@@ -99,7 +99,7 @@ def describe_inputs(analysis: Analysis) -> list[str]:
     ]
 
 
-def text_sections(analysis: Analysis) -> list[tuple[str, list[str]]]:
+def text_sections(analysis: CostAnalysis) -> list[tuple[str, list[str]]]:
     """Return the text sections: caveats, the vendors' 30-50% figure in context, and the method."""
     return [
         ("Arguments against live migration", caveats(analysis)),
@@ -108,7 +108,7 @@ def text_sections(analysis: Analysis) -> list[tuple[str, list[str]]]:
     ]
 
 
-def _quoted(analysis: Analysis) -> list[str]:
+def _quoted(analysis: CostAnalysis) -> list[str]:
     inputs, today = analysis.inputs, analysis.rows[0]
     needed = " or ".join(f"every {hours(mttf)} ({share:.0%})" for share, mttf in analysis.quoted.items())
     return [
@@ -120,7 +120,7 @@ def _quoted(analysis: Analysis) -> list[str]:
     ]
 
 
-def _sources(analysis: Analysis) -> list[str]:
+def _sources(analysis: CostAnalysis) -> list[str]:
     worst = max(abs(row.simulated / row.goodput - 1) if row.goodput else 0.0 for row in analysis.rows)
     return [
         *(f"{what[0].upper()}{what[1:]}: {formula} ({source})." for what, formula, source in FORMULAS),

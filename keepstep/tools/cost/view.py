@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from textwrap import wrap
 
-from keepstep.tools.cost.analysis import Analysis
+from keepstep.tools.cost.analysis import CostAnalysis
 from keepstep.tools.cost.tables import describe_inputs, tables, text_sections
 
 HEADING_WIDTH = 8
 
 
-def show(analysis: Analysis) -> None:
+def show(analysis: CostAnalysis) -> None:
     """Print the inputs, the tables and the text sections."""
     from rich.console import Group
 

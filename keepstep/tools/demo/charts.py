@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from keepstep.client.step_reports import Reports
+from keepstep.client.step_reports import RunReports
 
 BASELINE, FAULTED, MARK, INK = "#9ec5e8", "#1f4e79", "#c0392b", "#333333"
 WARMUP_STEPS = 4
@@ -22,7 +22,7 @@ class IncidentMark:
     lasted_s: float
 
 
-def mean_losses(reports: Reports) -> dict[int, float]:
+def mean_losses(reports: RunReports) -> dict[int, float]:
     """Return the loss by step, averaged over the ranks that reported it."""
     values: dict[int, list[float]] = {}
     for rank in reports.ranks():
@@ -32,14 +32,14 @@ def mean_losses(reports: Reports) -> dict[int, float]:
     return {step: sum(losses) / len(losses) for step, losses in sorted(values.items())}
 
 
-def step_times_s(reports: Reports, rank: int) -> dict[int, float]:
+def step_times_s(reports: RunReports, rank: int) -> dict[int, float]:
     """Return the seconds between consecutive step reports of one rank, by step."""
     times = {step: line.time_s for step, line in sorted(reports.counted(rank).items())}
     return {step: times[step] - times[step - 1] for step in times if step - 1 in times}
 
 
 def draw_comparison(
-    path: Path, *, title: str, baseline: Reports, faulted: Reports, mark: IncidentMark, identical: bool
+    path: Path, *, title: str, baseline: RunReports, faulted: RunReports, mark: IncidentMark, identical: bool
 ) -> None:
     """Write the PNG."""
     import matplotlib

@@ -20,9 +20,9 @@ from typing import Any
 
 import keepstep
 from keepstep.client.step_reports import (
-    Comparison,
-    Line,
-    Reports,
+    RunComparison,
+    RunReports,
+    StepReport,
     compare,
     kill_to_next_new_step_s,
     recomputation,
@@ -111,7 +111,7 @@ def transparent_unsupported_reason() -> str | None:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
+class DemoFault:
     """The fault to inject, derived from the seed."""
 
     seed: int
@@ -121,10 +121,10 @@ class Plan:
     fraction: float
 
     @staticmethod
-    def draw(seed: int, steps: int) -> Plan:
+    def draw(seed: int, steps: int) -> DemoFault:
         """Choose a rank, a step in the middle third of the run, and a point within that step."""
         choice = random.Random(seed)
-        return Plan(
+        return DemoFault(
             seed=seed,
             steps=steps,
             rank=choice.randrange(RANKS),
@@ -134,10 +134,10 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class DemoOutcome:
     """The result of the two runs."""
 
-    comparison: Comparison
+    comparison: RunComparison
     committed_steps_lost: int
     recomputed_steps: int
     kill_to_next_new_step_s: float | None
@@ -158,7 +158,9 @@ class Outcome:
         }
 
 
-def run_demo(console: Console, script: DemoScript, plan: Plan, out: Path) -> tuple[Outcome, Path | None]:
+def run_demo(
+    console: Console, script: DemoScript, plan: DemoFault, out: Path
+) -> tuple[DemoOutcome, Path | None]:
     """Run both jobs under `out`. Return the outcome and the chart's path (None without matplotlib)."""
     folder = new_folder(out)
     with stoppable():
@@ -216,7 +218,7 @@ def new_folder(out: Path) -> Path:
 # ---- the two runs -----------------------------------------------------------------------------------
 
 
-def launch(script: DemoScript, plan: Plan, run_dir: Path, *, spares: int) -> LaunchedJob:
+def launch(script: DemoScript, plan: DemoFault, run_dir: Path, *, spares: int) -> LaunchedJob:
     return LaunchedJob(
         find_example(script.example),
         [*script.arguments, "--steps", str(plan.steps)],
@@ -233,8 +235,8 @@ def launch(script: DemoScript, plan: Plan, run_dir: Path, *, spares: int) -> Lau
 
 
 def run_with_fault(
-    console: Console, script: DemoScript, plan: Plan, run_dir: Path
-) -> tuple[Reports, SentSignal, dict[str, Any]]:
+    console: Console, script: DemoScript, plan: DemoFault, run_dir: Path
+) -> tuple[RunReports, SentSignal, dict[str, Any]]:
     """Run the job that loses a rank. Return its reports, the injected signal and the incident."""
     flags = f"--nproc-per-node {RANKS} --spares {SPARES} --preload {script.preload}"
     title = " ".join(["keepstep run", flags, f"examples/{script.example}", *script.arguments])
@@ -266,7 +268,7 @@ def run_with_fault(
         return watch.reports(), sent, only_incident(job)
 
 
-def run_baseline(console: Console, script: DemoScript, plan: Plan, run_dir: Path) -> Reports:
+def run_baseline(console: Console, script: DemoScript, plan: DemoFault, run_dir: Path) -> RunReports:
     """Run the same job without faults."""
     with (
         launch(script, plan, run_dir, spares=0) as job,
@@ -317,7 +319,7 @@ class JobWatcher:
             self._view.spares(self._spares)
         return True
 
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         """Return the finished job's reports, with the losses that its script has printed.
 
         Raises:
@@ -352,11 +354,11 @@ class JobWatcher:
                         self._printed_losses[rank, step] = float(printed[3])
                     self._log_offsets[path] = offset + printed.end()
 
-    def _with_printed_loss(self, line: Line) -> Line:
+    def _with_printed_loss(self, line: StepReport) -> StepReport:
         loss = self._printed_losses.get((line.rank, line.step))
         return line if loss is None else replace(line, values={"loss": loss})
 
-    def due(self, plan: Plan, ready_spare: str) -> bool:
+    def due(self, plan: DemoFault, ready_spare: str) -> bool:
         """Return whether the planned step is reached and the spare is ready. Late in the run, any will do."""
         newest = self._job.newest(plan.rank)
         if newest is None or newest.step < plan.step - 1:
@@ -374,11 +376,13 @@ def only_incident(job: LaunchedJob) -> dict[str, Any]:
 # ---- comparison -------------------------------------------------------------------------------------
 
 
-def evaluate(baseline: Reports, faulted: Reports, sent: SentSignal, incident: dict[str, Any]) -> Outcome:
+def evaluate(
+    baseline: RunReports, faulted: RunReports, sent: SentSignal, incident: dict[str, Any]
+) -> DemoOutcome:
     """Compare the runs. Lost and recomputed steps are the larger of the ledger's and the reports' counts."""
     twice = recomputation(line for lines in faulted.lines.values() for line in lines)
     phases = incident["phases_s"]
-    return Outcome(
+    return DemoOutcome(
         comparison=compare(baseline, faulted),
         committed_steps_lost=max(twice.committed_steps_lost, int(incident["steps_lost"])),
         recomputed_steps=max(twice.recomputed_steps, int(incident["steps_recomputed"])),

@@ -14,7 +14,7 @@ from rich.padding import Padding
 from rich.panel import Panel
 from rich.progress_bar import ProgressBar
 
-from keepstep.client.step_reports import Line
+from keepstep.client.step_reports import StepReport
 from keepstep.client.views.console import Console, Table, Text
 from keepstep.tools.local_job import SentSignal
 
@@ -70,7 +70,7 @@ class DemoView:
 
     # ---- events ---------------------------------------------------------------------------------
 
-    def reported(self, lines: list[Line]) -> None:
+    def reported(self, lines: list[StepReport]) -> None:
         """Update the rows from new step reports."""
         for line in lines:
             row = self._rows[line.rank]

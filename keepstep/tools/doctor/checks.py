@@ -13,14 +13,14 @@ from keepstep.config.addresses import RENDEZVOUS_PORT, parse_join
 from keepstep.config.settings import SETTINGS_BY_KEY
 from keepstep.errors import UsageError
 from keepstep.tools.doctor import host
-from keepstep.tools.doctor.cluster import Controller
+from keepstep.tools.doctor.cluster import ControllerChecks
 from keepstep.tools.doctor.pytorch import TorchProbe
 
 LIMIT_S = 18.0
 
 
 def run_checks(
-    controller: Controller | None, *, slots: int, ranks: int, ports: list[int] | None, log_dir: Path
+    controller: ControllerChecks | None, *, slots: int, ranks: int, ports: list[int] | None, log_dir: Path
 ) -> Generator[host.Check, None, None]:
     """Yield each result as soon as it is known. Close the generator to stop the PyTorch probe early."""
     deadline_s = time.monotonic() + LIMIT_S
@@ -39,7 +39,7 @@ def run_checks(
         yield from pytorch.checks(deadline_s)
 
 
-def find_controller(given: dict[str, str | None], run: str | None) -> Controller | None:
+def find_controller(given: dict[str, str | None], run: str | None) -> ControllerChecks | None:
     """Return the controller to check, if any. Raises UsageError for invalid options."""
     if given["join"] and run:
         raise UsageError("--join and --run are mutually exclusive")
@@ -48,8 +48,8 @@ def find_controller(given: dict[str, str | None], run: str | None) -> Controller
 
         node, endpoint = options.resolve_agent_options(given, environ=os.environ, directory=Path.cwd())
         assert node.trust.token is not None
-        return Controller(endpoint, node.trust.token, node.trust.tls)
+        return ControllerChecks(endpoint, node.trust.token, node.trust.tls)
     if run is None:
         return None
     address = controller_of(find_run(run, None))
-    return Controller(parse_join(address.url)[0], address.token, address.tls)
+    return ControllerChecks(parse_join(address.url)[0], address.token, address.tls)

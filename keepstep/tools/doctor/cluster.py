@@ -28,7 +28,7 @@ class _Forbidden(Exception):  # noqa: N818  # a read-only token is not an error
     """The token does not permit this request."""
 
 
-class Controller:
+class ControllerChecks:
     """Runs the checks that go through one controller."""
 
     def __init__(self, endpoint: Endpoint, token: str, tls: TlsFiles | None) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from keepstep.client.step_reports import Reports
+from keepstep.client.step_reports import RunReports
 from keepstep.core.text import size
 from keepstep.tools.doctor.host import Check
 
@@ -15,7 +15,7 @@ HIGH_OVERHEAD = 0.10
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Trial:
+class RecoveryTrial:
     """One kill, hang or migration of `rank`, after which training continued.
 
     Attributes:
@@ -40,7 +40,7 @@ class RunResult:
     weights: float
 
 
-def recovery(trial: Trial) -> Check:
+def recovery(trial: RecoveryTrial) -> Check:
     """Check that only the intended rank was replaced, without losing a step."""
     resolutions = [incident["resolution"] for incident in trial.incidents]
     lost = sum(incident["steps_lost"] for incident in trial.incidents)
@@ -54,7 +54,7 @@ def recovery(trial: Trial) -> Check:
     return Check(trial.name, "ok", found, figures={f"{trial.name}_s": seconds})
 
 
-def abort(trials: Sequence[Trial]) -> Check:
+def abort(trials: Sequence[RecoveryTrial]) -> Check:
     """Check the NCCL abort. Survivors block in an all-reduce, and live on only if the abort releases them."""
     for trial in trials:
         if trial.name != "migration" and (others := trial.replaced - {trial.rank}):
@@ -63,7 +63,7 @@ def abort(trials: Sequence[Trial]) -> Check:
     return Check("nccl abort", "ok", "returned on all surviving ranks, with a dead and with a frozen peer")
 
 
-def summation_order(reports: Reports, trials: Sequence[Trial]) -> Check:
+def summation_order(reports: RunReports, trials: Sequence[RecoveryTrial]) -> Check:
     """Check the summation order. Every step all-reduces the same inputs, so the result must not change."""
     name = "summation order"
     by_rank = [reports.counted(rank) for rank in reports.ranks()]
@@ -81,7 +81,7 @@ def summation_order(reports: Reports, trials: Sequence[Trial]) -> Check:
     return Check(name, "ok", f"unchanged on {len(by_rank)} ranks after ranks moved to other GPUs")
 
 
-def exactness(baseline: Reports, reports: Reports, steps: int) -> Check:
+def exactness(baseline: RunReports, reports: RunReports, steps: int) -> Check:
     """Compare each rank's loss and weights in the first `steps` steps."""
     pairs = {rank: (baseline.counted(rank), reports.counted(rank)) for rank in reports.ranks()}
     for step in range(steps):
@@ -97,7 +97,7 @@ def exactness(baseline: Reports, reports: Reports, steps: int) -> Check:
     return Check("bit-exact", "ok", f"losses and weights equal the baseline in all {steps} steps")
 
 
-def transfer_rate(trials: Sequence[Trial], *, fell_back: bool) -> Check:
+def transfer_rate(trials: Sequence[RecoveryTrial], *, fell_back: bool) -> Check:
     """Report the rate of full state transfers. Migrations pre-copy most state and are left out."""
     incidents = [incident for one in trials if one.name != "migration" for incident in one.incidents]
     total = sum(incident["transfer_bytes"] for incident in incidents)

@@ -132,7 +132,7 @@ class GpuTest:
             environment={"CUBLAS_WORKSPACE_CONFIG": ":4096:8", **environment},
         )
 
-    def _trial(self, job: LaunchedJob, name: str, rank: int) -> gpu_results.Trial:
+    def _trial(self, job: LaunchedJob, name: str, rank: int) -> gpu_results.RecoveryTrial:
         if self._spares:
             self._begin("spare", "waiting until it is ready")
             _wait(job, lambda: "warm" in job.spares().values(), "a ready spare")
@@ -146,7 +146,7 @@ class GpuTest:
         _wait(job, lambda: _workers(job)[rank] != before[rank], f"a replacement of rank {rank}")
         _wait(job, lambda: all(one["state"] == "closed" for one in job.incidents()), "a complete recovery")
         _wait_for_steps(job)
-        return gpu_results.Trial(
+        return gpu_results.RecoveryTrial(
             name=name,
             rank=rank,
             replaced=frozenset(one for one, worker in _workers(job).items() if worker != before[one]),

@@ -13,7 +13,7 @@ What = Literal["value", "tensor", "missing", "exit"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Difference:
+class RunDifference:
     """The first difference between two runs. `step` is 0-based, and None means the final state."""
 
     what: What
@@ -62,7 +62,7 @@ class Death:
 
 def first_difference(
     expected: RunRecord, found: RunRecord, deaths: Collection[Death] = ()
-) -> Difference | None:
+) -> RunDifference | None:
     """Return the first difference, or None. The order is by step, values before tensors, then by rank.
 
     `deaths` are those of the `found` run. Raises ValueError if the `expected` run has no digests.
@@ -88,7 +88,7 @@ def first_difference(
     return None
 
 
-def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> Difference | None:
+def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> RunDifference | None:
     ours: Mapping[str, float] = expected.values.get(rank, {}).get(step, {})
     theirs: Mapping[str, float] = found.values.get(rank, {}).get(step, {})
     for name in [*ours, *(name for name in theirs if name not in ours)]:
@@ -100,7 +100,7 @@ def _values(expected: RunRecord, found: RunRecord, rank: int, step: int) -> Diff
             what = "value"
         else:
             continue
-        return Difference(what=what, name=name, rank=rank, step=step, expected=one, found=other)
+        return RunDifference(what=what, name=name, rank=rank, step=step, expected=one, found=other)
     return None
 
 
@@ -111,12 +111,12 @@ def _tensors(
     step: int | None,
     steps: int,
     deaths: Collection[Death],
-) -> Difference | None:
+) -> RunDifference | None:
     if ours is None or theirs is None:
         if ours is theirs or (theirs is None and any(death.excuses(rank, step, steps) for death in deaths)):
             return None
         held = ["digests" if digests is not None else None for digests in (ours, theirs)]
-        return Difference(
+        return RunDifference(
             what="missing", name="the state's digests", rank=rank, step=step, expected=held[0], found=held[1]
         )
     if ours.digest == theirs.digest:
@@ -124,7 +124,7 @@ def _tensors(
     one, other = ours.tensors(), theirs.tensors()
     for name in [*one, *(name for name in other if name not in one)]:
         if one.get(name) != other.get(name):
-            return Difference(
+            return RunDifference(
                 what="tensor",
                 name=name,
                 rank=rank,
@@ -140,7 +140,7 @@ def same_state(one: RunRecord, other: RunRecord) -> bool:
     return one.last_digests == other.last_digests
 
 
-def usual_cause(difference: Difference, *, state_agrees: bool) -> str:
+def usual_cause(difference: RunDifference, *, state_agrees: bool) -> str:
     """Return the usual reason why two baseline runs of a script differ in this way."""
     if difference.what == "missing":
         return (

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.client.report_files import ReportEntry, ReportFiles
-from keepstep.client.step_reports import Line
+from keepstep.client.step_reports import StepReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class RunRecord:
         self._ignored = ignored
         self._max_steps = max_steps
         self.past_limit: set[int] = set()
-        self.lines: list[Line] = []
+        self.lines: list[StepReport] = []
         self.values: dict[int, dict[int, Mapping[str, float]]] = {}
         self.digests: dict[int, dict[int, Digests]] = {}
         self.finals: dict[int, Digests] = {}
@@ -100,7 +100,7 @@ class RunRecord:
             else:
                 self.digests.setdefault(rank, {})[fields["step"]] = digests
             return
-        line = Line.from_entry(entry, self._ignored)
+        line = StepReport.from_entry(entry, self._ignored)
         self.lines.append(line)
         self.values.setdefault(rank, {})[line.step] = line.values
 

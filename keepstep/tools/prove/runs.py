@@ -19,7 +19,7 @@ from keepstep.errors import KeepstepError
 from keepstep.escaping import for_log
 from keepstep.exit_codes import EXIT_DIFFERENT, EXIT_FAULT_NOT_INJECTED, EXIT_IDENTICAL, EXIT_NONDETERMINISTIC
 from keepstep.tools.local_job import JobFailed, LaunchedJob
-from keepstep.tools.prove.compare import Death, Difference, first_difference, same_state, usual_cause
+from keepstep.tools.prove.compare import Death, RunDifference, first_difference, same_state, usual_cause
 from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections
 from keepstep.tools.prove.record import RunRecord, read_suspects
 from keepstep.tools.prove.view import ProveView
@@ -36,7 +36,7 @@ class Inconclusive(KeepstepError):  # noqa: N818  # an outcome rather than a bug
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class ProofRequest:
     """The script to test and the faults to inject."""
 
     script: str
@@ -58,7 +58,7 @@ class Proof:
     stopped_early: bool = False
     deterministic: bool = True
     identical: bool | None = None
-    first_difference: Difference | None = None
+    first_difference: RunDifference | None = None
     cause: str = ""
     injections: list[Injection] = field(default_factory=list)
     incidents: list[dict[str, Any]] = field(default_factory=list)
@@ -100,7 +100,7 @@ class Proof:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
+class FinishedRun:
     """A finished job."""
 
     record: RunRecord
@@ -110,7 +110,7 @@ class Run:
     last_output: str
 
 
-def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
+def run_proof(request: ProofRequest, folder: Path, view: ProveView) -> Proof:
     """Execute the runs that are needed. Raises Inconclusive if one fails independently of the faults."""
     baselines = [
         _run_baseline(request, folder / name, view, number) for number, name in enumerate(RUNS[:2], 1)
@@ -143,7 +143,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
         )
     if faulted.exit_code != 0:
         proof.last_output = faulted.last_output
-        proof.first_difference = Difference(
+        proof.first_difference = RunDifference(
             what="exit", name="exit code", expected="0", found=str(faulted.exit_code)
         )
     else:
@@ -156,7 +156,7 @@ def run_proof(request: Request, folder: Path, view: ProveView) -> Proof:
     return proof
 
 
-def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()) -> Difference | None:
+def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()) -> RunDifference | None:
     try:
         return first_difference(expected, found, lost)
     except ValueError as error:
@@ -166,7 +166,7 @@ def _compare(expected: RunRecord, found: RunRecord, lost: Collection[Death] = ()
         ) from None
 
 
-def _run_baseline(request: Request, run_dir: Path, view: ProveView, number: int) -> Run:
+def _run_baseline(request: ProofRequest, run_dir: Path, view: ProveView, number: int) -> FinishedRun:
     view.begin(f"baseline, {number} of 2", None)
     run = _run(request, run_dir, view, limit_s=request.limit_s or NO_LIMIT_S)
     if run.exit_code != 0:
@@ -179,8 +179,8 @@ def _run_baseline(request: Request, run_dir: Path, view: ProveView, number: int)
 
 
 def _run(
-    request: Request, run_dir: Path, view: ProveView, *, limit_s: float, faults: Sequence[Fault] = ()
-) -> Run:
+    request: ProofRequest, run_dir: Path, view: ProveView, *, limit_s: float, faults: Sequence[Fault] = ()
+) -> FinishedRun:
     """Run one job to its end, or until it has passed `max_steps`. A baseline run has no `faults` and needs no spares."""
     record = RunRecord(run_dir, ignored=request.ignored, max_steps=request.max_steps)
     started_s = time.monotonic()
@@ -226,7 +226,7 @@ def _run(
             ending = str(error)
         view.end(time.monotonic() - started_s)
         ledger = run_dir / "ledger.sqlite"
-        return Run(
+        return FinishedRun(
             record=record,
             exit_code=code,
             seconds=time.monotonic() - started_s,
@@ -242,7 +242,7 @@ def _sum(incidents: Sequence[dict[str, Any]], name: str) -> int:
 # ---- output -----------------------------------------------------------------------------------------
 
 
-def describe_result(request: Request, proof: Proof) -> list[str]:
+def describe_result(request: ProofRequest, proof: Proof) -> list[str]:
     """Describe the result for the user. The first line is the conclusion."""
     difference = proof.first_difference
     if not proof.deterministic:

@@ -10,7 +10,7 @@ from pathlib import Path
 from keepstep.client.clocks import Corrector, worker_nodes
 from keepstep.client.job import incidents_of_run, status_of
 from keepstep.client.report_files import check_node_dirs
-from keepstep.client.step_reports import Reports, merge, read_reports
+from keepstep.client.step_reports import RunReports, merge, read_reports
 from keepstep.dashboard.stats import RunStats, compute_stats
 from keepstep.ledger.rundir import RunDirectory
 
@@ -26,7 +26,7 @@ def collect_stats(run: RunDirectory, node_dirs: Sequence[Path]) -> RunStats:
     return dataclasses.replace(stats, clock_notes=notes)
 
 
-def _correct_times(parts: Sequence[Reports], run: RunDirectory, corrector: Corrector) -> None:
+def _correct_times(parts: Sequence[RunReports], run: RunDirectory, corrector: Corrector) -> None:
     """Correct the step reports in memory. They must still be in the order written."""
     nodes = worker_nodes(run)
     for part in parts:

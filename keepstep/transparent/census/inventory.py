@@ -12,10 +12,10 @@ from typing import Any
 from keepstep.inputs.code_origin import CodeOrigin, origin_of
 from keepstep.transparent import cpython
 from keepstep.transparent.census import exemptions, objects
-from keepstep.transparent.census.objects import Kind, Probe
+from keepstep.transparent.census.objects import CensusKind, Probe
 from keepstep.transparent.census.watches import (
     ABSENT,
-    Change,
+    LibraryChange,
     Namespace,
     NativeState,
     ObjectGroup,
@@ -38,7 +38,7 @@ class TooLargeError(Exception):
     """The libraries hold more objects than the census can watch."""
 
 
-class Inventory:
+class LibraryInventory:
     """Watches library state.
 
     An object belongs to the first variable that leads to it. `sys.modules` is ordered by the end of each import, so
@@ -61,7 +61,7 @@ class Inventory:
         self._attributes: set[int] = set()  # the dicts of plain functions: many, and hardly ever written
         self._tags = Words(array("q"))
         self._seen: dict[int, object] = {}  # holds the objects, so that their ids stay unique
-        self._classes: dict[int, tuple[Kind, Probe | None, type]] = {}
+        self._classes: dict[int, tuple[CensusKind, Probe | None, type]] = {}
         self._covered: dict[int, tuple[Variable, object]] = {}
         self._group: list[object] = []
         self._group_variables: list[Variable] = []
@@ -136,7 +136,7 @@ class Inventory:
     def _exclude(self, values: Iterable[object]) -> None:
         """Keep exempt state out, also where another module has imported it."""
         for value in values:
-            if self._classify(value)[0] is Kind.MUTABLE:
+            if self._classify(value)[0] is CensusKind.MUTABLE:
                 self._seen.setdefault(id(value), value)
 
     def _add_namespace(self, namespace: Namespace) -> None:
@@ -145,7 +145,7 @@ class Inventory:
 
     def _add_variables(self, namespace: Namespace, variables: Iterable[tuple[str, Any]]) -> None:
         module, prefix, classes = namespace.module, namespace.prefix, self._classes
-        skipped, function = Kind.SKIPPED, Kind.FUNCTION
+        skipped, function = CensusKind.SKIPPED, CensusKind.FUNCTION
         for name, value in variables:
             kind = (classes.get(id(type(value))) or self._classify(value))[0]
             if kind is skipped or id(value) in self._seen:
@@ -159,12 +159,12 @@ class Inventory:
                 continue
             elif f"{module}.{prefix}{name}" in exemptions.NAMES:
                 self._exclude([value])
-            elif kind is Kind.CLASS and _is_importable(value):
+            elif kind is CensusKind.CLASS and _is_importable(value):
                 if class_location(value) == (module, prefix + name):
                     self._add_class(module, prefix + name, value)
             else:
                 # The version tag of a singleton's dict shows writes to its attributes.
-                if kind is Kind.MUTABLE and not self._covers(value):
+                if kind is CensusKind.MUTABLE and not self._covers(value):
                     self._created.add(id(objects.create_dict(value)))
                 self._add_objects(Variable(module, prefix + name), value)
 
@@ -195,7 +195,7 @@ class Inventory:
             self.watches.append(ObjectGroup(self._group, self._group_variables))
             self._group, self._group_variables, self._group_references = [], [], 0
 
-    def _classify(self, obj: object) -> tuple[Kind, Probe | None, type]:
+    def _classify(self, obj: object) -> tuple[CensusKind, Probe | None, type]:
         cls = type(obj)
         if (known := self._classes.get(id(cls))) is None:
             known = self._classes[id(cls)] = (*objects.classify(cls), cls)
@@ -207,8 +207,13 @@ class Inventory:
         """Yield each new mutable object under `start`, its probe, and how many references of it to watch."""
         pending: list[Any] = [start]
         classes, covers = self._classes, self._covers
-        skipped, mutable, function, fixed = Kind.SKIPPED, Kind.MUTABLE, Kind.FUNCTION, Kind.FIXED
-        a_class, memo = Kind.CLASS, Kind.MEMO  # looking up an enum's member is slow
+        skipped, mutable, function, fixed = (
+            CensusKind.SKIPPED,
+            CensusKind.MUTABLE,
+            CensusKind.FUNCTION,
+            CensusKind.FIXED,
+        )
+        a_class, memo = CensusKind.CLASS, CensusKind.MEMO  # looking up an enum's member is slow
         while pending:
             obj = pending.pop()
             kind, probe, cls = classes.get(id(type(obj))) or self._classify(obj)
@@ -246,7 +251,7 @@ class Inventory:
 
     # ---- comparing ------------------------------------------------------------------------------
 
-    def compare_written(self) -> tuple[list[Change], list[Change]]:
+    def compare_written(self) -> tuple[list[LibraryChange], list[LibraryChange]]:
         """Compare the namespaces and dicts that were written to, and the lists and sets that have another length.
 
         This is fast enough for every step.
@@ -264,7 +269,7 @@ class Inventory:
             [change for change in changes if id(change.obj) not in recent],
         )
 
-    def compare(self, watch: Watch) -> list[Change]:
+    def compare(self, watch: Watch) -> list[LibraryChange]:
         """Return the changes that `watch` sees and that the last snapshot does not hold."""
         if isinstance(watch, Namespace):
             return self._compare_namespace(watch)
@@ -279,17 +284,17 @@ class Inventory:
                 self._covered[key] = change.variable, change.obj
         return [change for change in changes if id(change.obj) not in covered]
 
-    def _compare_namespace(self, namespace: Namespace) -> list[Change]:
+    def _compare_namespace(self, namespace: Namespace) -> list[LibraryChange]:
         changes = []
         for name, old, new in namespace.compare():
             variable = Variable(namespace.module, namespace.prefix + name)
             if exemptions.is_special(name) or str(variable) in exemptions.NAMES:
                 continue
             if not _is_import(namespace, old, new) and not exemptions.is_step_wrapper(name, new):
-                changes.append(Change(variable, old=[old], new=[new]))
+                changes.append(LibraryChange(variable, old=[old], new=[new]))
         return changes
 
-    def is_equal_replacement(self, change: Change) -> bool:
+    def is_equal_replacement(self, change: LibraryChange) -> bool:
         """Return whether a change has only replaced objects by new ones with equal contents."""
         if not change.old or len(change.old) != len(change.new):
             return False
@@ -313,7 +318,7 @@ class Inventory:
             pending += zip(before, after, strict=True)
         return True
 
-    def watch_new(self, change: Change) -> None:
+    def watch_new(self, change: LibraryChange) -> None:
         """Watch the objects that a change has brought in."""
         for obj in change.new:
             self._add_objects(change.variable, obj)

@@ -36,7 +36,7 @@ _class_bases = type.__dict__["__mro__"].__get__
 module_variables = vars(types.ModuleType)["__dict__"].__get__
 
 
-class Kind(enum.Enum):
+class CensusKind(enum.Enum):
     """How the census treats the instances of a class."""
 
     SKIPPED = enum.auto()  # immutable, or exempt
@@ -89,7 +89,7 @@ def create_dict(obj: object) -> dict[str, Any] | None:
     return cpython.instance_dict(obj) if _class_flags(type(obj)) & _MANAGED_DICT else None
 
 
-def classify(cls: type) -> tuple[Kind, Probe | None]:
+def classify(cls: type) -> tuple[CensusKind, Probe | None]:
     """Return how to treat instances of `cls`, and the probe for state that the garbage collector cannot see."""
     bases = _class_bases(cls)
     inherited = set(map(id, bases))
@@ -100,27 +100,27 @@ def classify(cls: type) -> tuple[Kind, Probe | None]:
     names = {".".join(class_location(base)) for base in bases}
     module = class_location(cls)[0]
     if is_a(type):
-        return Kind.CLASS, None
+        return CensusKind.CLASS, None
     if cls is types.FunctionType:
-        return Kind.FUNCTION, None
+        return CensusKind.FUNCTION, None
     if cls is functools._lru_cache_wrapper:
-        return Kind.MEMO, None
+        return CensusKind.MEMO, None
     if is_a(*_IMMUTABLE) or not names.isdisjoint(exemptions.CLASSES):
-        return Kind.SKIPPED, None
+        return CensusKind.SKIPPED, None
     if module.partition(".")[0] not in sys.stdlib_module_names and exemptions.is_exempt_module(module):
-        return Kind.SKIPPED, None
+        return CensusKind.SKIPPED, None
     if is_a(*_FIXED):
-        return Kind.FIXED, None
+        return CensusKind.FIXED, None
     for base, probe in _PROBES:
         if is_a(base):
-            return Kind.MUTABLE, probe
+            return CensusKind.MUTABLE, probe
     if "numpy.ndarray" in names:
-        return Kind.MUTABLE, _probe_array
+        return CensusKind.MUTABLE, _probe_array
     if module == "numpy.random" or module.startswith("numpy.random."):
-        return Kind.MUTABLE, _probe_bit_generator if "state" in class_variables(cls) else None
+        return CensusKind.MUTABLE, _probe_bit_generator if "state" in class_variables(cls) else None
     if module in _ITERATOR_MODULES and "__next__" in class_variables(cls):
-        return Kind.MUTABLE, cpython.native_fields
-    return Kind.MUTABLE, None
+        return CensusKind.MUTABLE, cpython.native_fields
+    return CensusKind.MUTABLE, None
 
 
 def is_stateless(function: types.FunctionType) -> bool:

@@ -6,8 +6,8 @@ import contextlib
 import time
 from collections.abc import Callable, Iterator
 
-from keepstep.transparent.census.inventory import Inventory
-from keepstep.transparent.census.watches import ABSENT, Change, Variable
+from keepstep.transparent.census.inventory import LibraryInventory
+from keepstep.transparent.census.watches import ABSENT, LibraryChange, Variable
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.snapshot import Heap
 from keepstep.transparent.snapshot.compiler import count_compilations
@@ -21,14 +21,14 @@ WITHHELD_STEPS = 10  # keeps a reason that comes and goes from changing the stat
 LIBRARY_STATE = "objects deep inside the globals of libraries"
 FIX = "Keep this state in the script's own objects"
 
-_prepared: Inventory | None = None
+_prepared: LibraryInventory | None = None
 
 
 def prepare() -> None:
     """Walk the installed libraries while a spare is idle, so that its baseline only has to add what is new."""
     global _prepared
     with contextlib.suppress(Exception), collector_paused():  # the baseline then starts over
-        inventory = Inventory(lambda obj: False)
+        inventory = LibraryInventory(lambda obj: False)
         inventory.add_new_modules(installed_only=True)
         _prepared = inventory
 
@@ -44,7 +44,7 @@ class Census:
         """`report` receives `passed` and the reason if it is False, whenever they change."""
         self.passed = False
         self._heap, self._report = heap, report
-        self._inventory: Inventory | None = None
+        self._inventory: LibraryInventory | None = None
         self._step = 0  # of the last capture
         self._baseline_step = 0
         self._complete_step = 0  # of the last full pass
@@ -54,8 +54,10 @@ class Census:
         self._cursor = 0
         self._credit_s = 0.0
         self._left_s = 0.0
-        self._unconfirmed: list[tuple[Change, bool]] = []  # with whether the contents have stayed equal
-        self._optional: dict[Variable, list[Change]] = {}  # just adopted, for equal replacements only
+        self._unconfirmed: list[
+            tuple[LibraryChange, bool]
+        ] = []  # with whether the contents have stayed equal
+        self._optional: dict[Variable, list[LibraryChange]] = {}  # just adopted, for equal replacements only
         self._failure = ""
         self._withheld_reason, self._withheld_until_step = "", 0
         self._reported: tuple[bool, str] | None = None
@@ -144,7 +146,7 @@ class Census:
         inventory, _prepared = _prepared, None
         with self._guarded():
             if inventory is None:
-                inventory = Inventory(self._heap.covers)
+                inventory = LibraryInventory(self._heap.covers)
             else:
                 inventory.refresh(self._heap.covers)
             inventory.add_new_modules()
@@ -152,21 +154,21 @@ class Census:
             self._inventory, self._left_s = inventory, time.perf_counter()
             self._baseline_step = self._complete_step = self._step
 
-    def _compare_written(self, inventory: Inventory, *, first_holder: int) -> None:
+    def _compare_written(self, inventory: LibraryInventory, *, first_holder: int) -> None:
         recent, older = inventory.compare_written()
         self._adopt(inventory, older, first_holder=first_holder)
         self._adopt(inventory, recent)  # made in this segment, which a replacement runs too
 
-    def _compare_all(self, inventory: Inventory, step: int, *, first_holder: int) -> None:
+    def _compare_all(self, inventory: LibraryInventory, step: int, *, first_holder: int) -> None:
         changes = [change for watch in inventory.watches for change in inventory.compare(watch)]
         self._adopt(inventory, changes, first_holder=first_holder)
         self._compared, self._complete_step = True, step
 
-    def _compare_slice(self, inventory: Inventory) -> list[Change]:
+    def _compare_slice(self, inventory: LibraryInventory) -> list[LibraryChange]:
         now_s = time.perf_counter()
         earned_s = SLICE_S + SLICE_SHARE * (now_s - self._left_s)
         end_s = now_s + min(self._credit_s + earned_s, MAX_CREDIT_S)
-        changes: list[Change] = []
+        changes: list[LibraryChange] = []
         watches = inventory.watches
         for _ in watches:
             if now_s >= end_s:
@@ -178,7 +180,9 @@ class Census:
         self._credit_s = min(end_s - now_s, 0.0)  # an overrun is paid back
         return changes
 
-    def _adopt(self, inventory: Inventory, changes: list[Change], *, first_holder: int | None = None) -> None:
+    def _adopt(
+        self, inventory: LibraryInventory, changes: list[LibraryChange], *, first_holder: int | None = None
+    ) -> None:
         """Adopt changes.
 
         Args:
@@ -211,7 +215,7 @@ class Census:
             if change.obj is not ABSENT:
                 self._unconfirmed.append((change, is_equal))
 
-    def _confirm(self, inventory: Inventory) -> None:
+    def _confirm(self, inventory: LibraryInventory) -> None:
         """A snapshot only names some objects, such as an `lru_cache`, so adopting one does not cover its contents."""
         changes, self._unconfirmed = self._unconfirmed, []
         # `can_adopt` does not enter a new object that has the address of a captured one, so a capture may still refuse.

@@ -31,7 +31,7 @@ class Variable(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class LibraryChange:
     """A variable was rebound, or `obj`, which it leads to, has changed.
 
     Attributes:
@@ -90,7 +90,7 @@ class ObjectGroup:
         """The plain dicts, lists and sets."""
         return [obj for obj in self._objects[::2] if (cls := type(obj)) is dict or cls is list or cls is set]
 
-    def compare(self) -> list[Change]:
+    def compare(self) -> list[LibraryChange]:
         """Return the objects that have changed since the last look."""
         old, new = self._old, gc.get_referents(*self._objects)
         old_keys, keys = self._keys, list(map(tuple, self._dicts))
@@ -105,7 +105,7 @@ class ObjectGroup:
         }
         rows = zip(self._variables, self._objects[::2], _split(old), _split(new), strict=True)
         return [
-            Change(variable, obj) if id(obj) in renamed else Change(variable, obj, was, now)
+            LibraryChange(variable, obj) if id(obj) in renamed else LibraryChange(variable, obj, was, now)
             for variable, obj, was, now in rows
             if id(obj) in renamed or _differ(obj, was, now)
         ]
@@ -162,10 +162,10 @@ class NativeState:
         except Exception:  # such as a tensor without storage
             return None
 
-    def compare(self) -> list[Change]:
+    def compare(self) -> list[LibraryChange]:
         """Return the object if it has changed since the last look."""
         old, self._old = self._old, self._read()
-        return [] if old == self._old else [Change(self._variable, self._obj)]
+        return [] if old == self._old else [LibraryChange(self._variable, self._obj)]
 
     def remove(self, objects: set[int]) -> None:
         """Stop watching the object if it has one of these ids."""

@@ -18,14 +18,14 @@ from keepstep.checkpoint.manifest import DamagedError
 from keepstep.transparent.checkpointing.models import Path
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors.holdings import GRADIENT, HELD
-from keepstep.transparent.tensors.layout import Layout, has_storage, local_of
+from keepstep.transparent.tensors.layout import StorageLayout, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.worker.tensors.checksums import as_bytes
-from keepstep.worker.transfer import Manifest, TensorSpec
+from keepstep.worker.transfer import TensorSpec, TransferManifest
 
 
 @dataclass(slots=True)
-class Contents:
+class PartContents:
     """The arguments of `keepstep.checkpoint.pieces.stage`, and what `StoredOffering` needs to invert them.
 
     Attributes:
@@ -69,8 +69,8 @@ class _Named:
 
 
 def split(
-    pieces: Mapping[str, Tensor], layout: Layout | None, named: Iterable[tuple[Path, Tensor]]
-) -> Contents:
+    pieces: Mapping[str, Tensor], layout: StorageLayout | None, named: Iterable[tuple[Path, Tensor]]
+) -> PartContents:
     """Return the tensors to store for the pieces of an offering. They share its memory."""
     owners = {id(piece.untyped_storage()): name for name, piece in pieces.items() if name.startswith(HELD)}
     owners |= {key: region.name for key, region in layout.by_storage.items()} if layout else {}
@@ -78,7 +78,7 @@ def split(
     for path, tensor in dict(named).items():  # the members of a family of optimizers may share a path
         distinct.setdefault(id(tensor), _Named(tensor, [])).paths.append(path)
     inside: dict[str, list[_Named]] = {}
-    contents = Contents()
+    contents = PartContents()
     for one in distinct.values():
         if not has_storage(one.local) or (one.local.nbytes and not one.local.untyped_storage().nbytes()):
             continue
@@ -97,7 +97,7 @@ def _is_whole_storage(piece: Tensor) -> bool:
     return piece.numel() == piece.untyped_storage().nbytes()
 
 
-def _cut(contents: Contents, name: str, piece: Tensor, inside: list[_Named]) -> None:
+def _cut(contents: PartContents, name: str, piece: Tensor, inside: list[_Named]) -> None:
     group = "gradients" if name.startswith(GRADIENT) else "trained"
     if name.startswith(HELD):
         group = "frozen" if any(isinstance(one.tensor, Parameter) for one in inside) else name
@@ -131,12 +131,12 @@ class StoredOffering:
         self._values = values
         self._read = read
 
-    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
+    def manifest(self, key: str, limit_s: float) -> tuple[TransferManifest, Any]:
         sizes = {name: sum(size for _, size in cuts) for name, cuts in self._cuts.items()}
         specs = tuple(TensorSpec(name, "uint8", (size,), size) for name, size in sizes.items())
-        return Manifest(tensors=specs, values=b"", step=0, lineage=""), {**self._values, "serial": 0}
+        return TransferManifest(tensors=specs, values=b"", step=0, lineage=""), {**self._values, "serial": 0}
 
-    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int:
+    def download(self, key: str, manifest: TransferManifest, targets: Mapping[str, Tensor]) -> int:
         """Fill `targets`. Raises DamagedError or RestoreError."""
         wanted: dict[str, Tensor] = {}
         for name, target in targets.items():

@@ -23,7 +23,7 @@ _MAGIC = b"KSC"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Header:
+class CheckpointHeader:
     """What a rank needs to know before the script's first line.
 
     Attributes:
@@ -55,13 +55,13 @@ def digest_of(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
-def sign(header: Header, key: bytes) -> bytes:
+def sign(header: CheckpointHeader, key: bytes) -> bytes:
     """Return the blob for `header`."""
     signed = _MAGIC + bytes([FORMAT]) + json.dumps(dataclasses.asdict(header)).encode()
     return hmac.digest(key, signed, "sha256") + signed
 
 
-def authenticate(data: bytes, key: bytes) -> Header:
+def authenticate(data: bytes, key: bytes) -> CheckpointHeader:
     """Return the header in a blob. Raises UntrustedError, before it parses anything, unless `key` signed it."""
     signature, signed = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
     if not hmac.compare_digest(signature, hmac.digest(key, signed, "sha256")):
@@ -73,4 +73,4 @@ def authenticate(data: bytes, key: bytes) -> Header:
             f"its snapshots have format {body[0]}, but this Keepstep reads formats up to {FORMAT}: upgrade Keepstep"
         )
     fields: Mapping[str, Any] = json.loads(body[1:])
-    return Header(**{**fields, "identity": ScriptIdentity(**fields["identity"])})
+    return CheckpointHeader(**{**fields, "identity": ScriptIdentity(**fields["identity"])})

@@ -29,7 +29,7 @@ _MAX_LISTED = 5
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class IdentityChange:
     """One difference from the job that saved a snapshot. `kind` is empty if no snapshot can survive it."""
 
     text: str
@@ -60,7 +60,7 @@ class ScriptIdentity:
     hardware: str = ""
 
 
-class Observer:
+class IdentityObserver:
     """Collects this process's identity. A file counts as it was when first seen, since the user may edit it later."""
 
     def __init__(self, invocation: Invocation) -> None:
@@ -105,35 +105,37 @@ class Observer:
             hardware=_hardware(),
         )
 
-    def changes(self, saved: ScriptIdentity) -> list[Change]:
+    def changes(self, saved: ScriptIdentity) -> list[IdentityChange]:
         """Return the differences from `saved` that the user has not accepted. Libraries count once imported."""
         accepted = {word.strip() for word in os.environ.get(DESPITE_VARIABLE, "").split(",")} - {""}
         return [change for change in self._all_changes(saved) if change.kind not in accepted]
 
-    def _all_changes(self, saved: ScriptIdentity) -> Iterator[Change]:
+    def _all_changes(self, saved: ScriptIdentity) -> Iterator[IdentityChange]:
         if saved.world_size != (world_size := int(os.environ["WORLD_SIZE"])):
-            yield Change(f"the world size was {saved.world_size} and is {world_size}")
+            yield IdentityChange(f"the world size was {saved.world_size} and is {world_size}")
         if saved.devices and saved.devices != _devices():
-            yield Change(f"the job had {saved.devices} and has {_devices()}")
+            yield IdentityChange(f"the job had {saved.devices} and has {_devices()}")
         if saved.python != _python():
             same_bytecode = saved.python.rpartition(".")[0] == _python().rpartition(".")[0]
-            yield Change(f"Python was {saved.python} and is {_python()}", VERSIONS if same_bytecode else "")
+            yield IdentityChange(
+                f"Python was {saved.python} and is {_python()}", VERSIONS if same_bytecode else ""
+            )
         if saved.entry != self._entry:
-            yield Change(f"the script was {saved.entry[:200]} and is {self._entry[:200]}")
+            yield IdentityChange(f"the script was {saved.entry[:200]} and is {self._entry[:200]}")
             return
         for name, digest in saved.sources.items():
             path = os.path.join(self._root, name)
             if (now := _digest(path)) != digest and (now or not os.path.isabs(name)):  # else it was generated
-                yield Change(f"{path} has changed" if now else f"{path} is missing")
+                yield IdentityChange(f"{path} has changed" if now else f"{path} is missing")
         if saved.arguments != self._arguments:
-            yield Change(_argument_change(saved.arguments, self._arguments), ARGUMENTS)
+            yield IdentityChange(_argument_change(saved.arguments, self._arguments), ARGUMENTS)
         for name, digest in saved.configuration.items():
             if self._configuration.get(name, digest) != digest:
-                yield Change(f"{name}, which the arguments name, has changed", ARGUMENTS)
+                yield IdentityChange(f"{name}, which the arguments name, has changed", ARGUMENTS)
         for name, version in saved.libraries.items():
             # The header's format decides which releases of Keepstep can read a snapshot.
             if name != "keepstep" and self._libraries.get(name, version) != version:
-                yield Change(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
+                yield IdentityChange(f"{name} was {version} and is {self._libraries[name]}", VERSIONS)
 
     def _read_configuration(self) -> dict[str, str]:
         found = {}
@@ -148,7 +150,7 @@ class Observer:
         return found
 
 
-def explain(changes: list[Change]) -> str:
+def explain(changes: list[IdentityChange]) -> str:
     """Return what has changed, and what the user can do about it."""
     more = f" (and {len(changes) - _MAX_LISTED} more)" if len(changes) > _MAX_LISTED else ""
     text = "; ".join(change.text for change in changes[:_MAX_LISTED]) + more

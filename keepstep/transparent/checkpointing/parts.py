@@ -10,15 +10,15 @@ from typing import Any
 
 from keepstep.checkpoint.manifest import TRANSPARENT, CheckpointError
 from keepstep.checkpoint.pieces import Piece
-from keepstep.checkpoint.writer import Part
+from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
-from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.tensors import pages
 from keepstep.transparent.tensors.holdings import HELD, Offering
-from keepstep.transparent.tensors.slots import Flag
+from keepstep.transparent.tensors.slots import StorageFlag
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -27,14 +27,14 @@ class StagedRank:
 
     rank: int
     lineage: str
-    record: Record
+    record: CommitRecord
     pieces: Sequence[Piece]
     values: bytes
     contents: Mapping[str, Any]
     identity: ScriptIdentity
     doubts: Sequence[str] = ()
 
-    def part(self, directory: Path) -> Part:
+    def part(self, directory: Path) -> CheckpointPart:
         """Sign the snapshot with the key of the checkpoint `directory`. Raises CheckpointError or OSError."""
         try:
             key = signing_key(directory, create=True)
@@ -42,7 +42,7 @@ class StagedRank:
             raise CheckpointError(str(error)) from None
         record = b"".join(chunk.data for chunk in record_codec(key, self.rank).encode(self.record))
         blobs = {headers.RECORD: record, headers.VALUES: self.values}
-        header = headers.Header(
+        header = headers.CheckpointHeader(
             rank=self.rank,
             step=self.record.state.step + 1,
             lineage=self.lineage,
@@ -56,7 +56,7 @@ class StagedRank:
         blobs[headers.HEADER] = headers.sign(header, key)
         script = self.identity
         info = {"script": script.entry[:200], "python": script.python, "libraries": script.libraries}
-        return Part(
+        return CheckpointPart(
             self.rank, script.world_size, header.step, self.lineage, TRANSPARENT, self.pieces, blobs, info
         )
 
@@ -66,13 +66,13 @@ def record_codec(key: bytes, rank: int) -> RecordCodec:
     return RecordCodec(key.hex(), "checkpoint", rank)
 
 
-def completes(offering: Offering, record: Record) -> bool:
+def completes(offering: Offering, record: CommitRecord) -> bool:
     """Return whether `offering` is the result of the update that follows `record`, on that rank or a replica."""
     own, theirs = pages.decode(record.state.tensors).header["digests"], offering.values["digests"]
     return all(theirs.get(name) == value for name, value in own.items() if name != "waiting")
 
 
-def missing_from(offering: Offering, record: Record) -> str:
+def missing_from(offering: Offering, record: CommitRecord) -> str:
     """Return why a restore of `record` would find `offering` incomplete, or an empty string."""
     values, pieces = offering.values, offering.pieces
     if lost := [name for name in values["regions"] if name not in pieces] + values["overwritten"]:
@@ -81,7 +81,7 @@ def missing_from(offering: Offering, record: Record) -> str:
         return f"the optimizer's update has stored a {kind}, which cannot be saved"
     for row in pages.decode(record.state.tensors).rows.values():
         # The script's setup builds the initial storages again. Negative slots are copies of regions.
-        needed = row.content is None and row.slot >= 0 and not row.flags & Flag.INITIAL
+        needed = row.content is None and row.slot >= 0 and not row.flags & StorageFlag.INITIAL
         if needed and HELD + row.fingerprint not in pieces:
             return f"a tensor of {row.size_bytes} bytes is too large for a snapshot, and no survivor has it"
     return ""

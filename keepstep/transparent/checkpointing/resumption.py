@@ -21,12 +21,12 @@ from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
 from keepstep.transparent.journal import interception
 from keepstep.transparent.mirroring.sources import MirrorSource
-from keepstep.transparent.records import Record
+from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.warmup import Restored, WarmUp
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.tensors import serialization
 
@@ -51,8 +51,8 @@ class Resumption:
         script: ScriptState,
         recovery: RecoveryThread,
         stored: StoredRank,
-        observer: identity.Observer,
-        on_restored: Callable[[Record, Optimizer], None],
+        observer: identity.IdentityObserver,
+        on_restored: Callable[[CommitRecord, Optimizer], None],
     ) -> None:
         self._session = session
         self._script = script
@@ -66,7 +66,7 @@ class Resumption:
         self._doubts = list(stored.header.doubts)
         self._check_identity()
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
-        self._record = Record(record.state, dataclasses.replace(record.route, files=stored.history))
+        self._record = CommitRecord(record.state, dataclasses.replace(record.route, files=stored.history))
         script.tensors.learn_replicas(record.state.tensors)
         script.collectives.load_results(record.route.setup_results)
 
@@ -152,7 +152,7 @@ class Resumption:
             session.groups.poison(f"setup: {error}")
             session.await_restart()
         with session.lock:
-            session.groups.set_state(place=Place.STEP)
+            session.groups.set_state(place=ScriptPlace.STEP)
             session.warming_up = False
             session.dispatch(Connected(generation=self._generation.number))
             session.checkpoints.loaded(header.step, header.lineage)

@@ -12,17 +12,17 @@ import torch
 
 from keepstep.checkpoint.manifest import CheckpointError
 from keepstep.checkpoint.pieces import Piece, stage
-from keepstep.checkpoint.writer import Part, write_part
+from keepstep.checkpoint.writer import CheckpointPart, write_part
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent import launch
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing import contents, parts
-from keepstep.transparent.checkpointing.identity import Observer
+from keepstep.transparent.checkpointing.identity import IdentityObserver
 from keepstep.transparent.checkpointing.mirror_copy import copy_mirror
 from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.checkpointing.parts import StagedRank
-from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
 from keepstep.transparent.tensors.holdings import Offering
@@ -36,7 +36,7 @@ from keepstep.worker.tensors import serialization
 NOT_CAPTURED = "Keepstep cannot capture the script's state at this step; see why the job is not protected"
 
 
-class Saver:
+class SnapshotCheckpointer:
     """The checkpoints of one rank. Without --checkpoint-dir, it does nothing. Only `save` raises.
 
     Attributes:
@@ -48,10 +48,10 @@ class Saver:
         self._control = session.checkpoints
         self._writer = PartWriter(session, Phase.WAITING)
         self._models = Models()
-        self._record: Record | None = None  # of the last commit point whose barrier was passed
+        self._record: CommitRecord | None = None  # of the last commit point whose barrier was passed
         self._doubts: list[str] = []
         self._module_count = 0
-        self.observer = Observer(launch.original())
+        self.observer = IdentityObserver(launch.original())
         if self._control.enabled:
             self._control.rescuer = self
             self.observer.note_modules(is_user_module)
@@ -70,7 +70,7 @@ class Saver:
         except Exception:  # a checkpoint can be resumed without the tensors' names
             self._session.log(f"cannot inspect the script for checkpoints:\n{traceback.format_exc()}")
 
-    def committed(self, record: Record | None) -> None:
+    def committed(self, record: CommitRecord | None) -> None:
         """Call once the commit barrier is passed, or `record` is restored. It is None if the capture failed."""
         if self._control.enabled:
             self._record, self._doubts = record, []
@@ -87,14 +87,14 @@ class Saver:
         """Wait for the last write, at the end of the script."""
         self._writer.wait()
 
-    def _stage_own(self, should_copy: Callable[[int], bool]) -> Callable[[], Part]:
+    def _stage_own(self, should_copy: Callable[[int], bool]) -> Callable[[], CheckpointPart]:
         with self._script.tensors.offering() as offering:
             copy = should_copy(sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0)
             staged = self._stage(self._rank, self._record, offering, copy=copy)
         return functools.partial(staged.part, self._control.directory)
 
     def _stage(
-        self, rank: int, record: Record | None, offering: Offering | None, *, copy: bool
+        self, rank: int, record: CommitRecord | None, offering: Offering | None, *, copy: bool
     ) -> StagedRank:
         """Pair `record` with this worker's tensors. Any thread. Raises CheckpointError."""
         tensors = self._script.tensors
@@ -113,7 +113,12 @@ class Saver:
         )
 
     def _staged(
-        self, rank: int, record: Record, pieces: list[Piece], described: dict[str, Any], values: bytes = b""
+        self,
+        rank: int,
+        record: CommitRecord,
+        pieces: list[Piece],
+        described: dict[str, Any],
+        values: bytes = b"",
     ) -> StagedRank:
         if stop_signal.script_was_signaled():
             raise CheckpointError("the script has handled SIGTERM, and would stop again when it is resumed")
@@ -160,7 +165,7 @@ class Saver:
             pieces, described = copy_mirror(self._session, rank, self._models, tensors.mirrored_optimizers())
             return write_part(directory / name, self._staged(rank, record, pieces, described).part(directory))
 
-    def _fetch(self, rank: int) -> Record:
+    def _fetch(self, rank: int) -> CommitRecord:
         session = self._session
         answer = fetch_record(session, rank, session.machine.lineage.digest)
         if answer.data is None:

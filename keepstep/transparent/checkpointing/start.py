@@ -25,7 +25,7 @@ from keepstep.exit_codes import EXIT_STRANDED
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import identity
-from keepstep.transparent.checkpointing.header import Header
+from keepstep.transparent.checkpointing.header import CheckpointHeader
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.sandbox.history import agent_start_ns
 from keepstep.worker.session import spare_start
@@ -45,7 +45,7 @@ class StoredRank:
 
     reader: PartReader
     key: bytes
-    header: Header
+    header: CheckpointHeader
     record: bytes
     values: bytes
     history: bytes
@@ -75,7 +75,7 @@ def begin(spec: CheckpointSpec, name: str, rank: int) -> None:
         _reject(f"{error}. {reader.how_to_load}")
     history = sandbox.resumed_history(header.history.encode(), _pauses(directory, header.saved_ns))
     _stored = StoredRank(reader, key, header, record, values, history)
-    if changes := identity.Observer(launch.original()).changes(header.identity):
+    if changes := identity.IdentityObserver(launch.original()).changes(header.identity):
         abandon(identity.explain(changes))
     launch.begin_warm_up()
     try:

@@ -10,15 +10,15 @@ from typing import Any
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import MESSAGES
-from keepstep.transparent.collectives.link import Link
-from keepstep.transparent.collectives.log import Entry, Log
+from keepstep.transparent.collectives.link import GenerationGroups
+from keepstep.transparent.collectives.log import CollectiveLog, LoggedCollective
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session.timeouts import timeout_s
 
 SIGNATURES_PER_KEY = 50_000  # a value in the store has a size limit
 
 
-def was_received(plan: ReplayPlan, entry: Entry) -> bool:
+def was_received(plan: ReplayPlan, entry: LoggedCollective) -> bool:
     """Return whether `entry` is a message that its receiver has. A replacement's own may differ, and is not sent."""
     name = entry.channel.name
     channel = plan.channel(name)
@@ -53,7 +53,7 @@ class Agreement:
         expected = self.expected.get(name)
         return max(self.plan.channel(name).held, 0 if expected is None else expected.count)
 
-    def mismatch(self, entry: Entry) -> str:
+    def mismatch(self, entry: LoggedCollective) -> str:
         """Return how a replacement's entry differs from that of the other members, or an empty string."""
         expected = self.expected.get(entry.channel.name)
         if expected is None or not 0 <= entry.index - expected.first < len(expected.signatures):
@@ -74,7 +74,7 @@ class Agreement:
             f"{'one with other settings' if own[0] == theirs[0] else theirs[0]}"
         )
 
-    def shortfall(self, log: Log) -> str:
+    def shortfall(self, log: CollectiveLog) -> str:
         """At a commit point, return which collectives a replacement has left out, or an empty string."""
         for name, expected in self.expected.items():
             if (issued := log.issued(name)) < expected.count:
@@ -85,7 +85,9 @@ class Agreement:
         return ""
 
 
-def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: Collection[str]) -> Agreement:
+def agree(
+    link: GenerationGroups, log: CollectiveLog, *, keeps: bool, is_replacement: bool, batched: Collection[str]
+) -> Agreement:
     """Publish this rank's frozen log, and compute the plan from all of them. Store errors propagate."""
     session, store, ranks = link.session, link.store, link.generation.ranks
     with log.lock:
@@ -124,7 +126,7 @@ def agree(link: Link, log: Log, *, keeps: bool, is_replacement: bool, batched: C
     )
 
 
-def _publish_signatures(store: AgentStore, key: str, first: int, entries: Sequence[Entry]) -> None:
+def _publish_signatures(store: AgentStore, key: str, first: int, entries: Sequence[LoggedCollective]) -> None:
     for at in range(0, len(entries), SIGNATURES_PER_KEY):
         signatures = [entry.call.signature() for entry in entries[at : at + SIGNATURES_PER_KEY]]
         store.set(f"{key}/{at}", json.dumps(signatures))

@@ -15,20 +15,20 @@ from typing import Any, NamedTuple
 
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.groups import GroupTable
-from keepstep.transparent.collectives.link import Link, poll_scale
-from keepstep.transparent.collectives.log import Log
+from keepstep.transparent.collectives.link import GenerationGroups, poll_scale
+from keepstep.transparent.collectives.log import CollectiveLog
 
 FIRST_CHECK_S, MAX_INTERVAL_S = 1.0, 10.0
 _MISALIGNED = "misaligned"
 _MISSING = b"?"
 
 
-def was_found_misaligned(link: Link) -> bool:
+def was_found_misaligned(link: GenerationGroups) -> bool:
     """Return whether some rank has found the job misaligned. Store errors propagate."""
     return link.store.check([_MISALIGNED])
 
 
-def declare_misaligned(link: Link) -> None:
+def declare_misaligned(link: GenerationGroups) -> None:
     """End the commit barriers of all ranks. Store errors propagate."""
     link.store.set(_MISALIGNED, "1")
 
@@ -36,7 +36,7 @@ def declare_misaligned(link: Link) -> None:
 class _Position(NamedTuple):
     """Where this rank is. `oldest` has the first pending entry of each channel that has one."""
 
-    link: Link
+    link: GenerationGroups
     barriers: int
     at_commit_point: bool
     oldest: Mapping[str, int]
@@ -50,7 +50,7 @@ class AlignmentCheck:
         is_exiting: That barrier is the one at exit.
     """
 
-    def __init__(self, log: Log, table: GroupTable) -> None:
+    def __init__(self, log: CollectiveLog, table: GroupTable) -> None:
         self._log = log
         self._table = table
         self.at_commit_point = self.is_exiting = False
@@ -58,7 +58,7 @@ class AlignmentCheck:
         self._since_s = self._due_s = 0.0
         self._is_published = False
 
-    def is_misaligned(self, link: Link) -> bool:
+    def is_misaligned(self, link: GenerationGroups) -> bool:
         """Return whether some rank has found the job misaligned. Store errors propagate."""
         now_s, scale = time.monotonic(), poll_scale(len(link.generation.ranks))
         with self._log.lock:
@@ -91,7 +91,7 @@ class AlignmentCheck:
             return False
         return link.barriers == position.barriers and not self.is_exiting
 
-    def _publish(self, link: Link, barriers: int, issued: Mapping[str, int]) -> None:
+    def _publish(self, link: GenerationGroups, barriers: int, issued: Mapping[str, int]) -> None:
         """Keys are reused, so that a job with many long waits does not fill the store."""
         messages = {name: count for name, count in issued.items() if channels.is_message_channel(name)}
         link.store.set(f"waiting/{link.rank}", json.dumps([barriers, messages]))
@@ -105,7 +105,7 @@ class AlignmentCheck:
                 while not seen or json.loads(seen) < own:
                     seen = link.store.compare_set(f"waiting/{channels.digest(name)}", seen, json.dumps(own))
 
-    def _is_ahead(self, link: Link, barriers: int, name: str, issued: int) -> bool:
+    def _is_ahead(self, link: GenerationGroups, barriers: int, name: str, issued: int) -> bool:
         """Return whether a member of the channel waits at this segment's commit point with fewer entries."""
         if not channels.is_message_channel(name):
             found = _peek(link, f"waiting/{channels.digest(name)}")
@@ -117,7 +117,7 @@ class AlignmentCheck:
         return False
 
 
-def _peek(link: Link, key: str) -> Any:
+def _peek(link: GenerationGroups, key: str) -> Any:
     """Read a key without waiting for it: `compare_set` returns the expected value for a missing one."""
     data = link.store.compare_set(key, _MISSING, _MISSING)
     return None if data == _MISSING else json.loads(data)

@@ -28,7 +28,7 @@ _ALL_GATHERS = frozenset(
     }
 )
 _POSITIONAL_ARGUMENTS = {"barrier": 0, "send": 3, "recv": 3, **dict.fromkeys(_IN_PLACE, 1)}
-_TENSOR = object()  # stands for a tensor in `Call.template`
+_TENSOR = object()  # stands for a tensor in `CollectiveCall.template`
 _CPU = torch.device("cpu")
 
 
@@ -63,7 +63,7 @@ def _with_tensors(value: Any, tensors: Iterator[Tensor]) -> Any:
     return [_with_tensors(item, tensors) for item in value] if type(value) is list else value
 
 
-class Call:
+class CollectiveCall:
     """A collective's arguments, with the tensors separated so that others can take their place.
 
     Attributes:

@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from keepstep.transparent.collectives.link import Link
+from keepstep.transparent.collectives.link import GenerationGroups
 from keepstep.worker.groups.cuda_work import DeviceWork
 from keepstep.worker.groups.nccl import POLL_S
 from keepstep.worker.groups.work import completed_future
@@ -129,7 +129,7 @@ class DirectOperations:
             with contextlib.suppress(RuntimeError):
                 latest.work.block_stream()
 
-    def poll(self, link: Link | None, channel: str | None = None) -> list[Running]:
+    def poll(self, link: GenerationGroups | None, channel: str | None = None) -> list[Running]:
         """Drop the launches that have succeeded, and return the oldest other one of a channel, or of each.
 
         Nothing succeeds once the link is broken or gone.
@@ -141,7 +141,7 @@ class DirectOperations:
                     self._drop_completed(link, name)
             return [self._running[name][0] for name in names if name in self._running]
 
-    def _drop_completed(self, link: Link, channel: str) -> None:
+    def _drop_completed(self, link: GenerationGroups, channel: str) -> None:
         queue = self._running[channel]
         while queue and not link.is_broken and queue[0].work.confirm():
             running = queue.popleft()

@@ -27,8 +27,8 @@ from keepstep.transparent.collectives.agreement import was_received
 from keepstep.transparent.collectives.buckets import BucketResult
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.completion import DeviceWatcher, HostWatcher
-from keepstep.transparent.collectives.link import Link
-from keepstep.transparent.collectives.log import Entry, Finished, Log
+from keepstep.transparent.collectives.link import GenerationGroups
+from keepstep.transparent.collectives.log import CollectiveLog, Finished, LoggedCollective
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.problems import Problem
 from keepstep.worker.groups.cuda_work import DeviceWork
@@ -46,7 +46,7 @@ MAX_RUNNING_BUCKETS = 3
 class _Launch:
     """One attempt at an entry. `is_repeat` if the entry is complete, and only runs for the other members."""
 
-    entry: Entry
+    entry: LoggedCollective
     name: str
     arguments: list[Any]
     options: dict[str, Any]
@@ -61,7 +61,7 @@ class _Launch:
 class _Queue:
     """The entries of one backend that wait for their launch, and whether some thread is launching."""
 
-    batches: deque[list[Entry]] = field(default_factory=deque)
+    batches: deque[list[LoggedCollective]] = field(default_factory=deque)
     is_launching: bool = False
 
     @property
@@ -72,7 +72,9 @@ class _Queue:
 class Dispatcher:
     """Create it under the log's lock. `eager` names NCCL groups that need their communicator before any entry."""
 
-    def __init__(self, link: Link, log: Log, plan: ReplayPlan, eager: Iterable[str] = ()) -> None:
+    def __init__(
+        self, link: GenerationGroups, log: CollectiveLog, plan: ReplayPlan, eager: Iterable[str] = ()
+    ) -> None:
         self.link = link
         self.plan = plan
         self._log = log
@@ -80,7 +82,7 @@ class Dispatcher:
         self._queues = {transport: _Queue() for transport in channels.TRANSPORTS}
         self._buckets: set[_Launch] = set()  # that are running
         self._repeats: set[_Launch] = set()
-        self._ended: dict[Entry, _Launch] = {}  # before earlier entries of their channel
+        self._ended: dict[LoggedCollective, _Launch] = {}  # before earlier entries of their channel
         self._host = HostWatcher()
         self._device: DeviceWatcher | None = None
         self._stream: Any = None
@@ -96,7 +98,7 @@ class Dispatcher:
             if queue.batches or (self._eager and transport == "cuda"):
                 self._start_thread(queue)
 
-    def _queue_of(self, entry: Entry) -> _Queue:
+    def _queue_of(self, entry: LoggedCollective) -> _Queue:
         return self._queues[entry.call.device.type]
 
     @property
@@ -116,7 +118,7 @@ class Dispatcher:
 
     # ---- launching ------------------------------------------------------------------------------
 
-    def enqueue(self, entries: list[Entry]) -> bool:
+    def enqueue(self, entries: list[LoggedCollective]) -> bool:
         """Accept new entries, under the log's lock. If this returns True, the caller must call `launch`."""
         queue = self._queue_of(entries[0])
         if not queue.is_busy and entries[0].group in self.link.inners and self._has_room(entries[0]):
@@ -127,7 +129,7 @@ class Dispatcher:
             self._start_thread(queue)
         return False
 
-    def launch(self, entries: list[Entry]) -> None:
+    def launch(self, entries: list[LoggedCollective]) -> None:
         """Launch entries on the thread that issued them. Raises what the backend rejects."""
         try:
             self._launch(entries)
@@ -165,7 +167,7 @@ class Dispatcher:
             self.link.session.log(traceback.format_exc())
             self.link.session.terminate("a collective could not be replayed", status=EXIT_PEER_LOST)
 
-    def _next(self, queue: _Queue) -> list[Entry]:
+    def _next(self, queue: _Queue) -> list[LoggedCollective]:
         link, lock, batches = self.link, self._log.lock, queue.batches
         with lock:
             lock.wait_for(lambda: link.is_closed or not batches or self._may_launch(batches[0][0]))
@@ -175,14 +177,14 @@ class Dispatcher:
             lock.notify_all()
             return []
 
-    def _has_room(self, entry: Entry) -> bool:
+    def _has_room(self, entry: LoggedCollective) -> bool:
         if not (entry.is_bucket and self._buckets):
             return True
         needed_bytes = entry.call.output_bytes + sum(one.result.nbytes for one in self._buckets)
         fits = needed_bytes <= budget_of(entry.call.device).size_bytes
         return fits and len(self._buckets) < MAX_RUNNING_BUCKETS
 
-    def _may_launch(self, entry: Entry) -> bool:
+    def _may_launch(self, entry: LoggedCollective) -> bool:
         if entry.group not in self.link.inners or not self._has_room(entry):
             return False
         repeats = self._repeats
@@ -210,7 +212,7 @@ class Dispatcher:
         return self.link.is_closed or key in self.link.inners
 
     @contextlib.contextmanager
-    def _on_own_stream(self, entries: Sequence[Entry]) -> Iterator[None]:
+    def _on_own_stream(self, entries: Sequence[LoggedCollective]) -> Iterator[None]:
         """Order this thread's GPU work after the kernels that produced the inputs."""
         device = entries[0].call.device
         if device.type != "cuda":
@@ -223,7 +225,7 @@ class Dispatcher:
                 entry.ready.wait(self._stream)
             yield
 
-    def _launch(self, entries: list[Entry]) -> None:
+    def _launch(self, entries: list[LoggedCollective]) -> None:
         link = self.link
         inner = link.inners.get(entries[0].group)
         if link.is_broken or inner is None:
@@ -264,7 +266,7 @@ class Dispatcher:
             for one in launches:
                 one.position = one.entry.call.enter(recorder)
 
-    def _prepare(self, entry: Entry) -> _Launch | None:
+    def _prepare(self, entry: LoggedCollective) -> _Launch | None:
         """Return the next attempt at `entry`, with its buffers filled."""
         call, plan = entry.call, self.plan.channel(entry.channel.name)
         with self._log.lock:  # a newer generation may complete the entry at any time
@@ -297,7 +299,7 @@ class Dispatcher:
         arguments = call.arguments(result.tensors, () if inputs is None else inputs.tensors)
         return _Launch(entry, call.name, arguments, call.options, result, is_repeat)
 
-    def _take(self, entry: Entry, outputs: list[Tensor]) -> Scratch:
+    def _take(self, entry: LoggedCollective, outputs: list[Tensor]) -> Scratch:
         """Return buffers for a result. If the GPU is full, those are the script's own `outputs`."""
         try:
             return self._log.pool.take(entry.call.output_shapes, entry.call.device)
@@ -317,7 +319,7 @@ class Dispatcher:
 
     # ---- completing -----------------------------------------------------------------------------
 
-    def _end_unlaunched(self, entries: Sequence[Entry], error: Exception | None) -> None:
+    def _end_unlaunched(self, entries: Sequence[LoggedCollective], error: Exception | None) -> None:
         """Complete sends that have arrived already, or entries whose arguments the backend has rejected."""
         if entries:
             self._settle([_Launch(entry, "", [], {}, Scratch(None, []), False) for entry in entries], error)

@@ -16,13 +16,13 @@ from torch._subclasses.fake_tensor import FakeTensor
 from keepstep.errors import UsageError
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import Agreement
-from keepstep.transparent.collectives.calls import MESSAGES, Call, is_replayable, tensors_in
+from keepstep.transparent.collectives.calls import MESSAGES, CollectiveCall, is_replayable, tensors_in
 from keepstep.transparent.collectives.direct import DirectOperations, DirectWork
 from keepstep.transparent.collectives.dispatcher import Dispatcher
 from keepstep.transparent.collectives.groups import GroupTable, LoggedGroup, Mode, RawCall
-from keepstep.transparent.collectives.link import Link
-from keepstep.transparent.collectives.log import Entry, Log
-from keepstep.transparent.collectives.results import Key, Results
+from keepstep.transparent.collectives.link import GenerationGroups
+from keepstep.transparent.collectives.log import CollectiveLog, LoggedCollective
+from keepstep.transparent.collectives.results import Key, WarmupResultCache
 from keepstep.transparent.collectives.routing import Router
 from keepstep.transparent.collectives.scratch import Scratch, adopt_all, copy_all
 from keepstep.transparent.collectives.work import PendingWork
@@ -83,7 +83,12 @@ class Issuer:
     """
 
     def __init__(
-        self, session: Session, log: Log, table: GroupTable, results: Results, diverged: Callable[[str], None]
+        self,
+        session: Session,
+        log: CollectiveLog,
+        table: GroupTable,
+        results: WarmupResultCache,
+        diverged: Callable[[str], None],
     ) -> None:
         self._session = session
         self._groups = session.groups
@@ -138,7 +143,7 @@ class Issuer:
             return self._pass_through(group, calls, mode, NOT_REPLAYABLE)
         if not self._log.retains and self.agreement is None:
             return self._pass_through(group, calls, mode, None)
-        parsed = [Call(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
+        parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in calls]
         names = [_channel_name(group, call) for call in parsed]
         if parsed[0].device.type == "cuda" and (link := self._direct_link(group, parsed, names, mode)):
             return self._launch_direct(link, group, calls, parsed, names, mode)
@@ -176,8 +181,8 @@ class Issuer:
     # ---- direct ---------------------------------------------------------------------------------
 
     def _direct_link(
-        self, group: LoggedGroup, calls: list[Call], names: list[str], mode: Mode
-    ) -> Link | None:
+        self, group: LoggedGroup, calls: list[CollectiveCall], names: list[str], mode: Mode
+    ) -> GenerationGroups | None:
         """Return the link on which to launch the calls directly, or None if they must be logged."""
         log, key = self._log, group.spec.key
         with log.lock:
@@ -195,7 +200,7 @@ class Issuer:
                     return link
                 log.lock.wait(POLL_S)
 
-    def _ready_link(self, key: str) -> Link | None:
+    def _ready_link(self, key: str) -> GenerationGroups | None:
         """Return the link if a call on this group would follow all logged ones. Hold the log's lock."""
         if (ready := self.dispatcher) is not None and not ready.has_backlog and key in ready.link.inners:
             return ready.link
@@ -206,10 +211,10 @@ class Issuer:
 
     def _launch_direct(
         self,
-        link: Link,
+        link: GenerationGroups,
         group: LoggedGroup,
         raw: list[RawCall],
-        calls: list[Call],
+        calls: list[CollectiveCall],
         names: list[str],
         mode: Mode,
     ) -> DirectWork:
@@ -239,7 +244,7 @@ class Issuer:
             observers.append(functools.partial(self._unobserved.pop, work))
         return handle
 
-    def _record_outputs(self, key: Key, call: Call) -> None:
+    def _record_outputs(self, key: Key, call: CollectiveCall) -> None:
         """Copy a result to the host. Within the allowance nothing waits for that before the next commit point."""
         is_pinned = self._results.is_within_allowance(key)
         buffer = torch.empty(call.output_bytes, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
@@ -254,7 +259,7 @@ class Issuer:
             if channel in (None, name):
                 work.wait()
 
-    def _hold_script(self, link: Link, error: RuntimeError) -> NoReturn:
+    def _hold_script(self, link: GenerationGroups, error: RuntimeError) -> NoReturn:
         """Keep the script from the outputs of a failed direct collective. The recovery ends this process."""
         link.fail(str(error))
         while not (self._groups.observing or self._session.released):
@@ -263,7 +268,9 @@ class Issuer:
 
     # ---- logged ---------------------------------------------------------------------------------
 
-    def _log_and_launch(self, group: LoggedGroup, calls: list[Call], names: list[str], mode: Mode) -> Any:
+    def _log_and_launch(
+        self, group: LoggedGroup, calls: list[CollectiveCall], names: list[str], mode: Mode
+    ) -> Any:
         log, batch = self._log, object() if mode is Mode.BATCH else None
         pairs = zip(calls, names, strict=True)
         entries = [self._entry(group, call, name, mode is Mode.BUCKET, batch) for call, name in pairs]
@@ -283,7 +290,9 @@ class Issuer:
             dispatcher.launch(entries)
         return _one_work(works)
 
-    def _entry(self, group: LoggedGroup, call: Call, name: str, of_reducer: bool, batch: object) -> Entry:
+    def _entry(
+        self, group: LoggedGroup, call: CollectiveCall, name: str, of_reducer: bool, batch: object
+    ) -> LoggedCollective:
         log, on_device = self._log, call.device.type == "cuda"
         for_reducer = of_reducer and not on_device  # an error of NCCL ends the process
         is_bucket = of_reducer and on_device and call.is_shared
@@ -300,7 +309,7 @@ class Issuer:
             options = call.template[0]
             work.timeout_s, options.timeout = max(0.0, options.timeout.total_seconds()), _UNSET_TIMEOUT
         with log.lock:
-            entry = Entry(
+            entry = LoggedCollective(
                 log.channel(name), group.spec.key, call, work, lends=lends, is_bucket=is_bucket, batch=batch
             )
         if call.is_sparse:
@@ -315,7 +324,7 @@ class Issuer:
         entry.observers = self._observers(entry)
         return entry
 
-    def _observers(self, entry: Entry) -> list[Callable[[Scratch], None]]:
+    def _observers(self, entry: LoggedCollective) -> list[Callable[[Scratch], None]]:
         observers: list[Callable[[Scratch], None]] = []
         call = entry.call
         if (key := None if entry.lends or entry.is_bucket else self._reserve(call)) is not None:
@@ -326,7 +335,7 @@ class Issuer:
             observers.append(lambda result: done(result.tensors))
         return observers
 
-    def _reserve(self, call: Call) -> Key | None:
+    def _reserve(self, call: CollectiveCall) -> Key | None:
         """Return the key under which to record the call's result for a warm-up, if any."""
         results, size_bytes = self._results, call.output_bytes
         key = results.key(call.name, size_bytes) if self._log.retains else None
@@ -340,7 +349,7 @@ class Issuer:
         """Run the calls on the script's own tensors, and return the backend's own work."""
         log, key = self._log, group.spec.key
         recorded = [call for call in calls if problem is not CAPTURED and is_replayable(*call[:2])]
-        parsed = [Call(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in recorded]
+        parsed = [CollectiveCall(*call, group.getRank(), nccl=group.spec.uses_nccl) for call in recorded]
         with log.lock:
             if problem is None and self.counts_unlogged:
                 log.unlogged.update([_channel_name(group, call) for call in parsed])
@@ -369,7 +378,7 @@ class Issuer:
         size, rank = group.size(), group.getRank()
         if not is_replayable(name, arguments):
             return _FakedWork(tensors_in(arguments[:1]), (rank + 1) % size)
-        call = Call(name, arguments, options, rank, nccl=group.spec.uses_nccl)
+        call = CollectiveCall(name, arguments, options, rank, nccl=group.spec.uses_nccl)
         if self.tap is not None and self.tap.answer(
             _channel_name(group, call), name, _sent(call), call.outputs
         ):
@@ -388,12 +397,12 @@ class Issuer:
         return DoneWork(call.outputs)
 
 
-def _record(results: Results, key: Any, result: Scratch) -> None:
+def _record(results: WarmupResultCache, key: Any, result: Scratch) -> None:
     if result.buffer is not None:
         results.record(key, result.buffer)
 
 
-def _sent(call: Call) -> list[Tensor]:
+def _sent(call: CollectiveCall) -> list[Tensor]:
     """Return the inputs whose values count. A broadcast's receivers often pass uninitialized memory."""
     return [] if call.name == "broadcast" and not call.is_source else call.inputs
 
@@ -402,7 +411,7 @@ def _one_work(works: list[Any]) -> Any:
     return works[0] if len(works) == 1 else BatchWork(works)
 
 
-def _channel_name(group: LoggedGroup, call: Call) -> str:
+def _channel_name(group: LoggedGroup, call: CollectiveCall) -> str:
     key, ranks = group.spec.key, group.spec.ranks
     if call.name not in MESSAGES:
         return f"{key}/{call.device.type}"

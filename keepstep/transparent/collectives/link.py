@@ -16,7 +16,7 @@ from keepstep.core.timeouts import MAX_TIMEOUT_S
 from keepstep.core.types import Generation
 from keepstep.errors import ProtectionError
 from keepstep.transparent.collectives import channels
-from keepstep.transparent.collectives.calls import Call
+from keepstep.transparent.collectives.calls import CollectiveCall
 from keepstep.transparent.collectives.groups import GroupSpec
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.barriers import NetworkBarrier
@@ -41,7 +41,7 @@ def poll_scale(world_size: int) -> float:
     return max(1.0, world_size / _RANKS_PER_POLL)
 
 
-class Link:
+class GenerationGroups:
     """This rank's connections in `generation`, whose store and fabric the session has opened.
 
     Attributes:
@@ -153,7 +153,7 @@ class Link:
             label = group_label(spec.ranks, int(spec.key.rpartition("#")[2]))
             recorder.begin(self.generation.number, spec.key, label, len(spec.ranks), rank)
 
-    def note_unlogged(self, key: str, calls: Sequence[Call], timeout_s: float | None) -> None:
+    def note_unlogged(self, key: str, calls: Sequence[CollectiveCall], timeout_s: float | None) -> None:
         """Prepare for calls that bypass the log. Hold the log's lock.
 
         Args:

@@ -22,8 +22,8 @@ from keepstep.inputs.host_memory import read_host_memory
 from keepstep.inputs.quantities import QuantityError, size_bytes
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.buckets import BucketResult
-from keepstep.transparent.collectives.calls import Call
-from keepstep.transparent.collectives.scratch import Pool, Scratch
+from keepstep.transparent.collectives.calls import CollectiveCall
+from keepstep.transparent.collectives.scratch import BufferPool, Scratch
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import Problem
 
@@ -41,7 +41,7 @@ Finished = list[tuple[PendingWork, Exception | None, list[torch.Tensor] | None]]
 
 
 @dataclass(eq=False, slots=True)
-class Entry:
+class LoggedCollective:
     """One collective.
 
     Attributes:
@@ -56,9 +56,9 @@ class Entry:
         issued_at, completed_at: Positions in the order of this rank's events.
     """
 
-    channel: Channel
+    channel: LogChannel
     group: str
-    call: Call
+    call: CollectiveCall
     work: PendingWork | None
     inputs: Scratch | None = None
     result: Scratch | None = None
@@ -76,12 +76,12 @@ class Entry:
 
 
 @dataclass(eq=False, slots=True)
-class Channel:
+class LogChannel:
     """Entries that all members issue in the same order. Those from `retained_from` on are in `entries`."""
 
     name: str
     is_trimmable: bool
-    entries: deque[Entry] = field(default_factory=deque)
+    entries: deque[LoggedCollective] = field(default_factory=deque)
     retained_from: int = 0
     completed: int = 0
     overlap: int = 0  # the largest number of entries that were pending at once
@@ -90,12 +90,12 @@ class Channel:
     def issued(self) -> int:
         return self.retained_from + len(self.entries)
 
-    def next_pending(self) -> Entry | None:
+    def next_pending(self) -> LoggedCollective | None:
         """Return the entry that must complete next, if it was issued."""
         return self.entries[self.completed - self.retained_from] if self.completed < self.issued else None
 
 
-class Log:
+class CollectiveLog:
     """The channels of the current segment. Hold `lock` to use it.
 
     Attributes:
@@ -110,8 +110,8 @@ class Log:
 
     def __init__(self) -> None:
         self.lock = threading.Condition(threading.RLock())
-        self.pool = Pool()
-        self.channels: dict[str, Channel] = {}
+        self.pool = BufferPool()
+        self.channels: dict[str, LogChannel] = {}
         self.find_shards: Callable[[], Mapping[int, str]] = dict
         self.in_setup = True
         self.problems: dict[str, Problem] = {}
@@ -124,11 +124,11 @@ class Log:
         self.limit_bytes = _setting(LIMIT_VARIABLE, int(DEFAULT_MEMORY_SHARE * _host_memory_bytes()))
         self._trimmable: dict[str, bool] = {}
 
-    def channel(self, name: str) -> Channel:
+    def channel(self, name: str) -> LogChannel:
         """Return a channel, which is created if this segment has not used it."""
         found = self.channels.get(name)
         if found is None:
-            found = self.channels[name] = Channel(name, self._is_trimmable(name))
+            found = self.channels[name] = LogChannel(name, self._is_trimmable(name))
         return found
 
     def issued(self, name: str) -> int:
@@ -144,7 +144,7 @@ class Log:
             self._trimmable[key] = len({shards.get(rank) for rank in ranks}) == len(ranks)
         return self._trimmable[key]
 
-    def append(self, entry: Entry) -> None:
+    def append(self, entry: LoggedCollective) -> None:
         """Add an entry that the script has just issued."""
         channel = entry.channel
         self._clock += 1
@@ -153,7 +153,7 @@ class Log:
         channel.overlap = max(channel.overlap, channel.issued - channel.completed)
         self.pending += 1
 
-    def retract(self, entry: Entry) -> bool:
+    def retract(self, entry: LoggedCollective) -> bool:
         """Remove an entry that the backend rejected. Returns False if others follow it."""
         if entry.channel.entries[-1] is not entry:
             return False
@@ -161,7 +161,7 @@ class Log:
         self.pending -= 1
         return True
 
-    def complete(self, entry: Entry, result: Scratch | None) -> None:
+    def complete(self, entry: LoggedCollective, result: Scratch | None) -> None:
         """Mark a channel's next entry as complete, and keep what a replay needs."""
         channel = entry.channel
         self._clock += 1
@@ -185,7 +185,7 @@ class Log:
             if not channel.is_trimmable:
                 self._report_full(f"more than {limit >> 20} MiB")
 
-    def _trim(self, channel: Channel, retained: int) -> bool:
+    def _trim(self, channel: LogChannel, retained: int) -> bool:
         if channel.completed - channel.retained_from <= retained:
             return False
         entry = channel.entries.popleft()
@@ -244,7 +244,7 @@ class Log:
             ),
         )
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[LoggedCollective]:
         """Yield the retained entries in the order of issue."""
         every = [entry for channel in self.channels.values() for entry in channel.entries]
         return iter(sorted(every, key=lambda entry: entry.issued_at))

@@ -67,7 +67,7 @@ class _Site:
     omitted: set[_Target] = field(default_factory=set)
 
 
-class Results:
+class WarmupResultCache:
     """The results of one segment: recorded on a live rank, and loaded in a warm-up.
 
     Args:

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from keepstep.transparent.collectives.calls import MESSAGES, Call
-from keepstep.transparent.collectives.log import Log
+from keepstep.transparent.collectives.calls import MESSAGES, CollectiveCall
+from keepstep.transparent.collectives.log import CollectiveLog
 from keepstep.worker.tensors.device_budget import budget_of
 
 MAX_LOGGED_BYTES = 1 << 20  # of a collective other than one of DDP's buckets
@@ -18,7 +18,7 @@ MAX_SEGMENT_BYTES = 16 << 20  # of all those in a segment
 class Router:
     """Keeps the log for jobs whose survivors can wait for a replacement at little cost: those of replicas only."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: CollectiveLog) -> None:
         self._log = log
         self._is_replicated: bool | None = None
         self._logged_bytes = 0
@@ -27,7 +27,7 @@ class Router:
         """Start a new segment."""
         self._logged_bytes = 0
 
-    def is_direct(self, calls: Sequence[Call], *, is_bucket: bool) -> bool:
+    def is_direct(self, calls: Sequence[CollectiveCall], *, is_bucket: bool) -> bool:
         """Return whether calls that are launched together should bypass the log, unless they are replayed."""
         log = self._log
         if self._is_replicated is None and (shards := log.find_shards()):

@@ -67,7 +67,7 @@ class Scratch(NamedTuple):
         return sum(one._values().nbytes + one._indices().nbytes for one in self.tensors)
 
 
-class Pool:
+class BufferPool:
     """Reuses host buffers, because touching new pages costs more than copying into them.
 
     A buffer that a whole segment has not needed is freed. CUDA's allocator is a pool already.

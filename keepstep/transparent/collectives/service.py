@@ -38,14 +38,14 @@ from keepstep.transparent.collectives.groups import (
     replace_backends,
 )
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
-from keepstep.transparent.collectives.link import LINK_ERRORS, Link
-from keepstep.transparent.collectives.log import FULL, Log
-from keepstep.transparent.collectives.results import Results
+from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
+from keepstep.transparent.collectives.log import FULL, CollectiveLog
+from keepstep.transparent.collectives.results import WarmupResultCache
 from keepstep.transparent.collectives.store import ScriptStore
 from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
 from keepstep.transparent.collectives.work import PendingWork
 from keepstep.transparent.problems import RECORD_CHECK, Problem
-from keepstep.transparent.snapshot import Rule, register_rule
+from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.wire.flight_recorder import GroupRecorder, group_label
 from keepstep.worker.groups.gloo import wait_until_idle
 from keepstep.worker.groups.nccl import NcclFabric, poll_interval_s
@@ -69,7 +69,7 @@ LATE_RANK = "a rank did not reach optimizer.step() within the process group's ti
 WAITS_ALONE = "the replacement took another path: it and the other ranks wait for each other"
 
 
-class _CompletedWorkRule(Rule):
+class _CompletedWorkRule(SnapshotRule):
     """A script may keep a work in a variable. At a commit point, it is complete."""
 
     def capture(self, obj: Any) -> object:
@@ -103,18 +103,18 @@ class Collectives:
         self.misaligned = False
         self.on_diverged: Callable[[str], None] = lambda reason: session.terminate(reason)
         self._session = session
-        log = self._log = Log()
+        log = self._log = CollectiveLog()
         self._table, self._reducers = GroupTable(), Reducers()
         # Both the process and its record in shared memory hold them.
-        self._results = Results(lambda: log.limit_bytes // 2)
+        self._results = WarmupResultCache(lambda: log.limit_bytes // 2)
         self._issuer = Issuer(
             session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
         )
         self._log.find_shards = find_shards
         self._alignment = AlignmentCheck(self._log, self._table)
         self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
-        self._link: Link | None = None
-        self._closed_links: list[Link] = []
+        self._link: GenerationGroups | None = None
+        self._closed_links: list[GenerationGroups] = []
         self._recorders: dict[str, GroupRecorder | None] = {}
         self._agreement = Agreement(_NO_REPLAY)
         self._batched: set[str] = set()
@@ -208,7 +208,7 @@ class Collectives:
         if key in timed_out:
             raise RuntimeError(timed_out[key])
 
-    def _connect_new_group(self, link: Link, spec: GroupSpec) -> None:
+    def _connect_new_group(self, link: GenerationGroups, spec: GroupSpec) -> None:
         if spec is not self._table.world:
             link.connect_in_background(spec)
             return
@@ -310,7 +310,7 @@ class Collectives:
         The caller clears `session.groups.poisoned` afterwards. In a fresh generation, collectives then run
         without `agree` and `start_replay`.
         """
-        link = self._link = Link(self._session, generation, self._log.lock, self._recorders)
+        link = self._link = GenerationGroups(self._session, generation, self._log.lock, self._recorders)
         if isinstance(link.fabric, NcclFabric):
             link.fabric.may_abort, link.fabric.retries_steps = self._may_abort, False
         link.fabric.on_hangup = lambda host: self._on_hangup(link, host)
@@ -329,7 +329,7 @@ class Collectives:
         is_blocked = self._issuer.direct.any_running and self._session.groups.poisoned
         return self._is_past_recovery() and not is_blocked
 
-    def _on_hangup(self, link: Link, host: str) -> bool:
+    def _on_hangup(self, link: GenerationGroups, host: str) -> bool:
         """A peer's exit is only a failure if this rank still needs it. Returns False to be called again."""
         if not self._ended.is_set():
             with contextlib.suppress(*LINK_ERRORS):
@@ -518,7 +518,7 @@ class Collectives:
         if link is not None and not self._ended.is_set() and self._alignment.is_misaligned(link):
             self._on_misaligned()
 
-    def _on_timeout(self, link: Link, wait: Wait) -> None:
+    def _on_timeout(self, link: GenerationGroups, wait: Wait) -> None:
         """Do what the group's backend would. The commit barrier is not the script's, so it only ends protection."""
         session, spec = self._session, self._table.specs[wait.group]
         group = f"the process group of ranks {group_label(spec.ranks, 0)}"

@@ -10,7 +10,7 @@ from typing import Any
 import torch.distributed as dist
 
 from keepstep.core.timeouts import MAX_TIMEOUT_S
-from keepstep.transparent.collectives.results import Results
+from keepstep.transparent.collectives.results import WarmupResultCache
 from keepstep.worker.groups.store import AgentStore
 
 _PREFIX = "script/"
@@ -22,7 +22,7 @@ class ScriptStore(dist.Store):
     `connection` returns None in a warm-up. Requests are then answered from `results`, or else locally.
     """
 
-    def __init__(self, connection: Callable[[], AgentStore | None], results: Results) -> None:
+    def __init__(self, connection: Callable[[], AgentStore | None], results: WarmupResultCache) -> None:
         super().__init__()
         self._connection = connection
         self._results = results

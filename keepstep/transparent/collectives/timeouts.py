@@ -15,8 +15,8 @@ from typing import NamedTuple
 from keepstep.transparent.collectives.calls import MESSAGES
 from keepstep.transparent.collectives.direct import DirectOperations
 from keepstep.transparent.collectives.groups import GroupTable
-from keepstep.transparent.collectives.link import Link
-from keepstep.transparent.collectives.log import Log
+from keepstep.transparent.collectives.link import GenerationGroups
+from keepstep.transparent.collectives.log import CollectiveLog
 from keepstep.wire.shared_memory import WorkerSegment
 
 COMMIT_BARRIER, NEW_GROUP = "the commit barrier", "new_group()"
@@ -38,7 +38,9 @@ class TimeoutClock:
         blocked_in: The key of a group and COMMIT_BARRIER or NEW_GROUP, while the training thread waits there.
     """
 
-    def __init__(self, log: Log, direct: DirectOperations, table: GroupTable, segment: WorkerSegment) -> None:
+    def __init__(
+        self, log: CollectiveLog, direct: DirectOperations, table: GroupTable, segment: WorkerSegment
+    ) -> None:
         self._log = log
         self._direct = direct
         self._table = table
@@ -47,7 +49,7 @@ class TimeoutClock:
         self._since_s: dict[Wait, float] = {}
         self._overdue: Wait | None = None
 
-    def expired(self, link: Link | None) -> Wait | None:
+    def expired(self, link: GenerationGroups | None) -> Wait | None:
         """Return the wait whose timeout has expired, if any. Pass None during a recovery, which stops the clock."""
         now_s, segment = time.monotonic(), self._segment
         waits = [] if link is None else self._waits(link)
@@ -62,7 +64,7 @@ class TimeoutClock:
             segment.overdue_s = self._overdue.limit_s
         return None
 
-    def _waits(self, link: Link) -> list[Wait]:
+    def _waits(self, link: GenerationGroups) -> list[Wait]:
         waits, position, limit_of = [], (link.generation.number, link.barriers), self._table.timeout_s
         if (blocked_in := self.blocked_in) is not None:
             waits.append(Wait(*blocked_in, limit_of(blocked_in[0]), position))

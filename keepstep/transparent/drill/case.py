@@ -18,14 +18,14 @@ from dataclasses import dataclass
 from keepstep.errors import KeepstepError
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import log
-from keepstep.transparent.drill.tape import Call
-from keepstep.transparent.records import Record, RecordCodec
+from keepstep.transparent.drill.tape import DrilledCollective
+from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.wire import codec
 from keepstep.wire.messages import Welcome
 from keepstep.worker.transfer import (
-    Manifest,
     TensorSpec,
     TransferError,
+    TransferManifest,
     fetch_manifest,
     notify_source,
     receive,
@@ -54,33 +54,33 @@ class Case:
     """The rank's records at two commit points, its tensors after the first, and the collectives in between."""
 
     welcome: Welcome
-    first: Record
-    last: Record
-    manifest: Manifest
+    first: CommitRecord
+    last: CommitRecord
+    manifest: TransferManifest
     tensors: list[memoryview]
-    calls: list[Call]
+    calls: list[DrilledCollective]
 
 
 def pack_segments(
-    step: int, welcome: Welcome, records: Sequence[bytearray], calls: Sequence[Call]
-) -> tuple[Manifest, list[memoryview]]:
+    step: int, welcome: Welcome, records: Sequence[bytearray], calls: Sequence[DrilledCollective]
+) -> tuple[TransferManifest, list[memoryview]]:
     """Return the `SEGMENTS` offer for the two encoded `records`, the first of which is of commit point `step`."""
     index = json.dumps([[call.channel, call.op, call.inputs, len(call.outputs)] for call in calls]).encode()
     # The server takes the address of writable buffers only.
     buffers = [memoryview(part) for part in (bytearray(index), bytearray(codec.encode(welcome)), *records)]
     buffers += [output for call in calls for output in call.outputs]
     specs = tuple(TensorSpec(str(i), "uint8", (one.nbytes,), one.nbytes) for i, one in enumerate(buffers))
-    return Manifest(tensors=specs, values=b"", step=step, lineage=""), buffers
+    return TransferManifest(tensors=specs, values=b"", step=step, lineage=""), buffers
 
 
-def pack_needs(step: int) -> tuple[Manifest, list[memoryview]]:
+def pack_needs(step: int) -> tuple[TransferManifest, list[memoryview]]:
     """Return the `NEEDS` offer of this process."""
-    return Manifest(tensors=(), values=b"%d" % room.own_bytes(peak=True), step=step, lineage=""), []
+    return TransferManifest(tensors=(), values=b"%d" % room.own_bytes(peak=True), step=step, lineage=""), []
 
 
-def pack_refusal(step: int, reason: str) -> tuple[Manifest, list[memoryview]]:
+def pack_refusal(step: int, reason: str) -> tuple[TransferManifest, list[memoryview]]:
     """Return what a rank offers in place of a `START` or `SEGMENTS` that it cannot provide."""
-    return Manifest(tensors=(), values=reason.encode(), step=step, lineage=_REFUSAL), []
+    return TransferManifest(tensors=(), values=reason.encode(), step=step, lineage=_REFUSAL), []
 
 
 def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext | None) -> Case:
@@ -101,7 +101,7 @@ def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext
     index, welcome, first, last = map(bytes, buffers[:4])
     outputs = iter(buffers[4:])
     calls = [
-        Call(channel, op, inputs, [next(outputs) for _ in range(count)])
+        DrilledCollective(channel, op, inputs, [next(outputs) for _ in range(count)])
         for channel, op, inputs, count in json.loads(index)
     ]
     return Case(
@@ -116,7 +116,7 @@ def download(address: str, token: str, records: RecordCodec, tls: ssl.SSLContext
 
 def _fetch(
     address: str, token: str, key: str, tls: ssl.SSLContext | None
-) -> tuple[Manifest, list[memoryview]]:
+) -> tuple[TransferManifest, list[memoryview]]:
     """Download an offer, if that leaves room for this process to grow as large as the rank."""
     manifest, held = fetch_manifest(address, token, key, OFFER_TIMEOUT_S, tls=tls), None
     began_s, size = time.monotonic(), room.mebibytes(manifest.state_bytes)

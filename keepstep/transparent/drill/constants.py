@@ -12,13 +12,13 @@ import json
 from collections.abc import Sequence
 
 from keepstep.errors import ProtectionError
-from keepstep.transparent.records import Record
+from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.tensors import pages
 from keepstep.transparent.tensors.holdings import HELD
-from keepstep.transparent.tensors.slots import Flag
+from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.source import MAX_SOURCES
 from keepstep.worker.session.session import Session
-from keepstep.worker.transfer import Manifest
+from keepstep.worker.transfer import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
 
@@ -29,7 +29,7 @@ class SharedConstants:
         self._session, self._rank = session, rank
         self._generation: int | None = None
 
-    def publish(self, record: Record) -> None:
+    def publish(self, record: CommitRecord) -> None:
         """Put the fingerprints into the store, once for each generation."""
         session = self._session
         generation, store = session.generation_number, session.store
@@ -38,9 +38,9 @@ class SharedConstants:
                 store.set(_key(self._rank), json.dumps([row.fingerprint for row in _outside(record)]))
                 self._generation = generation
 
-    def private(self, record: Record, holders: Sequence[int]) -> set[str] | None:
+    def private(self, record: CommitRecord, holders: Sequence[int]) -> set[str] | None:
         """Return the fingerprints that no replica among `holders` has, or None if that is not known yet."""
-        found = {row.fingerprint for row in _outside(record) if row.flags & Flag.INITIAL}
+        found = {row.fingerprint for row in _outside(record) if row.flags & StorageFlag.INITIAL}
         store = self._session.store
         try:
             for rank in [rank for rank in holders if rank != self._rank][:MAX_SOURCES]:
@@ -55,8 +55,8 @@ class SharedConstants:
 
 
 def without(
-    offer: tuple[Manifest, Sequence[Buffer]], fingerprints: set[str]
-) -> tuple[Manifest, list[Buffer]]:
+    offer: tuple[TransferManifest, Sequence[Buffer]], fingerprints: set[str]
+) -> tuple[TransferManifest, list[Buffer]]:
     """Return an offer of tensors without these constants."""
     manifest, buffers = offer
     names = {HELD + fingerprint for fingerprint in fingerprints}
@@ -65,7 +65,7 @@ def without(
     return dataclasses.replace(manifest, tensors=specs), [buffers[index] for index in kept]
 
 
-def _outside(record: Record) -> list[pages.Row]:
+def _outside(record: CommitRecord) -> list[pages.StorageRow]:
     return [row for row in pages.decode(record.state.tensors).rows.values() if row.content is None]
 
 

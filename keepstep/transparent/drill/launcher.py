@@ -17,7 +17,7 @@ from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.drill import room
-from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, Outcome
+from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
 
 EXIT_TIMEOUT_S = 10.0
 _POLL_S = 0.1
@@ -42,14 +42,14 @@ class DrillLauncher:
         self._started = order.drill
         # The drill will import what this spare has. It learns the rest of its needs from the rank.
         if why := room.shortage(room.own_bytes(peak=False), "starting a drill", "the spare's node"):
-            self._report(order, Outcome("skipped", why))
+            self._report(order, DrillReport("skipped", why))
             return
         try:
             ours, theirs = socket.socketpair()
             with theirs:
                 process = self._process = _spawn(order, theirs.fileno())
         except OSError as error:
-            self._report(order, Outcome("skipped", f"the drill could not start: {error}"))
+            self._report(order, DrillReport("skipped", f"the drill could not start: {error}"))
             return
         threading.Thread(
             target=self._await_outcome, args=(order, process, ours), name="keepstep-drill", daemon=True
@@ -74,7 +74,7 @@ class DrillLauncher:
                 _kill(process)
         self._report(order, outcome or _of_exit(process.returncode))
 
-    def _report(self, order: StartDrill, outcome: Outcome) -> None:
+    def _report(self, order: StartDrill, outcome: DrillReport) -> None:
         self._send(
             DrillFinished(
                 worker=order.worker,
@@ -88,7 +88,7 @@ class DrillLauncher:
         )
 
 
-def _watch(process: subprocess.Popen[bytes], link: socket.socket, timeout_s: float) -> Outcome | None:
+def _watch(process: subprocess.Popen[bytes], link: socket.socket, timeout_s: float) -> DrillReport | None:
     """Wait for the drill's outcome, or for a reason to stop it. Returns None if it has exited without one."""
     until_s, poller = time.monotonic() + timeout_s, select.poll()
     poller.register(link, select.POLLIN)
@@ -97,24 +97,24 @@ def _watch(process: subprocess.Popen[bytes], link: socket.socket, timeout_s: flo
             # Its children may keep the socket open. It is not reaped here, so that its group can be killed.
             exited = os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
             if poller.poll(0 if exited else 1000 * _POLL_S):
-                return Outcome.from_bytes(link.recv(MAX_OUTCOME_BYTES))
+                return DrillReport.from_bytes(link.recv(MAX_OUTCOME_BYTES))
             if exited:
                 break
             if why := room.exhaustion():
-                return Outcome("skipped", why)
+                return DrillReport("skipped", why)
             if time.monotonic() > until_s:
-                return Outcome(
+                return DrillReport(
                     "skipped", f"it did not finish within {timeout_s:.0f} s (--timeouts setup=DURATION)"
                 )
     return None
 
 
-def _of_exit(status: int | None) -> Outcome:
+def _of_exit(status: int | None) -> DrillReport:
     if status is None or -status in _EXTERNAL_SIGNALS:
         name = signal.Signals(-status).name if status else "a signal"
-        return Outcome("skipped", f"its process was ended by {name}, perhaps for lack of memory")
+        return DrillReport("skipped", f"its process was ended by {name}, perhaps for lack of memory")
     how = f"died ({signal.strsignal(-status)})" if status < 0 else f"exited with code {status}"
-    return Outcome("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
+    return DrillReport("crashed", f"its process {how} (see logs/{LOG_NAME} on the spare's node)")
 
 
 def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:

@@ -17,12 +17,12 @@ from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
 from keepstep.worker.session.session import Session
 from keepstep.worker.tensors import serialization
-from keepstep.worker.transfer import Manifest, TensorSpec
+from keepstep.worker.transfer import TensorSpec, TransferManifest
 
 _MARK = "mirror"  # in place of the manifest's lineage
 
 
-def export(session: Session) -> tuple[Manifest, list[memoryview]] | None:
+def export(session: Session) -> tuple[TransferManifest, list[memoryview]] | None:
     """Return an offer of the mirror that reaches the rank's lineage, or None if there is none.
 
     Raises:
@@ -42,17 +42,17 @@ def export(session: Session) -> tuple[Manifest, list[memoryview]] | None:
                 )
                 position = (lineage.digest, lineage.step, lineage.tail)
                 values = serialization.to_bytes([reader.node, position, [one.meta for one in entries]])
-                manifest = Manifest(tensors=specs, values=values, step=lineage.step, lineage=_MARK)
+                manifest = TransferManifest(tensors=specs, values=values, step=lineage.step, lineage=_MARK)
                 offer = manifest, [reader.read(one.key) for one in entries]
     return offer
 
 
-def is_copy(manifest: Manifest) -> bool:
+def is_copy(manifest: TransferManifest) -> bool:
     """Return whether an offer came from `export`."""
     return manifest.lineage == _MARK
 
 
-def source(manifest: Manifest, buffers: Sequence[memoryview]) -> MirrorSource:
+def source(manifest: TransferManifest, buffers: Sequence[memoryview]) -> MirrorSource:
     """Return the commit point in a downloaded offer."""
     node, position, metas = serialization.from_bytes(manifest.values)
     entries = {

@@ -18,7 +18,7 @@ import torch
 
 from keepstep.transparent.snapshot import Difference, Image, compare
 from keepstep.transparent.snapshot.comparison import Pair, alike, difference_at, pairs
-from keepstep.transparent.snapshot.nodes import BOXES, Node, is_inline, links
+from keepstep.transparent.snapshot.nodes import BOXES, HeapNode, is_inline, links
 from keepstep.transparent.snapshot.pools import Content, loads, page_data
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import slot_of_region
@@ -63,18 +63,18 @@ class _View(NamedTuple):
 class _Snapshot:
     """One side of a comparison. Its image is a copy, whose nodes are rewritten to forms that have no history."""
 
-    def __init__(self, image: Image, tensors: pages.Record | None) -> None:
+    def __init__(self, image: Image, tensors: pages.TensorPages | None) -> None:
         self.image = dataclasses.replace(image, table=dict(image.table))
         self.table, self.original = self.image.table, image.table
         self._rows = {} if tensors is None else tensors.rows
 
-    def row(self, description: Any) -> pages.Row | None:
+    def row(self, description: Any) -> pages.StorageRow | None:
         """Return the content or the fingerprint of a storage, unless an optimizer holds it."""
         if description and description[0] == "bytes":
-            return pages.Row(-1, len(description[1]), 0, "", (description[1],))
+            return pages.StorageRow(-1, len(description[1]), 0, "", (description[1],))
         return self._rows.get(description[1]) if description and description[0] == "slot" else None
 
-    def storage_of(self, node: Node) -> Any:
+    def storage_of(self, node: HeapNode) -> Any:
         """Return the description of the storage that a tensor or an array views."""
         return next(
             (self.original[key].meta for key in links(node) if self.original[key].kind == "storage"), None
@@ -192,7 +192,7 @@ def _normalize(a: _Snapshot, b: _Snapshot, pair: Pair, *, with_storages: bool) -
             side.table[key] = node._replace(meta=node.meta[:4])
 
 
-def _pooled_form(side: _Snapshot, node: Node) -> object:
+def _pooled_form(side: _Snapshot, node: HeapNode) -> object:
     if node.kind != "large":
         return None
     return node.meta[3], [side.table[key].meta[0] for (key,) in node.children[2 + len(node.meta[1]) :]]
@@ -228,7 +228,7 @@ def _same_values(a: _Snapshot, b: _Snapshot, pair: Pair) -> bool:
     return _same_bytes(a.row(left), b.row(right), view)
 
 
-def _same_bytes(left: pages.Row | None, right: pages.Row | None, view: _View | None) -> bool:
+def _same_bytes(left: pages.StorageRow | None, right: pages.StorageRow | None, view: _View | None) -> bool:
     """Compare what `view` shows of two storages, or all of them."""
     if left is None or right is None:
         return left is right
@@ -245,16 +245,16 @@ def _same_bytes(left: pages.Row | None, right: pages.Row | None, view: _View | N
     return math.prod(view.shape) < left.size_bytes or _fingerprint(left) == _fingerprint(right)
 
 
-def _bytes_of(row: pages.Row) -> torch.Tensor:
+def _bytes_of(row: pages.StorageRow) -> torch.Tensor:
     return torch.frombuffer(bytearray().join(row.content or ()), dtype=torch.uint8)
 
 
-def _fingerprint(row: pages.Row) -> str:
+def _fingerprint(row: pages.StorageRow) -> str:
     return row.fingerprint if row.content is None else memory.fingerprints([_bytes_of(row)])[0]
 
 
 def _optimizer_differences(
-    a: _Snapshot, b: _Snapshot, left: pages.Record, right: pages.Record
+    a: _Snapshot, b: _Snapshot, left: pages.TensorPages, right: pages.TensorPages
 ) -> Iterator[str]:
     """Name the gradients and the optimizers' tensors that differ, among those whose bytes the snapshots hold."""
     theirs = {name: slot for name, slot, *_ in right.header["gradients"]}

@@ -24,7 +24,7 @@ _OUT_OF_MEMORY = re.compile(
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class DrillReport:
     """The result of a drill. One that was "skipped" proves nothing either way, and is tried again."""
 
     result: DrillOutcome
@@ -40,7 +40,7 @@ class Outcome:
         return json.dumps(asdict(self) | {"detail": detail}).encode()
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Outcome | None:
+    def from_bytes(cls, data: bytes) -> DrillReport | None:
         """Parse the output of `to_bytes`. Returns None if it is incomplete."""
         try:
             return cls(**json.loads(data))
@@ -67,11 +67,11 @@ def lacks_resources(error: BaseException | None) -> bool:
     )
 
 
-def of_error(error: BaseException | None, when: str) -> Outcome:
+def of_error(error: BaseException | None, when: str) -> DrillReport:
     """Return the outcome of a drill whose script has raised `error`."""
     what = "an error" if error is None else f"{type(error).__name__} ({error})"
     detail = f"the script raised {what} {when} (see logs/{LOG_NAME} on the spare's node)"
-    return Outcome("skipped" if lacks_resources(error) else "crashed", detail)
+    return DrillReport("skipped" if lacks_resources(error) else "crashed", detail)
 
 
 def log(text: str) -> None:
@@ -88,7 +88,7 @@ class Reporter:
         self._descriptor = descriptor
         self._pid = os.getpid()
 
-    def finish(self, outcome: Outcome) -> NoReturn:
+    def finish(self, outcome: DrillReport) -> NoReturn:
         """Report `outcome` and end the drill. The script's exit handlers and finalizers must not run."""
         try:
             os.write(self._descriptor, outcome.to_bytes())

@@ -22,12 +22,12 @@ from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.observable import VALUES, observable_differences
-from keepstep.transparent.drill.outcome import Outcome, Reporter, causes, lacks_resources, log, of_error
+from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
 from keepstep.transparent.drill.session import DrillSession
 from keepstep.transparent.drill.tape import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.records import RecordCodec, SavedState
+from keepstep.transparent.records import CommitState, RecordCodec
 from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
@@ -50,7 +50,7 @@ NOT_IN_SNAPSHOT = (
 )
 
 
-class Drill:
+class DrillRunner:
     """A `ScriptObserver` that repeats steps of `rank`, which serves them at `address`. It ends the process."""
 
     def __init__(self, backend: str | None, rank: int, address: str, reporter: Reporter) -> None:
@@ -87,7 +87,7 @@ class Drill:
         try:
             served = case.download(address, identity.token, records, None if tls is None else tls.client())
         except (KeepstepError, OSError, MemoryError) as error:
-            self._reporter.finish(Outcome("skipped", f"no step of rank {self._rank} was copied: {error}"))
+            self._reporter.finish(DrillReport("skipped", f"no step of rank {self._rank} was copied: {error}"))
         priority.deprioritize_for_good()  # not earlier, because the rank waits for the copy
         return served
 
@@ -190,7 +190,7 @@ class Drill:
             server.offer(case.START, self._case.manifest, self._case.tensors)
             self._script.tensors.receive_from([server.address], case.START)
 
-    def _compare(self, ours: SavedState) -> NoReturn:
+    def _compare(self, ours: CommitState) -> NoReturn:
         log("the steps are repeated")
         theirs = self._case.last.state
         if ours.site != theirs.site:
@@ -261,7 +261,7 @@ class Drill:
                 f"its steps use files that the rank may have changed since ({detail.split('. ')[0]})",
             )
         log(f"{result}: {detail}" if detail else result)
-        self._reporter.finish(Outcome(result, detail, self._case.first.state.step, self._copied_bytes))
+        self._reporter.finish(DrillReport(result, detail, self._case.first.state.step, self._copied_bytes))
 
     @contextlib.contextmanager
     def _guarded(self, *, as_replacement: bool = True) -> Iterator[None]:

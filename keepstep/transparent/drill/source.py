@@ -10,14 +10,14 @@ from dataclasses import dataclass
 
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
-from keepstep.transparent.drill.tape import Recorder
+from keepstep.transparent.drill.tape import CollectiveRecorder
 from keepstep.transparent.drill.traits import traits_of
-from keepstep.transparent.records import Record, RecordCodec, Route
+from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.tensors.rebuild import is_mirrored
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.state_server import start_state_server
-from keepstep.worker.transfer import Manifest, StateServer
+from keepstep.worker.transfer import StateServer, TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
 # A pause ends when the drill has copied nothing for this long. On a busy machine, the limit doubles each time.
@@ -30,8 +30,8 @@ _POLL_S = 0.05
 
 @dataclass(slots=True)
 class _Recording:
-    first: Record
-    recorder: Recorder
+    first: CommitRecord
+    recorder: CollectiveRecorder
     generation: int
     adoptions: int
 
@@ -42,7 +42,7 @@ class DrillSource:
     def __init__(self, session: Session, script: ScriptState, rank: int) -> None:
         self._session, self._script, self._rank = session, script, rank
         self._server: StateServer | None = None
-        self._record: Record | None = None
+        self._record: CommitRecord | None = None
         self._recording: _Recording | None = None
         self._copied = threading.Event()
         self._complete = False
@@ -71,7 +71,7 @@ class DrillSource:
                 self._traits = (f"rank {self._rank}",)
         return self._traits
 
-    def committed(self, record: Record | None) -> None:
+    def committed(self, record: CommitRecord | None) -> None:
         """Call when the commit barrier was passed. `record` is None if the commit point has none."""
         self._record = record
         if self._server is None:
@@ -105,7 +105,7 @@ class DrillSource:
             if time.monotonic() >= self._next_pause_s and self._serve_tensors(
                 server, record, covered=covered
             ):
-                recorder = Recorder(int(MEMORY_SHARE * room.room_bytes()))
+                recorder = CollectiveRecorder(int(MEMORY_SHARE * room.room_bytes()))
                 adoptions = len(self._script.heap.adopted)
                 self._recording = _Recording(record, recorder, self._session.generation_number, adoptions)
                 self._script.collectives.tap = recorder
@@ -114,7 +114,9 @@ class DrillSource:
         except Exception:
             self._give_up()
 
-    def _export(self, record: Record, *, covered: bool) -> tuple[Manifest, Sequence[Buffer]] | None:
+    def _export(
+        self, record: CommitRecord, *, covered: bool
+    ) -> tuple[TransferManifest, Sequence[Buffer]] | None:
         """Return the tensors from where a recovery would take them, or None if they are not there yet."""
         session, tensors = self._session, self._script.tensors
         if not (tensors.is_alone and session.directory.mirror_node(self._rank)):
@@ -126,7 +128,7 @@ class DrillSource:
         except case.NoCaseError as error:
             return case.pack_refusal(session.machine.step_count, str(error))
 
-    def _serve_tensors(self, server: StateServer, record: Record, *, covered: bool) -> bool:
+    def _serve_tensors(self, server: StateServer, record: CommitRecord, *, covered: bool) -> bool:
         session, generation = self._session, self._session.generation_number
         self._copied.clear()
         phase = session.segment.phase
@@ -169,14 +171,14 @@ class DrillSource:
         )
         self._offer_segments(server, offer)
 
-    def _offer_segments(self, server: StateServer, offer: tuple[Manifest, list[memoryview]]) -> None:
+    def _offer_segments(self, server: StateServer, offer: tuple[TransferManifest, list[memoryview]]) -> None:
         self._withdraw_s = time.monotonic() + KEEP_OFFER_S
         server.offer(case.SEGMENTS, *offer)
 
-    def _pack(self, recording: _Recording, last: Record) -> tuple[Manifest, list[memoryview]]:
+    def _pack(self, recording: _Recording, last: CommitRecord) -> tuple[TransferManifest, list[memoryview]]:
         identity, step = self._session.identity, recording.first.state.step
         # Only the first record is restored. Its route may hold hundreds of megabytes.
-        records = (recording.first, Record(last.state, Route()))
+        records = (recording.first, CommitRecord(last.state, WarmupRoute()))
         encoded = [RecordCodec(identity.token, identity.job, self._rank).encode(record) for record in records]
         size_bytes = sum(len(chunk.data) for chunks in encoded for chunk in chunks)
         if why := room.shortage(size_bytes, "a copy of its snapshots", "its node"):

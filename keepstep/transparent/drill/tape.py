@@ -24,7 +24,7 @@ _STORAGE_KEY = re.compile(rb"Storage\nq.X.\0\0\0(\d{6,})", re.DOTALL)
 
 
 @dataclass(slots=True)
-class Call:
+class DrilledCollective:
     """A collective: the checksums of its inputs, and the bytes of its outputs."""
 
     channel: str
@@ -79,7 +79,7 @@ def _recorded(output: Tensor, parts: Iterator[memoryview]) -> Tensor:
     return torch.sparse_coo_tensor(indices, values, output.shape, check_invariants=False).coalesce()
 
 
-class Recorder(Tap):
+class CollectiveRecorder(Tap):
     """The tap of a live rank's collectives. It never raises.
 
     Attributes:
@@ -87,13 +87,13 @@ class Recorder(Tap):
     """
 
     def __init__(self, limit_bytes: int) -> None:
-        self.calls: list[Call] = []
+        self.calls: list[DrilledCollective] = []
         self.failure = ""
         self._limit_bytes = self._left_bytes = limit_bytes
 
     def issued(self, channel: str, op: str, inputs: Sequence[Tensor]) -> Callable[[Sequence[Tensor]], None]:
         """Record a collective, and return the function that records its outputs."""
-        call = Call(channel, op, [])
+        call = DrilledCollective(channel, op, [])
         if not self.failure:
             try:
                 call.inputs = _checksums(op, inputs)
@@ -102,7 +102,7 @@ class Recorder(Tap):
                 self._abandon(f"the inputs of {op} cannot be read: {error}")
         return lambda outputs: self._completed(call, outputs)
 
-    def _completed(self, call: Call, outputs: Sequence[Tensor]) -> None:
+    def _completed(self, call: DrilledCollective, outputs: Sequence[Tensor]) -> None:
         if self.failure:
             return
         try:
@@ -129,10 +129,10 @@ class Player(Tap):
         other_inputs: The first collective whose inputs differed. It got the rank's results all the same.
     """
 
-    def __init__(self, calls: Sequence[Call], diverged: Callable[[str], NoReturn]) -> None:
+    def __init__(self, calls: Sequence[DrilledCollective], diverged: Callable[[str], NoReturn]) -> None:
         self.other_inputs = ""
         self._diverged = diverged
-        self._channels: defaultdict[str, deque[Call]] = defaultdict(deque)
+        self._channels: defaultdict[str, deque[DrilledCollective]] = defaultdict(deque)
         for call in calls:
             self._channels[call.channel].append(call)
 

@@ -17,7 +17,7 @@ from keepstep.transparent import sandbox
 from keepstep.transparent.journal import interception
 from keepstep.transparent.journal.operations import LIMITS_TEXT, JournalWriter, SegmentJournal
 from keepstep.transparent.journal.replay import FileReplay, is_temporary
-from keepstep.transparent.records import Record, RecordStore
+from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.sandbox import checkpoints, memory_maps, paths
 from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.worker.session.recovery_steps import report_inexact
@@ -58,7 +58,7 @@ class FileJournal:
         self._forgiven: set[str] = set()
         self._excepthook = sys.excepthook
 
-    def resume(self, record: Record) -> None:
+    def resume(self, record: CommitRecord) -> None:
         """Prepare to run the segment after `record`, which this worker has restored and stored."""
         interceptor, generation = self._start(), self._session.machine.generation
         assert generation is not None

@@ -29,7 +29,7 @@ _FETCHER_FIELDS = ("dataset_iter", "ended")
 _DELTA_BASE = "incremental_worker_state"  # torchdata's record of the state that it has already reported
 
 
-class CheckpointError(KeepstepError):
+class WorkerStateError(KeepstepError):
     """The worker's state cannot be saved. The message says why."""
 
 
@@ -71,7 +71,7 @@ class Checkpoints:
                 generators[cell.path] = cells.read(cell.target, "")
             elif cell.holds_iterator or cell.has_changed(exactly=True):
                 if cell.sampled:
-                    raise CheckpointError(
+                    raise WorkerStateError(
                         f"it changes {cell.path}, in a container that is too large to track"
                     )
                 changed.append(cell)
@@ -82,7 +82,7 @@ class Checkpoints:
         if changed or position:
             try:
                 pages = self._capture(changed, position, loop)
-            except CheckpointError:
+            except WorkerStateError:
                 affordable = repetition_s < LONG_REPETITION_S and not self._omitted
                 if is_stream or affordable or not all(cell.has_only_grown() for cell in changed):
                     raise
@@ -112,19 +112,19 @@ class Checkpoints:
         self, changed: list[cells.Cell], position: dict[str, Any], loop: Mapping[str, Any]
     ) -> tuple[bytes, ...]:
         if self._omitted:
-            raise CheckpointError(f"{self._omitted} cannot be saved")
+            raise WorkerStateError(f"{self._omitted} cannot be saved")
         if large := next((cell for cell in changed if cell.contents is None), None):
-            raise CheckpointError(f"it changes {large.path}, which is too large to save")
+            raise WorkerStateError(f"it changes {large.path}, which is too large to save")
         changes = [(cell.path, cells.read(cell.target, cell.name)) for cell in changed]
         storages = InlineStorages(self._objects)
         with _spawned_main_module():
             snapshot = Heap(storages, isolated=True).capture((), (changes, position, loop.get(_DELTA_BASE)))
         if storages.copied_bytes + sum(map(len, snapshot.pages)) > MAX_BYTES:
-            raise CheckpointError(f"its state is larger than {MAX_BYTES >> 20} MiB")
+            raise WorkerStateError(f"its state is larger than {MAX_BYTES >> 20} MiB")
         if snapshot.problems:
-            raise CheckpointError(f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}")
+            raise WorkerStateError(f"{snapshot.problems[0].path}: {snapshot.problems[0].reason}")
         if snapshot.native:
-            raise CheckpointError("it holds a native object that cannot be copied")
+            raise WorkerStateError("it holds a native object that cannot be copied")
         self._incomplete = next(iter(snapshot.omissions), "")
         return snapshot.pages
 
@@ -187,7 +187,7 @@ class InlineStorages:
         if (path := self._tensors.get(storage._cdata)) is not None:
             return path
         if storage.device.type != "cpu":
-            raise CheckpointError(f"it holds a tensor on {storage.device}")
+            raise WorkerStateError(f"it holds a tensor on {storage.device}")
         self.copied_bytes += storage.nbytes()
         wanted = storage.nbytes() and self.copied_bytes <= MAX_BYTES
         return ctypes.string_at(storage.data_ptr(), storage.nbytes()) if wanted else b""

@@ -9,12 +9,12 @@ from typing import Any
 from keepstep.transparent.loaders.handles import Handle
 from keepstep.transparent.loaders.pool import WorkerPool, running
 from keepstep.transparent.loaders.streams import Stream
-from keepstep.transparent.snapshot import Rule
+from keepstep.transparent.snapshot import SnapshotRule
 
 _restored: list[WorkerPool | Stream] = []
 
 
-class SourceRule(Rule):
+class SourceRule(SnapshotRule):
     """Always builds a new pool or stream. The replacement's own was started in the sandbox, at another position."""
 
     def capture(self, obj: WorkerPool | Stream) -> object:
@@ -31,7 +31,7 @@ class SourceRule(Rule):
         _restored.append(obj)
 
 
-class HandleRule(Rule):
+class HandleRule(SnapshotRule):
     def capture(self, obj: Handle) -> object:
         return obj.pool, obj.number
 
@@ -42,7 +42,7 @@ class HandleRule(Rule):
         obj.pool, obj.number = state
 
 
-class ContextRule(Rule):
+class ContextRule(SnapshotRule):
     """A loader's `multiprocessing_context`, which is one of a few singletons."""
 
     constant = True

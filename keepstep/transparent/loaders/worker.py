@@ -11,7 +11,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
 from keepstep.transparent.loaders import streams
-from keepstep.transparent.loaders.checkpoints import CheckpointError, Checkpoints
+from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
 from keepstep.transparent.loaders.progress import CaughtUp, Progress, Receipt
@@ -120,7 +120,7 @@ class _Channel:
         if progress.checkpoint is not None:
             try:
                 if self._checkpoints is None:
-                    raise CheckpointError(self._obstacle)
+                    raise WorkerStateError(self._obstacle)
                 self._doubt = self._checkpoints.load(progress.checkpoint, self._loop)
             except Exception as error:
                 self._doubt = f"its checkpoint could not be loaded ({error!r})"
@@ -157,7 +157,7 @@ class _Channel:
                 loop, epoch_ends=epoch_ends, repetition_s=self._unsaved_s
             )
         except Exception as error:
-            self._obstacle = str(error) if isinstance(error, CheckpointError) else repr(error)
+            self._obstacle = str(error) if isinstance(error, WorkerStateError) else repr(error)
             self._rationed_s = self._unsaved_s + WORK_PER_COST * (time.monotonic() - start_s)
             return
         cost_s = time.monotonic() - start_s + len(self._checkpoint) / BYTES_PER_S

@@ -21,7 +21,7 @@ ARGUMENTS = "optimizer.step() is called with arguments, which a replacement coul
 _NODES_PER_STEP = 2  # a new assignment ends the wait for the old mirror
 
 
-class RankMirror:
+class TransparentMirror:
     """A rank's side of its mirror. Methods run on the training thread unless noted.
 
     Attributes:

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.errors import ProtectionError
-from keepstep.transparent.mirroring.rank_mirror import RankMirror
+from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
 from keepstep.transparent.tensors import TensorState
@@ -30,7 +30,7 @@ from keepstep.worker.session.session import Session
 STASHED_TENSORS = "parameters and optimizer state, where a custom kernel writes to them between two updates"
 
 
-class Rebuilder:
+class TransparentRebuilder:
     """A replacement's access to its rank's mirrors.
 
     Attributes:
@@ -38,7 +38,9 @@ class Rebuilder:
         result: Set once the tensors are complete. They stay so if a newer generation intervenes.
     """
 
-    def __init__(self, session: Session, tensors: TensorState, mirror: RankMirror, faults: Faults) -> None:
+    def __init__(
+        self, session: Session, tensors: TensorState, mirror: TransparentMirror, faults: Faults
+    ) -> None:
         self._session = session
         self._mirror = mirror
         self._tensors = tensors

@@ -25,7 +25,7 @@ from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.buffers import host_memory
-from keepstep.worker.transfer import Manifest, TensorSpec
+from keepstep.worker.transfer import TensorSpec, TransferManifest
 
 _PREFIX = "stash/"
 _INDEX = f"{_PREFIX}index"  # written last
@@ -95,15 +95,15 @@ class Stash:
         """Whether `verify` can see writes that samples miss. Only a mirrored rank checksums each update."""
         return bool(self._digest)
 
-    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
+    def manifest(self, key: str, limit_s: float) -> tuple[TransferManifest, Any]:
         names, values, self._digest = serialization.from_bytes(bytes(self._reader.read(_INDEX)))
         sizes = [self._reader.entries[f"{_PREFIX}{index}"].size_bytes for index in range(len(names))]
         specs = tuple(
             TensorSpec(name, "uint8", (size,), size) for name, size in zip(names, sizes, strict=True)
         )
-        return Manifest(tensors=specs, values=b"", step=0, lineage=""), {**values, "serial": 0}
+        return TransferManifest(tensors=specs, values=b"", step=0, lineage=""), {**values, "serial": 0}
 
-    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int:
+    def download(self, key: str, manifest: TransferManifest, targets: Mapping[str, Tensor]) -> int:
         for index, spec in enumerate(manifest.tensors):
             if (data := targets.get(spec.name)) is None or not spec.bytes:
                 continue

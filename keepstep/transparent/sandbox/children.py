@@ -148,7 +148,7 @@ class _Starter:
         result, code = None, 0
         try:
             if self._patches.active:
-                result = syscalls.Call(self._view, pid, number, arguments, add_descriptor).perform()
+                result = syscalls.SystemCall(self._view, pid, number, arguments, add_descriptor).perform()
         except Exception as error:  # the caller waits for an answer in any case
             result, code = 0, getattr(error, "errno", None) or errno.EIO
         response = struct.pack("QqiI", identifier, result or 0, -code, _CONTINUE if result is None else 0)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from keepstep.transparent.sandbox.patches import Handler, Patches
-from keepstep.transparent.sandbox.shadow import Entry
+from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import WRITE_FLAGS, View
 
 _READS = ("stat", "lstat", "listdir", "scandir", "readlink", "access")
@@ -80,11 +80,11 @@ class FileApi:
             return original(*args, **kwargs)
         return handler(original, *args, **kwargs)
 
-    def _find(self, path: Any, options: dict[str, Any], follow: bool = True) -> Entry:
+    def _find(self, path: Any, options: dict[str, Any], follow: bool = True) -> ShadowEntry:
         follow = follow and options.get("follow_symlinks", True)
         return self._view.find(os.fsdecode(path), options.pop("dir_fd", None), follow=follow)
 
-    def _look_up(self, path: Any, options: dict[str, Any], follow: bool = True) -> Entry:
+    def _look_up(self, path: Any, options: dict[str, Any], follow: bool = True) -> ShadowEntry:
         is_recorded, entry = options.get("dir_fd") is None, self._find(path, options, follow)
         return self._view.look_up(os.fsdecode(path), entry) if is_recorded else entry
 
@@ -148,23 +148,29 @@ class FileApi:
             original(src, self._view.for_creation(self._find(dst, options, False)), *args, **options)
 
     def _with_two_paths(
-        self, handler: Callable[[Entry, Entry], None], original: Any, /, src: Any, dst: Any, **options: Any
+        self,
+        handler: Callable[[ShadowEntry, ShadowEntry], None],
+        original: Any,
+        /,
+        src: Any,
+        dst: Any,
+        **options: Any,
     ) -> None:
         with named(src, dst):
             source = self._view.find(_stripped(src), options.get("src_dir_fd"), follow=False)
             handler(source, self._view.find(_stripped(dst), options.get("dst_dir_fd"), follow=False))
 
-    def _rename(self, source: Entry, target: Entry) -> None:
+    def _rename(self, source: ShadowEntry, target: ShadowEntry) -> None:
         self._view.rename(source, target)
 
-    def _link(self, source: Entry, target: Entry) -> None:
+    def _link(self, source: ShadowEntry, target: ShadowEntry) -> None:
         self._view.link(self._view.find(source.path), target)
 
     def _getcwd(self, original: Any) -> Any:
         location = original()
         return like(location, self._view.shadow.visible_path(os.fsdecode(location)))
 
-    def _folder(self, path: Any) -> Entry:
+    def _folder(self, path: Any) -> ShadowEntry:
         return self._view.find(".", path) if isinstance(path, int) else self._view.find(os.fsdecode(path))
 
     def _listdir(self, original: Any, path: Any) -> list[Any]:

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator
 from keepstep.transparent.sandbox import paths
 from keepstep.transparent.sandbox.memory_maps import Map, writable_maps
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.sandbox.shadow import Entry
+from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
 
 _KEPT_FLAGS = os.O_ACCMODE | os.O_APPEND | os.O_NONBLOCK | os.O_DIRECTORY | os.O_PATH
@@ -29,7 +29,7 @@ class Handover:
         except FileNotFoundError:  # the script has removed it
             self._directory = posix.readlink("/proc/self/cwd").removesuffix(" (deleted)")
 
-    def _sandboxed(self, location: str) -> Entry | None:
+    def _sandboxed(self, location: str) -> ShadowEntry | None:
         if not location.startswith("/") or location.endswith(" (deleted)"):
             return None
         entry = self._view.find(location, follow=False)
@@ -59,7 +59,7 @@ class Handover:
             with contextlib.suppress(OSError):
                 self._copy_out(self._view.find(folder))
 
-    def _copy_out(self, entry: Entry) -> None:
+    def _copy_out(self, entry: ShadowEntry) -> None:
         real = self._view.real(entry.path)
         mode = posix.lstat(entry.location).st_mode
         if stat.S_ISDIR(mode):

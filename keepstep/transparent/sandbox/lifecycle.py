@@ -20,7 +20,7 @@ from keepstep.transparent.sandbox.history import History, host_identity
 from keepstep.transparent.sandbox.memory_maps import PrivateMaps
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.sandbox.places import Places
-from keepstep.transparent.sandbox.recorder import Recorder
+from keepstep.transparent.sandbox.recorder import SetupRecorder
 from keepstep.transparent.sandbox.view import View
 
 MECHANISMS = ("auto", "overlay", "redirect")
@@ -95,7 +95,7 @@ class _Sandbox:
 
 
 _current: _Sandbox | None = None
-_recorder: Recorder | None = None
+_recorder: SetupRecorder | None = None
 
 
 def _log(message: str) -> None:
@@ -203,7 +203,7 @@ def record_start() -> None:
     """In a rank that starts the job, note which files precede it."""
     global _recorder
     if _current is None and _recorder is None:
-        _recorder = Recorder()
+        _recorder = SetupRecorder()
 
 
 def record_first_commit() -> bytes:
@@ -212,5 +212,5 @@ def record_first_commit() -> bytes:
     The first call ends the recording, and removes its patches.
     """
     global _recorder
-    _recorder = _recorder or Recorder()
+    _recorder = _recorder or SetupRecorder()
     return _recorder.finish().encode()

@@ -36,7 +36,7 @@ _CLOCK_REALTIME_COARSE = 5  # the clock of file timestamps
 _NOT_RECORDED = (os.path.dirname(os.__file__) + "/", "/proc/", "/sys/")
 
 
-class Recorder:
+class SetupRecorder:
     """Watches which files the setup looks for, and which directories it creates."""
 
     def __init__(self) -> None:

@@ -23,7 +23,7 @@ _MAX_LINKS = 40
 _MAX_LISTED = 1000
 
 
-class Entry(NamedTuple):
+class ShadowEntry(NamedTuple):
     """A path in the view, which need not exist."""
 
     path: str  # canonical, as the script would name it
@@ -45,10 +45,10 @@ class Shadow:
             return location
         return "/" + location[len(self.root) :].partition("/")[2]  # a listing's root has a suffix
 
-    def find(self, path: str, *, follow: bool = True) -> Entry:
+    def find(self, path: str, *, follow: bool = True) -> ShadowEntry:
         """Resolve an absolute path."""
         pending = self.visible_path(path).split("/")[::-1]
-        trail, links = [Entry("/", "/", private=True)], 0
+        trail, links = [ShadowEntry("/", "/", private=True)], 0
         while pending:
             name = pending.pop()
             if name == "..":
@@ -57,7 +57,7 @@ class Shadow:
                 entry = self.child(trail[-1], name)
                 if entry.path == "/proc":  # only the kernel can follow its links
                     rest = "/".join([entry.path, *reversed(pending)])
-                    return Entry(rest, rest)
+                    return ShadowEntry(rest, rest)
                 if (follow or pending) and (target := paths.link_target(entry.location)) is not None:
                     if (links := links + 1) > _MAX_LINKS:
                         raise kernel.error(errno.ELOOP, path)
@@ -67,18 +67,18 @@ class Shadow:
                     trail.append(entry)
         return trail[-1]
 
-    def child(self, parent: Entry, name: str) -> Entry:
+    def child(self, parent: ShadowEntry, name: str) -> ShadowEntry:
         """Return an entry of a directory, without following links."""
         path = f"{parent.path.rstrip('/')}/{name}"
         copy = self.root + path
         masked = parent.masked or (parent.private and paths.status(self._marker(path)) is not None)
         if not parent.private or (found := paths.status(copy)) is None:
-            return Entry(path, copy if masked else path, False, masked)
+            return ShadowEntry(path, copy if masked else path, False, masked)
         if stat.S_ISDIR(found.st_mode) and not masked and paths.is_directory(path):
-            return Entry(path, path, True, False)
+            return ShadowEntry(path, path, True, False)
         if stat.S_ISLNK(found.st_mode) and (target := posix.readlink(copy)).startswith(_ALIAS):
-            return Entry(path, target[len(_ALIAS) :], True, masked)
-        return Entry(path, copy, True, masked)
+            return ShadowEntry(path, target[len(_ALIAS) :], True, masked)
+        return ShadowEntry(path, copy, True, masked)
 
     def _marker(self, path: str) -> str:
         folder, name = os.path.split(path)
@@ -86,7 +86,7 @@ class Shadow:
             f"{self.root}{folder}/{_MARKER}{hashlib.blake2b(os.fsencode(name), digest_size=12).hexdigest()}"
         )
 
-    def names(self, folder: Entry) -> list[str]:
+    def names(self, folder: ShadowEntry) -> list[str]:
         """List a directory."""
         names = posix.listdir(folder.location)
         if not folder.private:
@@ -96,7 +96,7 @@ class Shadow:
             names = [name for name in names if paths.status(self.child(folder, name).location)]
         return [name for name in dict.fromkeys(names + changes) if not name.startswith(_MARKER)]
 
-    def listing(self, folder: Entry) -> str:
+    def listing(self, folder: ShadowEntry) -> str:
         """Return a directory of empty files with the names in `folder`, for a program that lists it itself."""
         if not folder.private:
             return folder.location
@@ -112,7 +112,7 @@ class Shadow:
                 os.close(posix.open(f"{listing}/{name}", os.O_CREAT, 0o600))
         return listing
 
-    def _prepare(self, entry: Entry, *, changes_parent: bool = True) -> str:
+    def _prepare(self, entry: ShadowEntry, *, changes_parent: bool = True) -> str:
         """Return the entry's place in the tree, whose parent then exists."""
         parent = self.find(os.path.dirname(entry.path))
         if not stat.S_ISDIR(posix.stat(parent.location).st_mode):
@@ -122,7 +122,7 @@ class Shadow:
         paths.make_directories(self.root + parent.path)
         return self.root + entry.path
 
-    def for_open(self, entry: Entry, flags: int) -> str:
+    def for_open(self, entry: ShadowEntry, flags: int) -> str:
         """Return the location to open for writing with these flags."""
         found = paths.status(entry.location)
         if found is None:
@@ -136,7 +136,7 @@ class Shadow:
         _check_writable(entry.location)
         return self.copy(entry, contents=not flags & os.O_TRUNC)
 
-    def copy(self, entry: Entry, *, contents: bool = True) -> str:
+    def copy(self, entry: ShadowEntry, *, contents: bool = True) -> str:
         """Copy a regular file into the tree, and return the copy."""
         copy = self._prepare(entry, changes_parent=False)
         if entry.location != copy:
@@ -145,13 +145,13 @@ class Shadow:
             paths.copy_file(entry.location, copy, contents=contents)
         return copy
 
-    def for_creation(self, entry: Entry) -> str:
+    def for_creation(self, entry: ShadowEntry) -> str:
         """Return the location at which to create a directory, link or special file."""
         if paths.status(entry.location):
             raise kernel.error(errno.EEXIST, entry.path)
         return self._prepare(entry)
 
-    def remove(self, entry: Entry) -> None:
+    def remove(self, entry: ShadowEntry) -> None:
         """Remove a file, or a directory with its contents."""
         copy = self._prepare(entry)
         if entry.private:
@@ -159,13 +159,13 @@ class Shadow:
         if not entry.masked and paths.status(entry.path):
             os.close(posix.open(self._marker(entry.path), os.O_CREAT, 0o600))
 
-    def move(self, source: Entry, target: Entry) -> None:
+    def move(self, source: ShadowEntry, target: ShadowEntry) -> None:
         """Rename `source` to `target`, which does not exist."""
         self._prepare(source)
         self._transfer(source, self._prepare(target))
         self.remove(self.find(source.path, follow=False))
 
-    def _transfer(self, source: Entry, target: str) -> None:
+    def _transfer(self, source: ShadowEntry, target: str) -> None:
         mode = posix.lstat(source.location).st_mode
         if stat.S_ISDIR(mode):
             posix.mkdir(target)

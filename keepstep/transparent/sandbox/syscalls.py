@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 
 from keepstep.transparent.sandbox import kernel, paths
 from keepstep.transparent.sandbox.originals import posix
-from keepstep.transparent.sandbox.shadow import Entry
+from keepstep.transparent.sandbox.shadow import ShadowEntry
 from keepstep.transparent.sandbox.view import View
 
 # fmt: off
@@ -39,7 +39,7 @@ _RENAME_NOREPLACE = 1
 _MAX_PATH_BYTES = 4096
 
 
-class Call:
+class SystemCall:
     """One intercepted call.
 
     Args:
@@ -113,7 +113,7 @@ class Call:
         link = "cwd" if directory == kernel.AT_FDCWD else f"fd/{directory}"
         return f"{posix.readlink(f'/proc/{self._pid}/{link}')}/{path}"
 
-    def _is_temporary(self, entry: Entry, mode: int) -> bool:
+    def _is_temporary(self, entry: ShadowEntry, mode: int) -> bool:
         """Share what looks like the work of mkstemp or mkdtemp: a compiler's next stage may have to execute it."""
         places = self._view.places
         if (
@@ -172,7 +172,7 @@ class Call:
         posix.symlink(target, self._view.for_creation(entry))
         return 0
 
-    def _rename_or_link(self, source: Entry) -> int | None:
+    def _rename_or_link(self, source: ShadowEntry) -> int | None:
         if (path := self._path()) is None:
             return None
         target = self._view.find(path.rstrip("/") or path, follow=False)

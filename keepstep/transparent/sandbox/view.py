@@ -18,7 +18,7 @@ from keepstep.transparent.sandbox.history import History
 from keepstep.transparent.sandbox.originals import posix
 from keepstep.transparent.sandbox.overlay import Overlay
 from keepstep.transparent.sandbox.places import Places
-from keepstep.transparent.sandbox.shadow import Entry, Shadow
+from keepstep.transparent.sandbox.shadow import Shadow, ShadowEntry
 
 WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _MAX_CHECKED_ENTRIES = 1000
@@ -44,7 +44,7 @@ class View:
         self.consulted: dict[str, int] = {}
         self._forgiven: set[str] = set()
 
-    def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> Entry:
+    def find(self, path: str, dir_fd: int | None = None, *, follow: bool = True) -> ShadowEntry:
         """Resolve a path as the script gives it."""
         if not path:
             raise kernel.error(errno.ENOENT, path)
@@ -68,7 +68,7 @@ class View:
     def _is_exempt(self, path: str) -> bool:
         return self.places.is_own(path) or paths.enclosing(path, self._caches) is not None
 
-    def is_shared(self, entry: Entry) -> bool:
+    def is_shared(self, entry: ShadowEntry) -> bool:
         """Whether changes to the entry go to the real file."""
         if entry.masked:
             return False
@@ -84,7 +84,7 @@ class View:
             self._shared_caches.add(cache)
         return True
 
-    def _in_place(self, entry: Entry) -> bool:
+    def _in_place(self, entry: ShadowEntry) -> bool:
         """Whether the entry can be changed under its own name."""
         if self.is_shared(entry):
             return True
@@ -92,25 +92,25 @@ class View:
             return False
         return paths.is_directory(os.path.dirname(entry.path)) and self.overlay.contains_writes(entry.path)
 
-    def has_written(self, entry: Entry) -> bool:
+    def has_written(self, entry: ShadowEntry) -> bool:
         """Whether the sandbox has its own version of the entry."""
         return entry.private or (self.overlay is not None and self.overlay.has_written(entry.path))
 
-    def _job_status(self, entry: Entry) -> os.stat_result | None:
+    def _job_status(self, entry: ShadowEntry) -> os.stat_result | None:
         """Return the status of a real file that may have changed since the job started."""
         found = None if entry.private or entry.masked else paths.status(entry.path)
         if found is None or found.st_ctime_ns < self.hiding.history.started_ns or self.has_written(entry):
             return None
         return found
 
-    def look_up(self, given: str, entry: Entry) -> Entry:
+    def look_up(self, given: str, entry: ShadowEntry) -> ShadowEntry:
         """Return the `entry` that the script calls `given`, unless the rank's setup did not find it."""
         found = self._job_status(entry)
         if found is not None and self.hiding.was_found(os.path.abspath(given), entry.path, found) is False:
             raise kernel.error(errno.ENOENT, entry.path)
         return entry
 
-    def for_status(self, entry: Entry, *, follow: bool = True) -> str:
+    def for_status(self, entry: ShadowEntry, *, follow: bool = True) -> str:
         """Return the location for an existence check."""
         if (found := self._job_status(entry)) is None:
             return entry.location
@@ -119,7 +119,7 @@ class View:
             raise kernel.error(errno.ENOENT, entry.path)
         return self.hiding.location(entry.path)
 
-    def for_open(self, entry: Entry, flags: int) -> str:
+    def for_open(self, entry: ShadowEntry, flags: int) -> str:
         """Return the location to open with these flags."""
         if not flags & WRITE_FLAGS or flags & os.O_DIRECTORY:  # O_TMPFILE changes no directory
             self._consult(entry)
@@ -135,7 +135,7 @@ class View:
 
     # Once hiding has ended, the script repeats a segment of the rank, on files that the job has changed since.
 
-    def _consult(self, entry: Entry) -> None:
+    def _consult(self, entry: ShadowEntry) -> None:
         if self.hiding.enabled or self._is_exempt(entry.path):
             return
         if self.has_written(entry) and not paths.is_directory(entry.location):
@@ -146,7 +146,7 @@ class View:
         if found is not None:
             self.consulted[entry.path] = found.st_ctime_ns
 
-    def _with_parents(self, entry: Entry) -> Entry:
+    def _with_parents(self, entry: ShadowEntry) -> ShadowEntry:
         """Create the directories of a new file, which another rank would have made."""
         if self.hiding.enabled or paths.status(entry.location):
             return entry
@@ -155,7 +155,7 @@ class View:
         self.make_directory(parent, 0o777)
         return self.shadow.find(entry.path, follow=False)
 
-    def forgives_removal(self, entry: Entry) -> bool:
+    def forgives_removal(self, entry: ShadowEntry) -> bool:
         """Whether the entry is missing because the rank has probably removed it already. It is so only once."""
         if self.hiding.enabled or paths.status(entry.location):
             return False
@@ -165,19 +165,19 @@ class View:
         self._forgiven.add(entry.path)
         return True
 
-    def for_creation(self, entry: Entry) -> str:
+    def for_creation(self, entry: ShadowEntry) -> str:
         """Return the location at which to create a link or a special file."""
         entry = self._vacate(entry, exclusive=True)
         return entry.path if self._in_place(entry) else self.shadow.for_creation(entry)
 
-    def for_metadata(self, entry: Entry) -> str | None:
+    def for_metadata(self, entry: ShadowEntry) -> str | None:
         """Return the location for a change of mode, owner or times, or None to skip the change."""
         posix.lstat(entry.location)
         if paths.within(entry.location, self.shadow.root) or self._in_place(entry):
             return entry.location
         return None
 
-    def _vacate(self, entry: Entry, *, exclusive: bool) -> Entry:
+    def _vacate(self, entry: ShadowEntry, *, exclusive: bool) -> ShadowEntry:
         """Remove a file of the job that is in the way of a new one, unlike when the rank started."""
         if self.is_shared(entry):
             return entry
@@ -190,7 +190,7 @@ class View:
             return entry
         return self._discard(entry)
 
-    def _discard(self, entry: Entry) -> Entry:
+    def _discard(self, entry: ShadowEntry) -> ShadowEntry:
         if self._in_place(entry):
             try:
                 paths.remove_tree(entry.path)
@@ -200,7 +200,7 @@ class View:
         self.shadow.remove(entry)
         return self.shadow.find(entry.path, follow=False)
 
-    def names(self, folder: Entry) -> list[str]:
+    def names(self, folder: ShadowEntry) -> list[str]:
         """List a directory."""
         self._consult(folder)
         names = self.shadow.names(folder)
@@ -221,7 +221,7 @@ class View:
         }
         return [name for name in names if name not in hidden]
 
-    def make_directory(self, entry: Entry, mode: int) -> None:
+    def make_directory(self, entry: ShadowEntry, mode: int) -> None:
         """Create a directory."""
         entry = self._with_parents(entry)
         found = self._job_status(entry)
@@ -231,7 +231,7 @@ class View:
             raise kernel.error(errno.EEXIST, entry.path)
         posix.mkdir(entry.path if self._in_place(entry) else self.shadow.for_creation(entry), mode)
 
-    def remove(self, entry: Entry, *, directory: bool) -> None:
+    def remove(self, entry: ShadowEntry, *, directory: bool) -> None:
         """Remove a file or an empty directory."""
         if self.is_shared(entry):
             (posix.rmdir if directory else posix.unlink)(entry.path)
@@ -240,7 +240,7 @@ class View:
             self._check_replaceable(entry, directory=directory)
             self._discard(entry)
 
-    def _check_replaceable(self, entry: Entry, *, directory: bool) -> None:
+    def _check_replaceable(self, entry: ShadowEntry, *, directory: bool) -> None:
         if stat.S_ISDIR(posix.lstat(entry.location).st_mode) != directory:
             raise kernel.error(errno.ENOTDIR if directory else errno.EISDIR, entry.path)
         # What the warm-up has not seen, or the job has added since it looked, is not in the way.
@@ -249,7 +249,7 @@ class View:
             if (found := self._job_status(child)) is None or self.hiding.born_ns(child.path, found) is None:
                 raise kernel.error(errno.ENOTEMPTY, entry.path)
 
-    def rename(self, source: Entry, target: Entry) -> None:
+    def rename(self, source: ShadowEntry, target: ShadowEntry) -> None:
         """Rename a file or a directory."""
         if paths.status(source.location) is None:
             self._consult(source)
@@ -276,7 +276,7 @@ class View:
                     raise
         self.shadow.move(source, target)
 
-    def _rename_across(self, source: Entry, target: Entry, *, directory: bool) -> None:
+    def _rename_across(self, source: ShadowEntry, target: ShadowEntry, *, directory: bool) -> None:
         """Rename into or out of a shared directory, as for a temporary file that replaces an output."""
         if link := paths.link_target(source.location):
             posix.symlink(link, self.for_creation(target))
@@ -289,7 +289,7 @@ class View:
             paths.copy_file(source.location, self.for_open(target, WRITE_FLAGS))
         self._discard(self.shadow.find(source.path, follow=False))
 
-    def link(self, source: Entry, target: Entry) -> None:
+    def link(self, source: ShadowEntry, target: ShadowEntry) -> None:
         """Create a hard link. A write through it must not reach a real file, so the result may be a copy."""
         location = self.for_creation(target)
         shared = self.is_shared(source) and self.is_shared(target)
@@ -298,7 +298,7 @@ class View:
         else:
             paths.copy_file(source.location, location)
 
-    def for_filling(self, folder: Entry) -> str:
+    def for_filling(self, folder: ShadowEntry) -> str:
         """Return a directory in which native code may create the files of `folder`."""
         if self._in_place(self.shadow.child(folder, "any")):
             return folder.path

@@ -4,7 +4,7 @@ from keepstep.transparent.snapshot.comparison import Difference, compare, differ
 from keepstep.transparent.snapshot.heap import Heap
 from keepstep.transparent.snapshot.image import Image, Snapshot, decode
 from keepstep.transparent.snapshot.modules import is_user_module
-from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, register_rule
 from keepstep.transparent.snapshot.storages import StorageStore
 
 __all__ = [
@@ -12,8 +12,8 @@ __all__ = [
     "Heap",
     "Image",
     "KeepOwn",
-    "Rule",
     "Snapshot",
+    "SnapshotRule",
     "StorageStore",
     "UncopyableError",
     "compare",

@@ -20,7 +20,7 @@ from keepstep.transparent.snapshot.comparison import ADOPTED, Pair, alike, pairs
 from keepstep.transparent.snapshot.image import Image
 from keepstep.transparent.snapshot.kinds.classify import KINDS
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.nodes import Node, has_address, is_address, links
+from keepstep.transparent.snapshot.nodes import HeapNode, has_address, is_address, links
 from keepstep.transparent.snapshot.sharing import share_values
 from keepstep.transparent.snapshot.storages import StorageStore
 
@@ -56,7 +56,7 @@ class Matching:
             self._match(pair.left, pair.right, in_place=pair.adopted)
         self._match_leftovers()
 
-    def is_established(self, node: Node) -> bool:
+    def is_established(self, node: HeapNode) -> bool:
         return node.born <= self._horizon or id(node) in self._in_place
 
     def _has_pending_graph(self, pair: Pair | None) -> bool:
@@ -84,7 +84,7 @@ class Matching:
     def _match_leftovers(self) -> None:
         """Match pools by their digests, and process-local objects of which each process has only one."""
 
-        def identity(node: Node) -> object:
+        def identity(node: HeapNode) -> object:
             return node.meta[0] if node.kind == "pool" else node.name
 
         def candidates(image: Image) -> dict[int, object]:
@@ -147,7 +147,7 @@ class Builder:
         self, matching: Matching, storages: StorageStore, bulk: Bulk, script_globals: dict[str, Any] | None
     ) -> None:
         self.image, self.storages, self.bulk = matching.image, storages, bulk
-        self.is_established: Callable[[Node], bool] = matching.is_established
+        self.is_established: Callable[[HeapNode], bool] = matching.is_established
         self.is_first_fill = True
         self.built: dict[int, Any] = {}
         self._table = matching.image.table
@@ -240,7 +240,7 @@ class Builder:
             self._creating.discard(stack.pop())
         return self.built[wanted]
 
-    def _existing_for(self, key: int, node: Node) -> Any:
+    def _existing_for(self, key: int, node: HeapNode) -> Any:
         if node.home is not None:
             return load(*node.home)
         if key in self._aliases:
@@ -248,7 +248,7 @@ class Builder:
             return self._obtain(pool).items[index]
         return self._existing.get(key)
 
-    def _for_each(self, keys: Collection[int], action: Callable[[int, Node], object]) -> None:
+    def _for_each(self, keys: Collection[int], action: Callable[[int, HeapNode], object]) -> None:
         for key in keys:
             try:
                 action(key, self._table[key])

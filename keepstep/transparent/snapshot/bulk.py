@@ -17,9 +17,9 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.pools import (
-    Chunk,
     Content,
-    Pool,
+    ItemPool,
+    PickledChunk,
     Reducer,
     data_page,
     flat_pool,
@@ -43,8 +43,8 @@ class Column:
     """A sequence of items. `order` has their positions in the pool, unless they are the pool's, in order."""
 
     items: list[Any]
-    pool: Pool
-    order: Chunk | None = None
+    pool: ItemPool
+    order: PickledChunk | None = None
 
 
 @dataclass(slots=True)
@@ -82,16 +82,16 @@ class Bulk:
         self.in_setup = True
         self.unstored = 0
         self.reducer = reducer  # None: presume nothing constant
-        self._rotation: Iterator[tuple[Pool, int]] = iter(())
+        self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
         self._credit_bytes = 0
         self._checked_s = time.perf_counter()
 
-    def _encode(self, pool: Pool, previous: Pool | None = None) -> Pool:
+    def _encode(self, pool: ItemPool, previous: ItemPool | None = None) -> ItemPool:
         pool.encode(_MAX_STORED_SETUP_BYTES if self.in_setup else _MAX_STORED_BYTES, previous)
         self.unstored += not (self.in_setup or pool.pages)
         return pool
 
-    def pools(self, *contents: Content) -> list[Pool]:
+    def pools(self, *contents: Content) -> list[ItemPool]:
         """Return the pools in use that have one of `contents`."""
         pools = (column.pool for tracked in self.tracked.values() for column in tracked.columns)
         return list({id(pool): pool for pool in pools if pool.content in contents}.values())
@@ -140,11 +140,11 @@ class Bulk:
         pool.checks = FULL_CHECKS
         return Column(items, pool)
 
-    def single(self, obj: object, content: Content) -> Pool:
+    def single(self, obj: object, content: Content) -> ItemPool:
         """Return a pool that holds only `obj`."""
         key = id(obj)
         if not self.holds(obj) or key in self.exact:
-            pool = self._encode(Pool(content, [obj], 1))
+            pool = self._encode(ItemPool(content, [obj], 1))
             pool.checks = FULL_CHECKS
             self.tracked[key] = Tracked([Column(pool.items, pool)])
             if content is Content.SEALED and self.reducer is None:
@@ -160,7 +160,7 @@ class Bulk:
         """Check whole what the step's time allows, and a part of the rest. Returns the containers that changed late."""
         allowance_s = _CHECK_S + _CHECK_SHARE * (time.perf_counter() - self._checked_s)
         late: list[int] = []
-        rest: list[Pool] = []
+        rest: list[ItemPool] = []
         for pool in sorted(self._presumed_constant(), key=lambda pool: pool.cost_s):
             if pool.checks or pool.cost_s <= allowance_s:
                 allowance_s -= 0 if pool.checks else pool.cost_s
@@ -173,13 +173,13 @@ class Bulk:
         self._checked_s = time.perf_counter()
         return late
 
-    def _check(self, pool: Pool) -> list[int]:
+    def _check(self, pool: ItemPool) -> list[int]:
         """Check a pool whole. Returns its containers if the last snapshot may lack a change in them."""
         was_checked, pool.is_checked = pool.is_checked, True
         changed = self._follow_changes(pool)
         return [] if was_checked else changed
 
-    def _check_in_rotation(self, pools: list[Pool]) -> list[int]:
+    def _check_in_rotation(self, pools: list[ItemPool]) -> list[int]:
         remaining = sum(len(pool.chunks) for pool in pools)
         self._credit_bytes = min(self._credit_bytes, 0) + _ROTATION_BYTES_PER_CAPTURE
         while remaining > 0 and self._credit_bytes > 0:
@@ -218,13 +218,13 @@ class Bulk:
             for key in sorted(pool.index.keys() & keys)
         )
 
-    def _presumed_constant(self) -> list[Pool]:
+    def _presumed_constant(self) -> list[ItemPool]:
         pools = self.pools(Content.RECORDS, Content.SEALED)
         return [
             pool for pool in pools if pool.content is Content.RECORDS or id(pool.items[0]) not in self.exact
         ]
 
-    def _follow_changes(self, pool: Pool) -> list[int]:
+    def _follow_changes(self, pool: ItemPool) -> list[int]:
         """Check a pool whole, and have its changed items walked. Returns its containers if there are any."""
         if not (changed := pool.changed_chunks()):
             return []
@@ -246,7 +246,7 @@ class Bulk:
         return keys
 
 
-def _select(pool: Pool, items: list[Any]) -> Column | None:
+def _select(pool: ItemPool, items: list[Any]) -> Column | None:
     """Return `items` as a selection from `pool`, if they are one."""
     if cpython.same_items(items, pool.items):
         return Column(pool.items, pool)

@@ -7,7 +7,7 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.modules import find, is_user_namespace, namespace_of
-from keepstep.transparent.snapshot.rules import Rule
+from keepstep.transparent.snapshot.rules import SnapshotRule
 
 
 def _arguments(key: Any, mark: object, typed: bool) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -21,7 +21,7 @@ def _arguments(key: Any, mark: object, typed: bool) -> tuple[tuple[Any, ...], di
     return key[:at], dict(zip(key[at + 1 : end : 2], key[at + 2 : end : 2], strict=True))
 
 
-class CachedFunctions(Rule):
+class CachedFunctions(SnapshotRule):
     """The state is (function, maxsize, typed, keyword mark, contents). The counts of hits and misses are left out."""
 
     def applies(self, obj: Any) -> bool:

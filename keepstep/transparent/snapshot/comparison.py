@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from keepstep.transparent.snapshot.image import Image
-from keepstep.transparent.snapshot.nodes import BOXES, SCOPES, Node, edges, has_address, is_address
+from keepstep.transparent.snapshot.nodes import BOXES, SCOPES, HeapNode, edges, has_address, is_address
 from keepstep.transparent.snapshot.pages import pack
 
 #: The labels of adopted globals among the roots start with this.
@@ -45,7 +45,7 @@ class Difference:
     owners: tuple[str, ...]
 
 
-def alike(a: Node, b: Node) -> bool:
+def alike(a: HeapNode, b: HeapNode) -> bool:
     """Return whether one node's object can stand for the other's."""
     return a.name == b.name and (
         a.kind == b.kind or (a.kind in _INTERCHANGEABLE and b.kind in _INTERCHANGEABLE)
@@ -56,7 +56,7 @@ def pairs(
     left: Image,
     right: Image,
     *,
-    skip: Callable[[Node], bool] = lambda _: False,
+    skip: Callable[[HeapNode], bool] = lambda _: False,
     known: Mapping[int, int] | None = None,
 ) -> Iterator[Pair]:
     """Yield the pairs of nodes, shortest path first and adopted globals last. Members of sets have no path.
@@ -110,7 +110,7 @@ def trail(pair: Pair) -> list[Pair]:
     return steps[::-1]
 
 
-def format_path(steps: list[tuple[Node, Any]]) -> str:
+def format_path(steps: list[tuple[HeapNode, Any]]) -> str:
     """Return a path like `train().loader._queue`, given each node along it and the label that leads on."""
     parts: list[str] = []
     in_attributes = False
@@ -134,7 +134,7 @@ def format_path(steps: list[tuple[Node, Any]]) -> str:
 
 
 def routes(
-    root: int, node_at: Callable[[int], Node], keys: Collection[int], *, adopted: bool = True
+    root: int, node_at: Callable[[int], HeapNode], keys: Collection[int], *, adopted: bool = True
 ) -> dict[int, list[tuple[int, Any]]]:
     """Return the shortest route to each of `keys` that is reachable, as (key, label) of each step.
 
@@ -168,7 +168,7 @@ def routes(
     return result
 
 
-def paths(root: int, node_at: Callable[[int], Node], keys: Collection[int]) -> dict[int, str]:
+def paths(root: int, node_at: Callable[[int], HeapNode], keys: Collection[int]) -> dict[int, str]:
     """Return the shortest path to each of `keys` that is reachable."""
     return {
         key: format_path([(node_at(parent), label) for parent, label in route])
@@ -221,7 +221,7 @@ def differences(a: Image, b: Image) -> list[str]:
     return list(dict.fromkeys(difference.path for difference in compare(a, b)))
 
 
-def _is_opaque(node: Node) -> bool:
+def _is_opaque(node: HeapNode) -> bool:
     """Return whether other code restores the node's state, and may hold it in another form."""
     if node.kind == "reduced":
         return not node.name.startswith(("iterator", "builtins.", "itertools.", "numpy.random."))
@@ -230,7 +230,7 @@ def _is_opaque(node: Node) -> bool:
     return node.kind in ("rule", "single", "storage") or (node.kind == "array" and node.meta[0] == "stored")
 
 
-def _essence(node: Node) -> object:
+def _essence(node: HeapNode) -> object:
     """Return the part of `meta` that is equal for equal objects."""
     if node.kind in SCOPES or node.kind in ("code", "single"):
         return None
@@ -244,11 +244,13 @@ def _essence(node: Node) -> object:
     return node.meta[0] if node.kind in ("pool", "tensor") else node.meta
 
 
-def _is_mutable(node: Node) -> bool:
+def _is_mutable(node: HeapNode) -> bool:
     return node.kind in BOXES and node.meta[0] in ("object", "list", "dict", "set", "deque")
 
 
-def _different_children(ours: Node, theirs: Node, a: Image, b: Image) -> Iterator[tuple[Any, object, object]]:
+def _different_children(
+    ours: HeapNode, theirs: HeapNode, a: Image, b: Image
+) -> Iterator[tuple[Any, object, object]]:
     left, right = edges(ours, a.table), edges(theirs, b.table)
     if (
         ours.kind in BOXES

@@ -7,7 +7,7 @@ import sys
 import traceback
 from typing import Any
 
-from keepstep.transparent.snapshot.rules import KeepOwn, Rule, register_rule
+from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, register_rule
 
 
 class GraphCapture:
@@ -44,7 +44,7 @@ class _Graphs(KeepOwn):
         return None
 
 
-class _Events(Rule):
+class _Events(SnapshotRule):
     """An event that has passed. The times between restored events are meaningless."""
 
     constant = True
@@ -64,7 +64,7 @@ class _Events(Rule):
         return event
 
 
-class _Streams(Rule):
+class _Streams(SnapshotRule):
     """An idle stream. Its state is its priority, or None for the default stream."""
 
     constant = True

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.rules import Rule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _STANDARD_STREAMS = ("__stdin__", "__stdout__", "__stderr__")
 _LOCAL_FILE_SYSTEMS = ("btrfs", "ext4", "overlay", "tmpfs", "xfs", "zfs")
@@ -66,7 +66,7 @@ def _closed(cls: Any, *arguments: Any) -> Any:
     return file
 
 
-class _RawFiles(Rule):
+class _RawFiles(SnapshotRule):
     """The state is (name, mode, position, whether only this object writes the file), or None once it is closed."""
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class _RawFiles(Rule):
         _seek(obj, position)
 
 
-class _BufferedFiles(Rule):
+class _BufferedFiles(SnapshotRule):
     """The state is (raw file, position), or None once the file is closed."""
 
     def capture(self, obj: Any) -> object:
@@ -136,7 +136,7 @@ class _BufferedFiles(Rule):
             _seek(obj, state[1])
 
 
-class _TextFiles(Rule):
+class _TextFiles(SnapshotRule):
     """The state is a standard stream's name, None once the file is closed, or (buffer, options, read-ahead)."""
 
     def capture(self, obj: Any) -> object:
@@ -178,7 +178,7 @@ class _TextFiles(Rule):
             obj.seek(obj.buffer.tell())  # so that no second byte order mark is written
 
 
-class _Decompressors(Rule):
+class _Decompressors(SnapshotRule):
     """The raw part of a gzip, bz2 or lzma file that is being read. A restore decompresses up to its position again."""
 
     def capture(self, obj: Any) -> object:

@@ -22,9 +22,9 @@ from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
 from keepstep.transparent.snapshot.image import (
     VERSION,
-    Header,
     Image,
     Snapshot,
+    SnapshotHeader,
     decode,
     in_version_of,
     without_roots,
@@ -38,7 +38,7 @@ from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
-from keepstep.transparent.snapshot.walker import Walker
+from keepstep.transparent.snapshot.walker import HeapWalker
 
 standard_rules.register()
 
@@ -74,7 +74,7 @@ class Heap:
         self._unchecked: tuple[tuple[int, ...], tuple[Hashable, ...]] = ((), ())  # containers and arrays
         self._unchecked_since, self._unchecked_reason = 0, ""
         self._storages, self._isolated = storages, isolated
-        self._walker = Walker(storages, isolated=isolated)
+        self._walker = HeapWalker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
         self._root, self._site, self._established = 0, "", 1
         self._pages: tuple[bytes, ...] = ()
@@ -191,7 +191,7 @@ class Heap:
         aliases = capture.bulk.aliases(walker.keys())
         self._update_omissions()
         self._unchecked_containers = capture.bulk.unchecked()
-        header = Header(
+        header = SnapshotHeader(
             self._root,
             self._site,
             walker.number,
@@ -263,7 +263,7 @@ class Heap:
 
     def can_adopt(self, module: str, name: str) -> str:
         """Return why a library's global cannot be captured, or ""."""
-        trial = Walker(self._storages, isolated=False)
+        trial = HeapWalker(self._storages, isolated=False)
         trial.capture.with_storages, trial.capture.script_globals = False, self._walker.capture.script_globals
         trial.known = self._walker.keys()
         root = Scope("", {f"{ADOPTED}{module}:{name}": _adopted_value(module, name)})
@@ -364,7 +364,7 @@ def _take_over(holder: object) -> bool:
     return rule is not None and not rule.applies(holder) and rule.take_over(holder)
 
 
-def _held_steps(route: list[tuple[int, Any]], walker: Walker) -> list[tuple[int, str]]:
+def _held_steps(route: list[tuple[int, Any]], walker: HeapWalker) -> list[tuple[int, str]]:
     """Return the steps of a route that follow an entry of `Node.held`."""
     return [(holder, label) for holder, label in route if label in (walker.node(holder).held or ())]
 

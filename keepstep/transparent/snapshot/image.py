@@ -8,11 +8,11 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.snapshot.nodes import Node, Table, links
+from keepstep.transparent.snapshot.nodes import HeapNode, Table, links
 from keepstep.transparent.snapshot.pages import DATA, HEADER, NODES, ORIGINS, unpack
 
 DIGEST_BYTES = 16
-#: Version 1, of release 0.2.0, has no `Node.held`, and takes more objects for process-local.
+#: Version 1, of release 0.2.0, has no `HeapNode.held`, and takes more objects for process-local.
 VERSION = 2
 
 
@@ -35,7 +35,7 @@ class Snapshot:
     omissions: tuple[str, ...] = ()
 
 
-class Header(NamedTuple):
+class SnapshotHeader(NamedTuple):
     """The first page of a snapshot.
 
     Attributes:
@@ -68,7 +68,7 @@ class Image:
         origins: An identity that is equal across processes, for the keys that have one.
     """
 
-    header: Header
+    header: SnapshotHeader
     table: Table
     data: dict[bytes, bytes]
     origins: dict[int, bytes]
@@ -89,7 +89,7 @@ def decode(pages: Sequence[bytes]) -> Image:
         for page in pages:
             tag, body = page[:1], memoryview(page)[1:]
             if tag == HEADER:
-                header = Header(*unpack(body))
+                header = SnapshotHeader(*unpack(body))
             elif tag == NODES:
                 encoded.update(unpack(body))
             elif tag == ORIGINS:
@@ -133,7 +133,9 @@ def in_version_of(own: Image, image: Image) -> Image:
     for key, node in own.table.items():
         name = f"{node.name} {node.meta[1]}" if node.kind == "array" else node.name
         is_local = name in local and node.kind in ("array", "reduced", "rule")
-        table[key] = Node("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
+        table[key] = (
+            HeapNode("local", name, None, [], node.born, None) if is_local else node._replace(held=None)
+        )
     return without_roots(replace(own, table=table), ())
 
 
@@ -143,7 +145,7 @@ def _reachable(root: int, encoded: dict[int, bytes]) -> Table:
     while pending:
         key = pending.pop()
         if key not in table:
-            table[key] = node = Node(*unpack(encoded[key]))
+            table[key] = node = HeapNode(*unpack(encoded[key]))
             pending += links(node)
     # A plain value gets a node if it has taken the address of an object in an otherwise unchanged container.
     if plain := {key: node.meta for key, node in table.items() if node.kind == "plain"}:

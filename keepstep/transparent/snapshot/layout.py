@@ -33,7 +33,7 @@ _SIMPLE_KEYS = frozenset({str, int})
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class InstanceLayout:
     """Where the instances of a class keep their state."""
 
     cls: Any
@@ -153,7 +153,7 @@ def _ordered_items(mapping: Any) -> list[Any]:
 
 
 @per_class
-def layout_of(cls: Any) -> Layout | None:
+def layout_of(cls: Any) -> InstanceLayout | None:
     """Return the layout of `cls`, or None if its instances have fields that only C code can see."""
     base: Any = next(base for base in BASES.values() if issubclass(cls, base))
     slots = {
@@ -169,7 +169,7 @@ def layout_of(cls: Any) -> Layout | None:
         return None
     if base is defaultdict:
         slots["default_factory"] = vars(defaultdict)["default_factory"]
-    return Layout(cls, sys.intern(type_name(cls)), base, tuple(slots.values()), tuple(slots))
+    return InstanceLayout(cls, sys.intern(type_name(cls)), base, tuple(slots.values()), tuple(slots))
 
 
 def rebuild(cls: type, head: list[Any], items: list[Any], maxlen: int | None) -> Any:

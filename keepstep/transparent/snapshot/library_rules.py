@@ -8,12 +8,12 @@ import weakref
 from typing import Any
 
 from keepstep.transparent.snapshot.modules import load, namespace_of
-from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, register_rule
 
 _READ_ONLY_FIX = "Open it read-only, or close it before optimizer.step()."
 
 
-class _Hdf5Objects(Rule):
+class _Hdf5Objects(SnapshotRule):
     """A file, group or dataset of h5py. Its state is the file's path and its own, or None if it is closed."""
 
     def capture(self, obj: Any) -> object:
@@ -41,7 +41,7 @@ class _Hdf5Objects(Rule):
         return obj
 
 
-class _LmdbEnvironments(Rule):
+class _LmdbEnvironments(SnapshotRule):
     """An LMDB database. Its state is its path and options."""
 
     def applies(self, obj: Any) -> bool:
@@ -63,7 +63,7 @@ class _LmdbEnvironments(Rule):
         return cls(state[0], **dict(state[1]))
 
 
-class _FigureRenderers(Rule):
+class _FigureRenderers(SnapshotRule):
     """The pixels of a Matplotlib figure that has been drawn."""
 
     def __init__(self) -> None:
@@ -82,7 +82,7 @@ class _FigureRenderers(Rule):
         obj.buffer_rgba().cast("B")[:] = state[3]
 
 
-def _has_state(rule: Rule, obj: Any, state: Any) -> bool:
+def _has_state(rule: SnapshotRule, obj: Any, state: Any) -> bool:
     try:
         return rule.capture(obj) == state
     except UncopyableError:

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from types import CodeType
 
-from keepstep.transparent.cpython import Position
+from keepstep.transparent.cpython import FramePosition
 
 #: Among the live names, this stands for all of them.
 ANY = "*"
@@ -60,7 +60,7 @@ def _globals_read(
     return names
 
 
-def live_names(code: CodeType, at: Position) -> frozenset[str]:
+def live_names(code: CodeType, at: FramePosition) -> frozenset[str]:
     """Return the variables that may be read after `at` before they are assigned.
 
     For a module's code these are its globals, including all that its functions and classes read.

@@ -16,7 +16,7 @@ BOXES = ("box", "large")
 SCOPES = ("scope", "variables")
 
 
-class Node(NamedTuple):
+class HeapNode(NamedTuple):
     """One object.
 
     Attributes:
@@ -40,7 +40,7 @@ class Node(NamedTuple):
     identities: dict[int, Any] | None = None
 
 
-Table = dict[int, Node]
+Table = dict[int, HeapNode]
 
 
 def is_inline(value: object, depth: int = 0) -> bool:
@@ -68,7 +68,7 @@ def split_children(children: Iterable[Any]) -> tuple[list[Any], list[int]]:
     return stored, links
 
 
-def links(node: Node) -> list[int]:
+def links(node: HeapNode) -> list[int]:
     """Return the keys of the nodes that `node` refers to."""
     children = [*node.children, *node.held.values()] if node.held else node.children
     return [child[0] for child in children if type(child) is list]
@@ -93,7 +93,7 @@ def _may_hold_address(key: object) -> bool:
     return type(key) is int and _MIN_ADDRESS <= key < _MAX_ADDRESS and key % _ALIGNMENT == 0
 
 
-def edges(node: Node, table: Table) -> dict[Any, Any]:
+def edges(node: HeapNode, table: Table) -> dict[Any, Any]:
     """Return the node's children by labels that are equal across processes.
 
     A label is a variable's name, a position, `("key", key)` for an item of a dict, or another tagged tuple.
@@ -102,7 +102,7 @@ def edges(node: Node, table: Table) -> dict[Any, Any]:
     return labelled | node.held if node.held else labelled
 
 
-def _labelled_children(node: Node, table: Table) -> dict[Any, Any]:
+def _labelled_children(node: HeapNode, table: Table) -> dict[Any, Any]:
     if node.kind in SCOPES:
         return dict(zip(node.meta, node.children, strict=True))
     if node.kind not in BOXES:

@@ -28,7 +28,7 @@ _API_VERSION, _REGISTER_MODE, _PROTECT_MODE, _SCAN_REGISTERED_ONLY = 0xAA, 2, 1,
 _WRITTEN, _SHAREABLE = 1 << 1, 1 << 2  # PAGE_IS_WRITTEN, PAGE_IS_FILE
 
 
-class Span(NamedTuple):
+class MemorySpan(NamedTuple):
     """A range of memory."""
 
     address: int
@@ -67,7 +67,7 @@ def _descriptors(pid: int) -> tuple[int, int] | None:
     return None
 
 
-def _has_page(page_map: int, span: Span, category: int) -> bool:
+def _has_page(page_map: int, span: MemorySpan, category: int) -> bool:
     (start, size_bytes), found = span.pages, (ctypes.c_uint64 * 3)()
     fields = (start, start + size_bytes, 0, ctypes.addressof(found), 1, 1, 0, category, 0, category)
     return bool(_ioctl(page_map, _SCAN, 96, _SCAN_REGISTERED_ONLY, *fields))
@@ -77,10 +77,10 @@ class PageGuards(Generic[_Key]):
     """Guards some buffers. A process must use only one at a time."""
 
     def __init__(self) -> None:
-        self._guarded: dict[_Key, tuple[Span, bytes]] = {}
+        self._guarded: dict[_Key, tuple[MemorySpan, bytes]] = {}
         self._refused: set[_Key] = set()
 
-    def check(self, buffers: Mapping[_Key, Span]) -> tuple[set[_Key], set[_Key]]:
+    def check(self, buffers: Mapping[_Key, MemorySpan]) -> tuple[set[_Key], set[_Key]]:
         """Guard as many of `buffers` as possible, in their order, and no others.
 
         Returns:
@@ -108,7 +108,7 @@ class PageGuards(Generic[_Key]):
                     self._refused.add(key)
         return unchanged, self._guarded.keys() - unchanged
 
-    def _is_unchanged(self, page_map: int, key: _Key, now: Span | None) -> bool:
+    def _is_unchanged(self, page_map: int, key: _Key, now: MemorySpan | None) -> bool:
         span, edges = self._guarded[key]
         try:
             return span == now and span.read_edges() == edges and not _has_page(page_map, span, _WRITTEN)
@@ -116,7 +116,7 @@ class PageGuards(Generic[_Key]):
             return False
 
 
-def _protect(faults: int, page_map: int, span: Span) -> bool:
+def _protect(faults: int, page_map: int, span: MemorySpan) -> bool:
     try:
         _ioctl(faults, _REGISTER, *span.pages, _REGISTER_MODE, 0)
         if _has_page(page_map, span, _SHAREABLE):  # other processes could write to it

@@ -52,7 +52,7 @@ class Content(enum.Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
+class PickledChunk:
     """Consecutive items, pickled. `page` is None if only the digest is kept."""
 
     digest: bytes
@@ -60,10 +60,10 @@ class Chunk:
     page: bytes | None
 
 
-def data_page(data: bytes) -> Chunk:
+def data_page(data: bytes) -> PickledChunk:
     """Return a page that holds `data`."""
     digest = hashlib.sha256(data).digest()[:DIGEST_BYTES]
-    return Chunk(digest, len(data), DATA + digest + data)
+    return PickledChunk(digest, len(data), DATA + digest + data)
 
 
 def page_data(page: bytes) -> memoryview:
@@ -88,10 +88,10 @@ class _Sink:
         if self._size <= self._keep_bytes:
             self._parts.append(bytes(data))
 
-    def chunk(self) -> Chunk:
+    def chunk(self) -> PickledChunk:
         digest = self._hash.digest()[:DIGEST_BYTES]
         kept = self._size <= self._keep_bytes
-        return Chunk(digest, self._size, b"".join((DATA, digest, *self._parts)) if kept else None)
+        return PickledChunk(digest, self._size, b"".join((DATA, digest, *self._parts)) if kept else None)
 
 
 class _Pickler(pickle.Pickler):
@@ -113,7 +113,7 @@ def loads(data: bytes | memoryview) -> Any:
     return pickle.loads(data)  # noqa: S301  (snapshots are authenticated before they are decoded)
 
 
-class Pool:
+class ItemPool:
     """Items and their serialized form.
 
     Attributes:
@@ -126,7 +126,7 @@ class Pool:
 
     def __init__(self, content: Content, items: list[Any], step: int, reducer: Reducer | None = None) -> None:
         self.content, self.items, self.step = content, items, step
-        self.chunks: list[Chunk] = []
+        self.chunks: list[PickledChunk] = []
         self.checks = 0
         self.detached: tuple[int, ...] = ()
         self.is_checked = True
@@ -134,7 +134,7 @@ class Pool:
         self._guard: RecordGuard | None = None
         self._guards_left = _MAX_GUARDS if content is Content.RECORDS else 0
         self._reducer = reducer
-        self._baseline: list[Chunk] = []
+        self._baseline: list[PickledChunk] = []
         self._index: dict[int, int] | None = None
 
     @property
@@ -163,7 +163,7 @@ class Pool:
             self._index = dict(zip(map(id, self.items), range(len(self.items)), strict=True))
         return self._index
 
-    def encode(self, keep_bytes: int, previous: Pool | None = None) -> Pool:
+    def encode(self, keep_bytes: int, previous: ItemPool | None = None) -> ItemPool:
         """Serialize the items, and keep the result if it is at most `keep_bytes`.
 
         Args:
@@ -183,7 +183,7 @@ class Pool:
             self.chunks.append(reusable[number] if same else self._encode_chunk(number, keep_bytes))
             keep_bytes -= self.chunks[-1].size
         if keep_bytes < 0:
-            self.chunks = [Chunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
+            self.chunks = [PickledChunk(chunk.digest, chunk.size, None) for chunk in self.chunks]
         self._renew_guard()
         return self
 
@@ -231,7 +231,7 @@ class Pool:
             i for number in self.detached for i in positions[number * self.step : (number + 1) * self.step]
         ]
 
-    def detach(self, numbers: Iterable[int]) -> Pool:
+    def detach(self, numbers: Iterable[int]) -> ItemPool:
         """Return a copy in which these chunks are detached too. All others must be unchanged."""
         pool = copy.copy(self)
         pool.items, pool.detached = list(self.items), tuple(sorted({*self.detached, *numbers}))
@@ -254,7 +254,7 @@ class Pool:
         except Exception:  # it now holds something that cannot be pooled
             return True
 
-    def _encode_chunk(self, number: int, keep_bytes: int) -> Chunk:
+    def _encode_chunk(self, number: int, keep_bytes: int) -> PickledChunk:
         frozen = self.content is Content.FROZEN
         sink = _Sink(keep_bytes, _MAX_FROZEN_BYTES if frozen else float("inf"))
         pickler = _Pickler(sink, self._reducer, shared=frozen or self.content is Content.SEALED)
@@ -265,13 +265,13 @@ class Pool:
         return sink.chunk()
 
 
-def flat_pool(items: list[Any]) -> Pool:
+def flat_pool(items: list[Any]) -> ItemPool:
     """Return a pool of immutable items. Its chunks stay the same while items are appended."""
     step = max(_MIN_FLAT_CHUNK_ITEMS, 1 << (len(items) // _MAX_FLAT_CHUNKS).bit_length())
-    return Pool(Content.FLAT, items, step)
+    return ItemPool(Content.FLAT, items, step)
 
 
-def record_pool(items: list[Any], reducer: Reducer) -> Pool:
+def record_pool(items: list[Any], reducer: Reducer) -> ItemPool:
     """Return a pool of mutable items.
 
     Raises:
@@ -286,4 +286,4 @@ def record_pool(items: list[Any], reducer: Reducer) -> Pool:
         except _TooLargeError:
             raise UnpoolableError from None
         sizes.append(sink.chunk().size)
-    return Pool(Content.RECORDS, items, max(1, _RECORD_CHUNK_BYTES * len(sample) // sizes[1]), reducer)
+    return ItemPool(Content.RECORDS, items, max(1, _RECORD_CHUNK_BYTES * len(sample) // sizes[1]), reducer)

@@ -11,7 +11,7 @@ from keepstep.transparent.snapshot.modules import type_name
 
 
 class UncopyableError(KeepstepError):
-    """Raised by `Rule.capture` for an object that a restore could not reproduce."""
+    """Raised by `SnapshotRule.capture` for an object that a restore could not reproduce."""
 
     def __init__(self, reason: str, fix: str) -> None:
         super().__init__(f"{reason}. {fix}")
@@ -19,7 +19,7 @@ class UncopyableError(KeepstepError):
         self.fix = fix
 
 
-class Rule:
+class SnapshotRule:
     """How to capture and restore the instances of one type and its subclasses.
 
     A restore calls `create` while it builds the objects, and `restore` once all of them are filled. Random
@@ -79,14 +79,14 @@ class Rule:
         """Make the result of `create` take on `state`."""
 
 
-class KeepOwn(Rule):
+class KeepOwn(SnapshotRule):
     """For objects that belong to the process: the replacement keeps the one that it has at the same path."""
 
 
-_rules: dict[type | str, Rule] = {}
+_rules: dict[type | str, SnapshotRule] = {}
 
 
-def register_rule(cls: type | str, rule: Rule) -> None:
+def register_rule(cls: type | str, rule: SnapshotRule) -> None:
     """Capture the instances of `cls` and of its subclasses by `rule`.
 
     Args:
@@ -103,10 +103,10 @@ def ruled_base(cls: type) -> type | None:
 
 
 @functools.cache
-def _nearest_rule(cls: type) -> Rule | None:
+def _nearest_rule(cls: type) -> SnapshotRule | None:
     base = ruled_base(cls)
     return None if base is None else _rules.get(base) or _rules[type_name(base)]
 
 
 #: Returns the rule of the nearest base class that has one.
-rule_for: Callable[[Any], Rule | None] = _nearest_rule
+rule_for: Callable[[Any], SnapshotRule | None] = _nearest_rule

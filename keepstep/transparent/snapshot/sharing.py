@@ -15,7 +15,7 @@ from types import CodeType, FrameType, FunctionType
 from typing import Any
 
 from keepstep.transparent.snapshot.kinds.base import Scope
-from keepstep.transparent.snapshot.nodes import Node, Table, is_inline
+from keepstep.transparent.snapshot.nodes import HeapNode, Table, is_inline
 from keepstep.transparent.snapshot.pages import is_interned, pack
 
 _SHAREABLE = frozenset({str, bytes, tuple})
@@ -26,7 +26,7 @@ _MAX_GUESSED_LENGTH = 64  # where no identity is recorded, a string up to this l
 
 
 def identities_of(kind: str, stored: Sequence[Any]) -> dict[int, Any] | None:
-    """Return `Node.identities` for a node's children. They must stay alive for as long as the node is current."""
+    """Return `HeapNode.identities` for a node's children. They must stay alive for as long as the node is current."""
     if kind not in _RECORDED_KINDS:
         return None
     return {index: _identity(child) for index, child in enumerate(stored) if type(child) in _SHAREABLE}
@@ -70,7 +70,7 @@ class _Sharing:
         self._objects: dict[tuple[int, bytes], Any] = {}
         self._adopted: set[int] = set()
 
-    def adopt(self, nodes: Iterable[Node], candidates: Iterable[Any]) -> None:
+    def adopt(self, nodes: Iterable[HeapNode], candidates: Iterable[Any]) -> None:
         """Let each candidate stand for the most used of the equal values in `nodes`."""
         uses = Counter(
             key

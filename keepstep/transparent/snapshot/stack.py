@@ -27,7 +27,7 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.snapshot.bulk import LARGE
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
-from keepstep.transparent.snapshot.layout import Layout, layout_of
+from keepstep.transparent.snapshot.layout import InstanceLayout, layout_of
 from keepstep.transparent.snapshot.liveness import ANY, live_names
 from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of
 
@@ -48,7 +48,7 @@ class _Call:
     """What is known of frames that wait at one instruction. It keeps `code` alive, whose address is its key."""
 
     code: CodeType
-    position: cpython.Position
+    position: cpython.FramePosition
     slots: tuple[str, ...]
     live: frozenset[str]
     dead: frozenset[str]
@@ -66,7 +66,7 @@ def _is_output(value: Any) -> bool:
     return bool(tensors) and (is_container or any(one.grad_fn is not None for one in tensors))
 
 
-def _holds_autograd_nodes(container: Any, layout: Layout) -> bool:
+def _holds_autograd_nodes(container: Any, layout: InstanceLayout) -> bool:
     """A script keeps these only so that their hooks stay alive, and never reads them."""
     items = dict.values(container) if layout.is_mapping else layout.base.__iter__(container)
     return kind_of(type(next(iter(items), None))) is KINDS["accumulator"]

@@ -25,7 +25,7 @@ from keepstep.transparent.snapshot import cuda_rules, files, library_rules
 from keepstep.transparent.snapshot.caches import CachedFunctions
 from keepstep.transparent.snapshot.kinds.tensors import from_bytes, to_bytes
 from keepstep.transparent.snapshot.modules import class_location, namespace_of
-from keepstep.transparent.snapshot.rules import Rule, UncopyableError, register_rule
+from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule
 
 _DIALECT = (
     "delimiter",
@@ -47,7 +47,7 @@ _ITERATORS: dict[type, tuple[str, bool]] = {
 }
 
 
-class _PythonGenerators(Rule):
+class _PythonGenerators(SnapshotRule):
     restores_last = True
 
     def capture(self, obj: Any) -> object:
@@ -61,7 +61,7 @@ class _PythonGenerators(Rule):
         namespace_of(obj).update(state[1])
 
 
-class _TorchGenerators(Rule):
+class _TorchGenerators(SnapshotRule):
     restores_last = True
 
     def capture(self, obj: Any) -> object:
@@ -74,7 +74,7 @@ class _TorchGenerators(Rule):
         obj.set_state(from_bytes("torch.uint8", (len(state[1]),), state[1]))
 
 
-class _Locks(Rule):
+class _Locks(SnapshotRule):
     """A lock that the script holds at a commit point is also held by a replacement at the same call."""
 
     constant = True
@@ -88,7 +88,7 @@ class _Locks(Rule):
         return threading.Lock() if cls is _thread.LockType else cls()
 
 
-class _Conditions(Rule):
+class _Conditions(SnapshotRule):
     """The threads that wait on a condition belong to the process."""
 
     constant = True
@@ -100,7 +100,7 @@ class _Conditions(Rule):
         return existing if existing is not None and existing._lock is state else cls(state)
 
 
-class _ThreadLocals(Rule):
+class _ThreadLocals(SnapshotRule):
     def capture(self, obj: Any) -> object:
         return _thread._local.__getattribute__(obj, "__dict__")
 
@@ -114,7 +114,7 @@ class _ThreadLocals(Rule):
             own.update(state)
 
 
-class _ContextVariables(Rule):
+class _ContextVariables(SnapshotRule):
     """The state is the name and the value. The default is one of the fields in `referents`."""
 
     def capture(self, obj: Any) -> object:
@@ -132,7 +132,7 @@ class _ContextVariables(Rule):
             obj.reset(token)
 
 
-class _ContainerIterators(Rule):
+class _ContainerIterators(SnapshotRule):
     """An iterator over a dict or deque, which yields the values that the container has when it gets there.
 
     The state is (container, view, whether it runs backwards, number of remaining items).
@@ -179,7 +179,7 @@ class _ContainerIterators(Rule):
         return reversed(items) if backwards else iter(items)
 
 
-class _WeakContainers(Rule):
+class _WeakContainers(SnapshotRule):
     def capture(self, obj: Any) -> object:
         if isinstance(obj, weakref.WeakSet):
             return [item for reference in list(obj.data) if (item := reference()) is not None]  # type: ignore[attr-defined]
@@ -196,7 +196,7 @@ class _WeakContainers(Rule):
         obj.update(state)
 
 
-class _Loggers(Rule):
+class _Loggers(SnapshotRule):
     constant = True
 
     def capture(self, obj: Any) -> object:
@@ -210,7 +210,7 @@ def _dialect(obj: Any) -> tuple[Any, ...]:
     return tuple(getattr(obj.dialect, name) for name in _DIALECT)
 
 
-class _CsvWriters(Rule):
+class _CsvWriters(SnapshotRule):
     def capture(self, obj: Any) -> object:
         return _dialect(obj), next(
             one for one in gc.get_referents(obj) if callable(one) and one is not type(obj)
@@ -220,7 +220,7 @@ class _CsvWriters(Rule):
         return csv.writer(SimpleNamespace(write=state[1]), **dict(zip(_DIALECT, state[0], strict=True)))
 
 
-class _CsvReaders(Rule):
+class _CsvReaders(SnapshotRule):
     def capture(self, obj: Any) -> object:
         lines = next(one for one in gc.get_referents(obj) if hasattr(type(one), "__next__"))
         return _dialect(obj), lines, obj.line_num
@@ -235,7 +235,7 @@ class _CsvReaders(Rule):
         return reader
 
 
-class _Batched(Rule):
+class _Batched(SnapshotRule):
     def capture(self, obj: Any) -> object:
         return cpython.read_batched(obj)
 
@@ -244,7 +244,7 @@ class _Batched(Rule):
         return cls(() if source is EMPTY else source, size, **({"strict": True} if strict else {}))
 
 
-class _SharedValues(Rule):
+class _SharedValues(SnapshotRule):
     """A ctypes value, such as an epoch number that a script shares with its loader's workers."""
 
     def capture(self, obj: Any) -> object:
@@ -263,7 +263,7 @@ class _SharedValues(Rule):
         ctypes.memmove(ctypes.addressof(obj), state, min(len(state), ctypes.sizeof(obj)))
 
 
-class _Unfinished(Rule):
+class _Unfinished(SnapshotRule):
     """A future or a child process. Once it has finished, its attributes tell all."""
 
     def __init__(self, has_finished: Any) -> None:
@@ -279,7 +279,7 @@ class _Unfinished(Rule):
         )
 
 
-class _FastTokenizers(Rule):
+class _FastTokenizers(SnapshotRule):
     """The vocabulary is constant and slow to read, but each call may change the padding and truncation."""
 
     needs_existing = True
@@ -302,7 +302,7 @@ class _FastTokenizers(Rule):
             obj.enable_truncation(**dict(truncation))
 
 
-class _TorchFutures(Rule):
+class _TorchFutures(SnapshotRule):
     """A completed future, such as that of the last step's asynchronous collective."""
 
     def applies(self, obj: Any) -> bool:
@@ -334,7 +334,7 @@ def _is_script_data(kind: Any) -> bool:
     return kind.kind() in ("TensorType", "IntType", "FloatType", "BoolType", "StringType")
 
 
-class _ScriptModules(Rule):
+class _ScriptModules(SnapshotRule):
     """The native part of a TorchScript module. Its state is the attributes that hold tensors and plain values."""
 
     needs_existing = True
@@ -359,7 +359,7 @@ def register() -> None:
     files.register()
     library_rules.register()
     cuda_rules.register()
-    rules: dict[Any, Rule] = {
+    rules: dict[Any, SnapshotRule] = {
         _random.Random: _PythonGenerators(),
         "torch._C.Generator": _TorchGenerators(),
         _thread.LockType: _Locks(),

@@ -15,16 +15,23 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Bulk
-from keepstep.transparent.snapshot.kinds.base import UNREAD, Capture, Description, Kind, Scope, Validity
+from keepstep.transparent.snapshot.kinds.base import (
+    UNREAD,
+    CaptureContext,
+    Description,
+    ObjectKind,
+    Scope,
+    Validity,
+)
 from keepstep.transparent.snapshot.kinds.classify import KINDS, kind_for, kind_of, reduce_record
 from keepstep.transparent.snapshot.kinds.referents import ReferentCheck, with_held
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
-from keepstep.transparent.snapshot.nodes import Node, split_children
+from keepstep.transparent.snapshot.nodes import HeapNode, split_children
 from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore
-from keepstep.transparent.snapshot.watch import Batch, referents
+from keepstep.transparent.snapshot.watch import WatchedBatch, referents
 
 _MIN_BATCH, _MAX_BATCH = 4, 128
 _MAX_PATIENCE = 256  # captures
@@ -36,7 +43,7 @@ class _Entry:
 
     Attributes:
         signature: The addresses of its referents, if it is watched.
-        stamp: Its kind and `Kind.stamp`, if it has one.
+        stamp: Its kind and `ObjectKind.stamp`, if it has one.
         token: Returns the object while it lives, if its description holds for that long.
         pins: Objects that are kept alive so that their addresses are not reused.
         batchable_at: The capture from which it may join a batch. Each change doubles the wait.
@@ -63,20 +70,20 @@ class _Entry:
         self.links: list[int] = []
         self.signature: bytes | None = None
         self.token: Callable[[], object] | None = None
-        self.stamp: tuple[Kind, object] | None = None
+        self.stamp: tuple[ObjectKind, object] | None = None
         self.pins: object = None
         self.pinned = False
         self.patience, self.batchable_at = 0, 0
 
 
-class Walker:
+class HeapWalker:
     """The table of the last walk.
 
     Attributes:
         number: The number of the capture in progress.
         problems: The reason and the fix for each object that cannot be captured.
         omissions: What a restore would lose, for each object that is captured only in part.
-        uncopyable_held: Why an entry of `Node.held` is left out, by the names of the node and of the entry.
+        uncopyable_held: Why an entry of `HeapNode.held` is left out, by the names of the node and of the entry.
         native: The name of each object that a restore cannot build.
         data_pages: The pages of bulk data that each node needs.
         known: Addresses that are not entered, because another walker has them.
@@ -85,7 +92,9 @@ class Walker:
     def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
         self._entries: dict[int, _Entry] = {}
         has_grown = functools.partial(_has_grown, self._entries)  # a method would make a reference cycle
-        self.capture = Capture(storages, Bulk(None if isolated else reduce_record), isolated, has_grown)
+        self.capture = CaptureContext(
+            storages, Bulk(None if isolated else reduce_record), isolated, has_grown
+        )
         self.nodes = NodePages()
         self.number = 0
         self.problems: dict[int, tuple[str, str]] = {}
@@ -95,13 +104,13 @@ class Walker:
         self.data_pages: dict[int, tuple[bytes, ...]] = {}
         self.known: Collection[int] = ()
         self._referent_check = ReferentCheck()
-        self._batches: dict[int, list[Batch]] = {}  # by distance from the root
+        self._batches: dict[int, list[WatchedBatch]] = {}  # by distance from the root
 
     def keys(self) -> Any:
         return self._entries.keys()
 
-    def node(self, key: int) -> Node:
-        return Node(*unpack(self.nodes.get(key) or b""))
+    def node(self, key: int) -> HeapNode:
+        return HeapNode(*unpack(self.nodes.get(key) or b""))
 
     def kind_at(self, obj: object) -> str | None:
         """Return the kind of the node of `obj`, if it has one."""
@@ -112,7 +121,7 @@ class Walker:
         """Bring the table up to date. All its objects stay alive for as long as the result does.
 
         Args:
-            births: `Node.born` for the objects that a restore has built.
+            births: `HeapNode.born` for the objects that a restore has built.
         """
         self.capture.held = alive = [root]
         try:
@@ -147,7 +156,7 @@ class Walker:
             wave, depth = reached - seen, depth + 1
         self._remove(self._entries.keys() - seen)
 
-    def _visit(self, keys: array[int], batches: list[Batch], births: dict[int, int]) -> list[int]:
+    def _visit(self, keys: array[int], batches: list[WatchedBatch], births: dict[int, int]) -> list[int]:
         """Check objects one by one, and batch those that have been quiet. Returns what they refer to."""
         found: list[int] = []
         quiet: list[tuple[int, Any, _Entry, list[Any]]] = []
@@ -320,9 +329,9 @@ def _if_unextended(reference: Callable[[], object], attribute_count: int) -> obj
     return obj if len(namespace_of(obj)) == attribute_count else None
 
 
-def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> Batch | None:
+def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> WatchedBatch | None:
     watched = [obj for _, obj, entry, _ in members if not entry.pinned]
-    batch = Batch(
+    batch = WatchedBatch(
         [key for key, *_ in members], watched, {link for *_, entry, _ in members for link in entry.links}
     )
     # Another thread may have changed a member since it was checked.

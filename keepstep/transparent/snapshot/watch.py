@@ -27,7 +27,7 @@ def referents(obj: Any) -> list[Any]:
     return found
 
 
-class Batch:
+class WatchedBatch:
     """Objects that have not changed for some time, and are checked together.
 
     Attributes:

@@ -12,25 +12,25 @@ from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings, memory, pages
 from keepstep.transparent.tensors.division import Division, slot_of_region
 from keepstep.transparent.tensors.holdings import Holdings
-from keepstep.transparent.tensors.layout import Layout, Values
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of, updated_by
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
-from keepstep.transparent.tensors.slots import Entry
+from keepstep.transparent.tensors.slots import StorageEntry
 from keepstep.worker.tensors.shard import shard_identity
 
 
 @dataclass(slots=True)
-class Capture:
+class OptimizerCapture:
     """The optimizers at one commit point. `digests` is empty until the capture is complete.
 
     `division` is None unless the rank is mirrored.
     """
 
     ordinal: int
-    values: Values
-    layout: Layout
+    values: OptimizerValues
+    layout: StorageLayout
     gradient_samples: Reading
     division: Division | None
     digests: dict[str, int] = field(default_factory=dict)
@@ -54,11 +54,11 @@ class Capturer:
         self._holdings = holdings
         self._commit_points = commit_points
         self._peers = peers
-        self.layout: Layout | None = None
+        self.layout: StorageLayout | None = None
         self._addresses: list[int] = []
         self._updates_in_place = True
         self._facts = b""
-        self._announced: tuple[dict[str, int], list[tuple[Entry, str]]] = ({}, [])
+        self._announced: tuple[dict[str, int], list[tuple[StorageEntry, str]]] = ({}, [])
         self._differences: tuple[Problem, ...] = ()  # found by the last comparison with a replica
         self._unshared: tuple[Problem, ...] = ()  # likewise; these are compared at every step
         self._uncarried = ""  # the type of a value that the last update changed, and that cannot be sent
@@ -66,11 +66,11 @@ class Capturer:
             None  # at the last survey, unless a restore followed
         )
 
-    def survey(self, *, updated: bool = False) -> tuple[Values, Layout]:
+    def survey(self, *, updated: bool = False) -> tuple[OptimizerValues, StorageLayout]:
         """Return the optimizers' current values and storages."""
-        values, layout = Values(self._commit_points.alive()), self.layout
+        values, layout = OptimizerValues(self._commit_points.alive()), self.layout
         if layout is None or not layout.covers(values):
-            self.layout = Layout(values)
+            self.layout = StorageLayout(values)
             self._holdings.slots.forget(self.layout.by_storage)
         assert self.layout is not None
         self.states = values.states
@@ -91,7 +91,7 @@ class Capturer:
             self.layout = None
         return self._updates_in_place
 
-    def begin(self, optimizer: Optimizer) -> Capture:
+    def begin(self, optimizer: Optimizer) -> OptimizerCapture:
         holdings = self._holdings
         ordinal, first = self._commit_points.note_step(optimizer)
         self.stepping = updated_by(optimizer)
@@ -105,7 +105,7 @@ class Capturer:
         holdings.slots.begin()
         self.active = True
         division = Division(layout, self._commit_points.alive(), optimizer) if self.mirrored else None
-        return Capture(
+        return OptimizerCapture(
             ordinal, values, layout, holdings.gradients.before_capture(layout.parameters), division
         )
 
@@ -115,7 +115,7 @@ class Capturer:
         self._holdings.slots.end()
         self._holdings.gradients.end_capture()
 
-    def finish(self, capture: Capture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
+    def finish(self, capture: OptimizerCapture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
         holdings, peers = self._holdings, self._peers
         self._compare()
         due = peers.is_due()
@@ -206,7 +206,7 @@ class Capturer:
             found.append(findings.diverged("gradients", rank))
         self._differences = tuple(found)
 
-    def _problems(self, capture: Capture) -> tuple[Problem, ...]:
+    def _problems(self, capture: OptimizerCapture) -> tuple[Problem, ...]:
         found = [findings.unsupported(path, name) for path, name in capture.layout.unsupported[:1]]
         found += [findings.unsupported("state", name) for name in capture.values.unsupported[:1]]
         own = self._peers.own

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
 from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage, local_of
+from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage, local_of
 from keepstep.transparent.tensors.optimizers import family_of, parameters_of
 from keepstep.worker.tensors.value_format import Segment
 
@@ -42,7 +42,7 @@ class Division:
         obstacle: Why the state cannot be rebuilt, or "".
     """
 
-    def __init__(self, layout: Layout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
+    def __init__(self, layout: StorageLayout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
         self._optimizers = mirrored_optimizers(alive)
         self.logged = set(map(id, parameters_of(zero.local_optimizer(stepping))))
         self.in_snapshot: dict[int, Region] = {}
@@ -54,7 +54,7 @@ class Division:
             region = layout.regions[index]
             # The rest of a DTensor's storage is padding.
             whole = region.used_bytes >= region.data.numel() or isinstance(region.tensor, DTensor)
-            if region.role is Role.STATE:
+            if region.role is StorageRole.STATE:
                 if not whole:
                     self.obstacle = f"{region.name} is part of a larger tensor"
             elif not (whole and id(region.tensor) in mirrored):
@@ -75,7 +75,7 @@ class Division:
         return orders
 
 
-def _overwritten_by_broadcast(layout: Layout, stepping: Optimizer, mirrored: set[int]) -> set[Region]:
+def _overwritten_by_broadcast(layout: StorageLayout, stepping: Optimizer, mirrored: set[int]) -> set[Region]:
     """Return the regions of other ranks' ZeRO partitions, which arrive right after the update."""
     if not zero.is_zero(stepping):
         return set()

@@ -17,7 +17,7 @@ from keepstep.wire.tls import TlsFiles
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.buffers import host_memory
-from keepstep.worker.transfer import Manifest, TransferError, fetch_manifest, notify_source, receive
+from keepstep.worker.transfer import TransferError, TransferManifest, fetch_manifest, notify_source, receive
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer
 
 if TYPE_CHECKING:
@@ -40,9 +40,9 @@ class _Condition(threading.Event):
 class PieceSource(Protocol):
     """Where a restore gets its tensors: a `Connection`, or a checkpoint."""
 
-    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]: ...
+    def manifest(self, key: str, limit_s: float) -> tuple[TransferManifest, Any]: ...
 
-    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int: ...
+    def download(self, key: str, manifest: TransferManifest, targets: Mapping[str, Tensor]) -> int: ...
 
     def notify(self, key: str, number: int) -> None: ...
 
@@ -58,13 +58,13 @@ class Connection:
         files = TlsFiles.from_environment()
         self._tls = None if files is None else files.client()
 
-    def manifest(self, key: str, limit_s: float) -> tuple[Manifest, Any]:
+    def manifest(self, key: str, limit_s: float) -> tuple[TransferManifest, Any]:
         """Return the manifest of an offer, and its values."""
         token = self._session.identity.token
         manifest = fetch_manifest(self.address, token, key, limit_s, tls=self._tls, cancelled=self._cancelled)
         return manifest, serialization.from_bytes(manifest.values)
 
-    def download(self, key: str, manifest: Manifest, targets: Mapping[str, Tensor]) -> int:
+    def download(self, key: str, manifest: TransferManifest, targets: Mapping[str, Tensor]) -> int:
         """Fill the tensors in `targets` with the pieces of the same names, and return the bytes received."""
         skipped = {index for index, spec in enumerate(manifest.tensors) if spec.name not in targets}
         # A skipped piece still needs a buffer of its size. Untouched pages cost no memory.

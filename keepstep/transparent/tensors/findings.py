@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.tensors.slots import INLINE_BYTES, Entry
+from keepstep.transparent.tensors.slots import INLINE_BYTES, StorageEntry
 
 
 class NoReplica(Problem):
@@ -38,7 +38,7 @@ def diverged(what: str, rank: int) -> NoReplica:
     )
 
 
-def unshared(entries: Sequence[Entry], rank: int) -> NoReplica:
+def unshared(entries: Sequence[StorageEntry], rank: int) -> NoReplica:
     size_mb = sum(entry.size_bytes for entry in entries) / 1e6
     return NoReplica(
         list_names([entry.label for entry in entries]),

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from keepstep.transparent.tensors import interception
 from keepstep.transparent.tensors.gradients import Gradients
-from keepstep.transparent.tensors.layout import Layout, Values
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.memory import DeviceOrder
 from keepstep.transparent.tensors.retention import Retention
 from keepstep.transparent.tensors.slots import Slots
@@ -24,7 +24,7 @@ GRADIENT, HELD, OVERWRITTEN = "gradient:", "content:", "overwritten:"
 
 
 @dataclass(slots=True)
-class Update:
+class UpdateValues:
     """The Python side of the last update.
 
     Attributes:
@@ -36,10 +36,10 @@ class Update:
     digests: dict[str, int]
     generators: dict[str, Any] = field(default_factory=dict)
     before: dict[tuple[int, int], dict[str, Any]] = field(default_factory=dict)
-    after: Values | None = None
+    after: OptimizerValues | None = None
     encoded: list[Any] | None = None
 
-    def changes(self, layout: Layout | None) -> list[Any]:
+    def changes(self, layout: StorageLayout | None) -> list[Any]:
         if self.encoded is None:
             assert self.after is not None and layout is not None
             self.encoded = [
@@ -50,7 +50,7 @@ class Update:
         return self.encoded
 
 
-def _encode(tree: dict[str, Any], before: dict[str, Any], layout: Layout) -> dict[str, Any] | str:
+def _encode(tree: dict[str, Any], before: dict[str, Any], layout: StorageLayout) -> dict[str, Any] | str:
     """Return one optimizer's changes, or the type of a value that cannot be sent."""
     encoder = Encoder(tree["params"], layout.describe)
     try:
@@ -108,12 +108,16 @@ class Holdings:
         self.retention = Retention()
         self.gradients = Gradients(self.lock, self.order.mark)
         self.slots = Slots()
-        self.update: Update | None = None
+        self.update: UpdateValues | None = None
         self.before_write: Callable[[int], None] = lambda key: None
         self._guarded: Collection[int] = ()
 
     def retain(
-        self, update: Update, layout: Layout, stepped: Collection[int], missing: Collection[str] = ()
+        self,
+        update: UpdateValues,
+        layout: StorageLayout,
+        stepped: Collection[int],
+        missing: Collection[str] = (),
     ) -> None:
         """Become a source for the state right after `update`."""
         self.retention.retain(layout)

@@ -23,7 +23,7 @@ from keepstep.worker.tensors.tensors import versions
 from keepstep.worker.tensors.value_format import Segment
 
 
-class Role(enum.Enum):
+class StorageRole(enum.Enum):
     PARAMETER = "params"
     STATE = "state"
     GROUP = "groups"  # such as a learning rate that is a tensor
@@ -35,7 +35,7 @@ class Region:
     """One storage. `name` is the path of its first tensor, and `ordinal` identifies that tensor's optimizer."""
 
     name: str
-    role: Role
+    role: StorageRole
     ordinal: int
     storage: UntypedStorage
     data: Tensor
@@ -66,7 +66,7 @@ def has_storage(tensor: Tensor) -> bool:
     )
 
 
-class Values:
+class OptimizerValues:
     """A copy of the Python values of some optimizers, which shares their tensors.
 
     Attributes:
@@ -85,10 +85,10 @@ class Values:
         self.unsupported, self.opaque = copier.unsupported, copier.opaque
 
 
-class Layout:
-    """The storages of the tensors in `Values`. It stays valid while they are only written in place."""
+class StorageLayout:
+    """The storages of the tensors in `OptimizerValues`. It stays valid while they are only written in place."""
 
-    def __init__(self, values: Values) -> None:
+    def __init__(self, values: OptimizerValues) -> None:
         self.regions: list[Region] = []
         self.by_storage: dict[int, Region] = {}
         self.parameters: dict[str, Tensor] = {}
@@ -118,12 +118,12 @@ class Layout:
         def label(key: Any) -> str:
             return indices.get(key if type(key) is int else id(key)) or str(key)
 
-        for role in Role:
+        for role in StorageRole:
             for path, tensor in tensors_in(tree[role.value], f"{prefix}/{role.value}", label):
                 if id(tensor) not in self._descriptions:
                     self._add_tensor(path, role, ordinal, tensor)
 
-    def _add_tensor(self, path: str, role: Role, ordinal: int, tensor: Tensor) -> None:
+    def _add_tensor(self, path: str, role: StorageRole, ordinal: int, tensor: Tensor) -> None:
         local = local_of(tensor)
         if not has_storage(local):
             self._descriptions[id(tensor)] = None
@@ -137,7 +137,7 @@ class Layout:
             self.regions.append(region)
         if role is region.role:
             region.used_bytes += local.nbytes
-        if role is Role.PARAMETER:
+        if role is StorageRole.PARAMETER:
             self.parameters[path] = tensor
         self._descriptions[id(tensor)] = (region.description, tuple(Geometry.of(local)), placement_of(tensor))
         self._locals.append(local)
@@ -151,7 +151,7 @@ class Layout:
         self._selection = self._selection or Selection(self.views, sampled=True)
         return Reading(self._selection)
 
-    def covers(self, values: Values) -> bool:
+    def covers(self, values: OptimizerValues) -> bool:
         """Return whether `values` has the same tensors, in the same memory."""
         return (
             len(values.tensors) == len(self._tensors)
@@ -175,8 +175,8 @@ class Layout:
         wrapped, found = wrapped_names(), {}
         for region in self.regions:
             prefix, role, index, *rest = region.name.split("/")
-            parameter = self.parameters.get(f"{prefix}/{Role.PARAMETER.value}/{index}")
-            known = region.role in (Role.PARAMETER, Role.STATE) and id(parameter) in wrapped
+            parameter = self.parameters.get(f"{prefix}/{StorageRole.PARAMETER.value}/{index}")
+            known = region.role in (StorageRole.PARAMETER, StorageRole.STATE) and id(parameter) in wrapped
             found[region.name] = "/".join([prefix, role, wrapped[id(parameter)] if known else index, *rest])
         return found if len(set(found.values())) == len(found) else {name: name for name in found}
 
@@ -262,7 +262,7 @@ class Binder:
         *,
         in_place: bool = False,
     ) -> Tensor:
-        """Return the tensor that `Layout.describe` described. Raises RestoreError.
+        """Return the tensor that `StorageLayout.describe` described. Raises RestoreError.
 
         That is `existing` if it has the right geometry, or if `in_place` says that it is a parameter.
         """

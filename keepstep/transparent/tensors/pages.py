@@ -19,7 +19,7 @@ PACKED_BYTES = 4 << 10  # contents up to this size share their group's page
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class StorageRow:
     """One storage in a snapshot. It has either `content` or the `fingerprint` of its content."""
 
     slot: int
@@ -30,12 +30,12 @@ class Row:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class TensorPages:
     """The decoded pages."""
 
     header: dict[str, Any]
     facts: dict[str, Any]
-    rows: dict[int, Row]
+    rows: dict[int, StorageRow]
 
 
 def to_page(value: Any, previous: bytes = b"") -> bytes:
@@ -44,7 +44,7 @@ def to_page(value: Any, previous: bytes = b"") -> bytes:
     return previous if page == previous else page
 
 
-def encode_group(rows: Iterable[Row], previous: Sequence[bytes]) -> list[bytes]:
+def encode_group(rows: Iterable[StorageRow], previous: Sequence[bytes]) -> list[bytes]:
     listed: list[list[Any]] = []
     packed: list[bytes] = []
     pages: list[bytes] = []
@@ -56,7 +56,7 @@ def encode_group(rows: Iterable[Row], previous: Sequence[bytes]) -> list[bytes]:
     return [previous[0] if previous and previous[0] == first else first, *pages]
 
 
-def decode(pages: Sequence[bytes]) -> Record:
+def decode(pages: Sequence[bytes]) -> TensorPages:
     """Decode the pages of one snapshot. Raises RestoreError."""
     try:
         header, facts, rows = json.loads(pages[0]), json.loads(pages[1]), {}
@@ -76,13 +76,13 @@ def decode(pages: Sequence[bytes]) -> Record:
                     )
                 if content is not None and sum(map(len, content)) != size_bytes:
                     raise ValueError(f"slot {slot} is incomplete")
-                rows[slot] = Row(slot, size_bytes, flags, fingerprint, content)
+                rows[slot] = StorageRow(slot, size_bytes, flags, fingerprint, content)
     except (ValueError, TypeError, IndexError) as error:
         raise RestoreError(f"the snapshot's tensor pages are malformed: {error}") from None
-    return Record(header, facts, rows)
+    return TensorPages(header, facts, rows)
 
 
-def digest_differences(left: Record, right: Record) -> list[str]:
+def digest_differences(left: TensorPages, right: TensorPages) -> list[str]:
     """Name the optimizers' tensors whose samples differ in two snapshots of the same commit point."""
     names = {"update": "the gradients", "waiting": "the other optimizers' gradients"}
     return [

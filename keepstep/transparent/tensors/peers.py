@@ -11,10 +11,17 @@ import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from keepstep.core.replicas.comparison import Entry, Kind, Table, decode_all, derive_sets, encode
+from keepstep.core.replicas.comparison import (
+    ReplicaEntry,
+    ReplicaKind,
+    Table,
+    decode_all,
+    derive_sets,
+    encode,
+)
 from keepstep.errors import ProtectionError
 from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.layout import Layout, Region
+from keepstep.transparent.tensors.layout import Region, StorageLayout
 
 if TYPE_CHECKING:
     from keepstep.worker.groups.store import AgentStore
@@ -29,7 +36,10 @@ def table_of(regions: Sequence[Region]) -> Table:
     """Return the regions' checksums, for a comparison between ranks."""
     sums = memory.sums_of([region.data for region in regions])
     pairs = zip(regions, sums, strict=True)
-    return {region.name: Entry(value, region.data.numel(), Kind.SYNCHRONIZED) for region, value in pairs}
+    return {
+        region.name: ReplicaEntry(value, region.data.numel(), ReplicaKind.SYNCHRONIZED)
+        for region, value in pairs
+    }
 
 
 class Peers:
@@ -71,7 +81,7 @@ class Peers:
 
     # ---- replica sets ---------------------------------------------------------------------------
 
-    def contribute(self, layout: Layout, gradients_digest: int) -> None:
+    def contribute(self, layout: StorageLayout, gradients_digest: int) -> None:
         """Publish checksums after an update, if it is time. The last rank to do so derives the sets."""
         session, store = self._session, self._store()
         step = session.machine.step_count
@@ -79,7 +89,10 @@ class Peers:
             return
         self._contributed = True
         # A first update may change nothing, if the learning rate starts at zero.
-        table = {**table_of(layout.regions), "the gradient": Entry(gradients_digest, 1, Kind.SYNCHRONIZED)}
+        table = {
+            **table_of(layout.regions),
+            "the gradient": ReplicaEntry(gradients_digest, 1, ReplicaKind.SYNCHRONIZED),
+        }
         try:
             store.set(
                 f"tensors/table/{step}/{session.rank}",

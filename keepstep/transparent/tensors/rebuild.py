@@ -17,9 +17,9 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.division import Division, mirrored_optimizers, slot_of_region
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.layout import Layout, Role, Values, local_of
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole, local_of
 from keepstep.transparent.tensors.optimizers import parameters_of
-from keepstep.transparent.tensors.restore import Restore
+from keepstep.transparent.tensors.restore import TensorRestore
 
 MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complements the mirror
 
@@ -40,7 +40,7 @@ def is_mirrored(record: Sequence[bytes]) -> bool:
 
 
 def rebuild(
-    restore: Restore, source: MirroredTensors, alive: Mapping[int, Optimizer], gradients: Gradients
+    restore: TensorRestore, source: MirroredTensors, alive: Mapping[int, Optimizer], gradients: Gradients
 ) -> list[str]:
     """Complete `restore`. Returns the names of the gradients for which zeros stand in. May be repeated.
 
@@ -125,12 +125,12 @@ def _reorder(optimizer: Optimizer, order: Sequence[int]) -> None:
         optimizer.state[parameters[index]] = optimizer.state.pop(parameters[index], {})
 
 
-def _bind(restore: Restore, alive: Mapping[int, Optimizer]) -> Layout:
+def _bind(restore: TensorRestore, alive: Mapping[int, Optimizer]) -> StorageLayout:
     """Move optimizer state into the storages that the heap has given to the script's own references to it."""
-    layout, moved = Layout(Values(alive)), False
+    layout, moved = StorageLayout(OptimizerValues(alive)), False
     for region in layout.regions:
         bound = restore.binder.storages.get(region.name, region.storage)
-        if bound is not region.storage and region.role is Role.STATE:
+        if bound is not region.storage and region.role is StorageRole.STATE:
             if bound.nbytes() != region.storage.nbytes():
                 raise RestoreError(f"{region.name} has another size in the mirror")
             local = local_of(region.tensor)
@@ -139,4 +139,4 @@ def _bind(restore: Restore, alive: Mapping[int, Optimizer]) -> Layout:
             moved = True
     if unfilled := restore.binder.storages.keys() - set(layout.names):
         raise RestoreError(f"the mirror does not hold {min(unfilled)}")
-    return Layout(Values(alive)) if moved else layout
+    return StorageLayout(OptimizerValues(alive)) if moved else layout

@@ -13,11 +13,18 @@ from torch.optim import Optimizer
 from keepstep.core.events import FingerprintTaken, ReplicaChecked, StateDescribed
 from keepstep.core.replicas.comparison import encode
 from keepstep.core.replicas.table import OPTIMIZER, PARAMETERS, PER_RANK
-from keepstep.transparent.tensors.layout import Layout, Region, Role, Values, has_storage, local_of
+from keepstep.transparent.tensors.layout import (
+    OptimizerValues,
+    Region,
+    StorageLayout,
+    StorageRole,
+    has_storage,
+    local_of,
+)
 from keepstep.transparent.tensors.peers import table_of
 from keepstep.transparent.tensors.state import TensorState
 from keepstep.worker.session import timeouts
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.state_report import (
     FINGERPRINT_STEP,
     ROUNDS,
@@ -37,7 +44,7 @@ if TYPE_CHECKING:
 class StateReports:
     """What a live rank reports after its updates. An error here only ends the reports."""
 
-    def __init__(self, session: Session, tensors: TensorState, reports: Reports) -> None:
+    def __init__(self, session: Session, tensors: TensorState, reports: ReportWriter) -> None:
         self._session = session
         self._tensors = tensors
         self._reports = reports
@@ -64,7 +71,7 @@ class StateReports:
                 self._write("fingerprint", step - 1)
             if layout is None:  # protection is off
                 if step == first:
-                    self._describe(Layout(Values({0: optimizer})), step)
+                    self._describe(StorageLayout(OptimizerValues({0: optimizer})), step)
             elif not self.described and is_due(step - first + FINGERPRINT_STEP, recovering):
                 self._describe(layout, step)
             elif not recovering and step > first:
@@ -87,7 +94,7 @@ class StateReports:
         line = {kind: True, "step": step, "digest": fingerprint.combine_digests(digests), "tensors": digests}
         self._reports.write(rank, line)
 
-    def _compare(self, layout: Layout, step: int) -> None:
+    def _compare(self, layout: StorageLayout, step: int) -> None:
         """Send the checksums of one share of the regions, if it is time."""
         session, own = self._session, self._tensors.peers.own
         period = session.link.welcome.replica_check_steps
@@ -101,14 +108,16 @@ class StateReports:
         lineage = session.machine.lineage.digest
         session.link.send(ReplicaChecked(worker=session.worker, step=step, lineage=lineage, table=table))
 
-    def _describe(self, layout: Layout, step: int) -> None:
+    def _describe(self, layout: StorageLayout, step: int) -> None:
         session, self.described = self._session, True
         worker, rank, identity = session.worker, session.rank, self._tensors.shard()
         assert rank is not None
         labels = layout.labels()
         grouped: dict[str, dict[str, Region]] = {PARAMETERS: {}, OPTIMIZER: {}}
         for region in layout.regions:
-            grouped[PARAMETERS if region.role is Role.PARAMETER else OPTIMIZER][labels[region.name]] = region
+            grouped[PARAMETERS if region.role is StorageRole.PARAMETER else OPTIMIZER][
+                labels[region.name]
+            ] = region
         parts, digests = [], {}
         for part, regions in grouped.items():
             if regions:
@@ -145,7 +154,7 @@ def _sampled_digest(tensors: dict[str, Tensor]) -> str:
 
 def _named_tensors(optimizer: Optimizer) -> dict[str, Tensor]:
     """Return an optimizer's tensors, and the other parameters and buffers of the wrapped models that it trains."""
-    layout = Layout(Values({0: optimizer}))
+    layout = StorageLayout(OptimizerValues({0: optimizer}))
     labels = layout.labels()
     found = {labels[one.name].removeprefix("optimizer0/"): one.tensor for one in layout.regions}
     found |= {path: one for path, one in layout.parameters.items() if path not in labels}  # shared storages

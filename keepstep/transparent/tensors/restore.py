@@ -16,18 +16,25 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.holdings import GRADIENT, HELD, OVERWRITTEN, Update, is_same_state
-from keepstep.transparent.tensors.layout import Binder, Layout, Role, Values, has_storage, local_of
+from keepstep.transparent.tensors.holdings import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
+from keepstep.transparent.tensors.layout import (
+    Binder,
+    OptimizerValues,
+    StorageLayout,
+    StorageRole,
+    has_storage,
+    local_of,
+)
 from keepstep.transparent.tensors.memory import Geometry
-from keepstep.transparent.tensors.slots import Entry, Slots
+from keepstep.transparent.tensors.slots import Slots, StorageEntry
 from keepstep.transparent.tensors.trees import Merger
 from keepstep.worker.tensors import rng
-from keepstep.worker.transfer import Manifest
+from keepstep.worker.transfer import TransferManifest
 
 
 @dataclass(slots=True)
 class Copied:
-    """The result of `Restore.copy_from`.
+    """The result of `TensorRestore.copy_from`.
 
     Attributes:
         unguarded: Names of the regions that came from the source's live memory.
@@ -35,8 +42,8 @@ class Copied:
         torn: The regions do not match their samples, so the copy must be repeated.
     """
 
-    update: Update
-    layout: Layout
+    update: UpdateValues
+    layout: StorageLayout
     size_bytes: int
     unguarded: list[str]
     missing: list[str]
@@ -45,10 +52,12 @@ class Copied:
     inexact: list[str] = field(default_factory=list)
 
 
-class Restore:
+class TensorRestore:
     """One restore of a snapshot. With `final` False, only the contents in the snapshot itself are restored."""
 
-    def __init__(self, record: pages.Record, optimizer: Optimizer, previous: Slots, *, final: bool) -> None:
+    def __init__(
+        self, record: pages.TensorPages, optimizer: Optimizer, previous: Slots, *, final: bool
+    ) -> None:
         self.record = record
         self.final = final
         self.optimizer = optimizer
@@ -57,7 +66,7 @@ class Restore:
         self.binder = Binder()
         self.states: dict[tuple[Any, ...], Any] = {}  # by name
         self._by_slot: dict[int, UntypedStorage] = {}
-        self._wanted: dict[int, Entry] = {}  # by slot: contents that are still missing
+        self._wanted: dict[int, StorageEntry] = {}  # by slot: contents that are still missing
         self._own = previous.storages() if final else []
         self._own_sums: dict[int, tuple[int, ...]] = {}  # by the storage's id
 
@@ -98,7 +107,7 @@ class Restore:
         self._adopt(row, storage, is_own=storage is existing)
         return storage
 
-    def _adopt(self, row: pages.Row, storage: UntypedStorage, *, is_own: bool) -> None:
+    def _adopt(self, row: pages.StorageRow, storage: UntypedStorage, *, is_own: bool) -> None:
         self._by_slot[row.slot] = storage
         entry = self.slots.adopt(storage, row)
         if row.content is not None:
@@ -107,7 +116,7 @@ class Restore:
         elif self.final and not (is_own and self._matches(storage, entry)):
             self._wanted[row.slot] = entry
 
-    def _matches(self, storage: UntypedStorage, entry: Entry) -> bool:
+    def _matches(self, storage: UntypedStorage, entry: StorageEntry) -> bool:
         if id(storage) not in self._own_sums:
             [self._own_sums[id(storage)]] = memory.chunk_sums([memory.view_of(storage)])
         sums = self._own_sums[id(storage)]
@@ -176,12 +185,12 @@ class Restore:
             RestoreError: If this source cannot provide the state.
             TransferError: If the transfer failed.
         """
-        in_snapshot = self.gradients_in_snapshot(Layout(Values(alive)).parameters)
+        in_snapshot = self.gradients_in_snapshot(StorageLayout(OptimizerValues(alive)).parameters)
         self._fill_from_own()
         manifest, values = connection.manifest(key, limit_s)
         self._check_replica(values, alive)
         self._merge(values["optimizers"], alive)
-        layout = Layout(Values(alive))
+        layout = StorageLayout(OptimizerValues(alive))
         # Names of gradients are those of the parameters, which depend on the optimizers that are alive.
         placed = gradients.place(layout.parameters, values["gradients"], in_snapshot)
         offered = {spec.name for spec in manifest.tensors}
@@ -204,7 +213,7 @@ class Restore:
         expected = {name: value for name, value in values["samples"].items() if name in regions}
         checked = {name: value for name, value in expected.items() if name in offered}
         torn = memory.sample([regions[name] for name in checked]).values != list(checked.values())
-        update = Update(values["digests"], values["generators"], encoded=values["optimizers"])
+        update = UpdateValues(values["digests"], values["generators"], encoded=values["optimizers"])
         copied = Copied(update, layout, size_bytes, list(expected), missing, values["volatile"], torn)
         if overwritten:
             copied.inexact.append(
@@ -212,7 +221,7 @@ class Restore:
                 "copy was made in time. Write with a method such as copy_(), and leave host memory for a copy"
             )
         if unfilled := sorted(self.binder.storages.keys() - regions.keys()):
-            if any(f"/{Role.PARAMETER.value}/" in name for name in unfilled):
+            if any(f"/{StorageRole.PARAMETER.value}/" in name for name in unfilled):
                 raise RestoreError(f"the replica no longer has {list_names(unfilled)}")
             copied.inexact.append(
                 f"the update discarded {list_names(unfilled)}, which the script still holds"
@@ -262,7 +271,7 @@ class Restore:
             )
         return {name: memory.view_of(self.binder.storages[name]) for name in wanted}
 
-    def _contents(self, manifest: Manifest) -> dict[str, Tensor]:
+    def _contents(self, manifest: TransferManifest) -> dict[str, Tensor]:
         targets = {
             HELD + one.fingerprint: memory.view_of(self._by_slot[slot]) for slot, one in self._wanted.items()
         }

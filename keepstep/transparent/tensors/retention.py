@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.layout import Layout, Region, Role, has_storage
+from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.tensors.tensors import in_memory_order
@@ -41,7 +41,7 @@ class Retention:
 
     def __init__(self) -> None:
         self.volatile: set[str] = set()
-        self.layout: Layout | None = None
+        self.layout: StorageLayout | None = None
         self.names: list[str] = []
         self._versions: list[int] = []
         self._samples = memory.sample(())
@@ -55,7 +55,7 @@ class Retention:
             str, tuple[int, int]
         ] = {}  # by name: the update of the last one, and how many in a row
         self._updates = 0
-        self._plan: tuple[Layout, int, list[Region]] | None = None
+        self._plan: tuple[StorageLayout, int, list[Region]] | None = None
         self._sums: dict[Region, int] = {}
         self._full_checks_due, self._full_checks_left = 0, _MAX_FULL_CHECKS
         self._probe: tuple[Region, Tensor, Tensor] | None = None
@@ -71,7 +71,7 @@ class Retention:
         if not keep_layout:
             self._plan = None
 
-    def retain(self, layout: Layout) -> None:
+    def retain(self, layout: StorageLayout) -> None:
         """Call right after an update."""
         self.layout, self.names, self._versions = layout, layout.names, layout.versions()
         copied = self._regions_to_copy(layout)
@@ -85,15 +85,15 @@ class Retention:
         if self._full_checks_due and self._full_checks_left:
             self._full_checks_due -= 1
             self._full_checks_left -= 1
-            watched = [one for one in self._live(layout) if one.role is not Role.STATE]
+            watched = [one for one in self._live(layout) if one.role is not StorageRole.STATE]
             self._sums = dict(zip(watched, memory.sums_of([one.data for one in watched]), strict=True))
         self._start_probe(layout)
 
-    def _regions_to_copy(self, layout: Layout) -> list[Region]:
+    def _regions_to_copy(self, layout: StorageLayout) -> list[Region]:
         if self._plan is not None and self._plan[:2] == (layout, len(self.volatile)) and not self.uncopied:
             return self._plan[2]
         room, chosen = ALWAYS_COPIED_BYTES, set()
-        for role in (Role.GROUP, Role.ATTRIBUTE, Role.PARAMETER, Role.STATE):
+        for role in (StorageRole.GROUP, StorageRole.ATTRIBUTE, StorageRole.PARAMETER, StorageRole.STATE):
             size = sum(region.data.numel() for region in layout.regions if region.role is role)
             if size <= room:
                 room -= size
@@ -113,16 +113,16 @@ class Retention:
         self._plan = (layout, len(self.volatile), copied)
         return copied
 
-    def _live(self, layout: Layout) -> list[Region]:
+    def _live(self, layout: StorageLayout) -> list[Region]:
         return [region for region in layout.regions if region.name not in self._copies]
 
-    def _start_probe(self, layout: Layout) -> None:
+    def _start_probe(self, layout: StorageLayout) -> None:
         """Copy the next piece of a live parameter, to find sparse writes through `.data` such as clamping."""
         index, offset = self._cursor
         for _ in range(len(layout.regions) + 1):
             region = layout.regions[index % len(layout.regions)]
             if (
-                region.role is not Role.STATE
+                region.role is not StorageRole.STATE
                 and region.name not in self._copies
                 and offset < region.data.numel()
             ):
@@ -133,7 +133,7 @@ class Retention:
 
     # ---- at the next commit point ---------------------------------------------------------------
 
-    def start_review(self, layout: Layout, samples: Reading) -> list[Reading]:
+    def start_review(self, layout: StorageLayout, samples: Reading) -> list[Reading]:
         """Start the readings for `review`. `samples` are those of the current `layout`."""
         old = self.layout
         if old is None or old.resized():
@@ -172,7 +172,7 @@ class Retention:
     def distrust(self) -> None:
         """Copy all parameters from now on. A write that the guard misses may hit any of them next time."""
         if self.layout is not None:
-            self.volatile.update(one.name for one in self.layout.regions if one.role is not Role.STATE)
+            self.volatile.update(one.name for one in self.layout.regions if one.role is not StorageRole.STATE)
 
     # ---- during the segment ---------------------------------------------------------------------
 
@@ -254,7 +254,7 @@ class Retention:
         pairs = zip(self.layout.regions, self._samples.values, strict=True)
         return {region.name: value for region, value in pairs if region.name not in self._copies}
 
-    def _search(self, layout: Layout, regions: list[Region]) -> dict[str, Tensor]:
+    def _search(self, layout: StorageLayout, regions: list[Region]) -> dict[str, Tensor]:
         """Look for the script's own backups, as when it has swapped in averaged weights for an evaluation."""
         sizes = {region.data.numel() for region in regions}
         candidates = []

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 
 from torch import Tensor, UntypedStorage
 
-from keepstep.transparent.snapshot.page_guards import PageGuards, Span
+from keepstep.transparent.snapshot.page_guards import MemorySpan, PageGuards
 from keepstep.transparent.tensors import memory, pages
 from keepstep.transparent.tensors.memory import Reading
-from keepstep.transparent.tensors.pages import PAGE_BYTES, Row
+from keepstep.transparent.tensors.pages import PAGE_BYTES, StorageRow
 from keepstep.worker.tensors.tensors import version
 from keepstep.worker.tensors.value_format import Segment
 
@@ -32,7 +32,7 @@ _UNGUARDED_READ_BYTES = (
 _GROUP_SLOTS = 64
 
 
-class Flag(enum.IntFlag):
+class StorageFlag(enum.IntFlag):
     INITIAL = 1  # unchanged since the first commit point, so a replacement probably builds it too
     CHANGING = 2  # written in place at least once
     UNVERSIONED = 4  # written without moving a version counter: read in full at every step
@@ -41,7 +41,7 @@ class Flag(enum.IntFlag):
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class StorageEntry:
     """What is known about one storage."""
 
     slot: int
@@ -61,9 +61,9 @@ class Entry:
     def description(self) -> tuple[str, int, int, str]:
         return ("slot", self.slot, self.size_bytes, self.device_type)
 
-    def row(self) -> Row:
+    def row(self) -> StorageRow:
         fingerprint = self.fingerprint if self.content is None else ""
-        return Row(self.slot, self.size_bytes, self.flags, fingerprint, self.content)
+        return StorageRow(self.slot, self.size_bytes, self.flags, fingerprint, self.content)
 
 
 @dataclass(slots=True)
@@ -81,23 +81,23 @@ class Slots:
 
     def __init__(self) -> None:
         self.next_slot = 0
-        self.held: dict[Entry, Held] = {}
+        self.held: dict[StorageEntry, Held] = {}
         self.uncopied: list[str] = []  # labels of the changing storages for which `hold` found no memory
         self.assumed_arrays: tuple[Hashable, ...] = ()  # descriptions of NumPy's storages with Flag.ASSUMED
-        self._touched: set[Entry] = set()  # since the last `hold`
-        self._strongly_held: set[Entry] = set()
-        self._with_content: set[Entry] = set()
+        self._touched: set[StorageEntry] = set()  # since the last `hold`
+        self._strongly_held: set[StorageEntry] = set()
+        self._with_content: set[StorageEntry] = set()
         self._first_capture = True
-        self._entries: dict[int, Entry] = {}  # by the storage's id
+        self._entries: dict[int, StorageEntry] = {}  # by the storage's id
         self._dead: deque[tuple[int, weakref.ref[UntypedStorage]]] = deque()
-        self._groups: dict[int, dict[int, Entry]] = {}
+        self._groups: dict[int, dict[int, StorageEntry]] = {}
         self._pages: dict[int, list[bytes]] = {}
         self._dirty: set[int] = set()
-        self._reached: dict[Entry, tuple[Tensor, int]] = {}  # in this capture: bytes and version
-        self._inline: list[Entry] = []
-        self._guarded: list[Entry] = []
+        self._reached: dict[StorageEntry, tuple[Tensor, int]] = {}  # in this capture: bytes and version
+        self._inline: list[StorageEntry] = []
+        self._guarded: list[StorageEntry] = []
         self._readings: list[Reading] = []
-        self._page_guards = PageGuards[Entry]()
+        self._page_guards = PageGuards[StorageEntry]()
         self._turn = 0
         self._room_bytes = 0  # of INLINE_BYTES, in this capture
 
@@ -106,21 +106,21 @@ class Slots:
     def begin(self) -> None:
         self._reached = {}
 
-    def find(self, storage: UntypedStorage) -> Entry | None:
+    def find(self, storage: UntypedStorage) -> StorageEntry | None:
         entry = self._entries.get(id(storage))
         current = entry is not None and entry.reference() is storage and entry.size_bytes == storage.nbytes()
         return entry if current else None
 
-    def reached(self, storage: UntypedStorage) -> Entry | None:
+    def reached(self, storage: UntypedStorage) -> StorageEntry | None:
         """Return the storage's entry if this capture has reached it."""
         entry = self._entries.get(id(storage))
         return entry if entry in self._reached else None
 
-    def reach(self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None) -> Entry:
+    def reach(self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None) -> StorageEntry:
         """Include a storage in this capture, under `slot` or the next free number."""
         entry = self.find(storage)
         if entry is None or slot not in (None, entry.slot):
-            flags = Flag.INITIAL if self._first_capture else 0
+            flags = StorageFlag.INITIAL if self._first_capture else 0
             entry = self.add(storage, self.next_slot if slot is None else slot, flags)
             entry.label = (
                 f"a {str(tensor.dtype).removeprefix('torch.')} tensor of shape {tuple(tensor.shape)}"
@@ -129,14 +129,16 @@ class Slots:
         self._reached[entry] = (memory.view_of(storage), version(tensor))
         return entry
 
-    def add(self, storage: UntypedStorage, slot: int, flags: int) -> Entry:
+    def add(self, storage: UntypedStorage, slot: int, flags: int) -> StorageEntry:
         key, dead = id(storage), self._dead
         if key in self._entries:
             self._remove(key)
         if (other := self._groups.get(slot // _GROUP_SLOTS, {}).get(slot)) is not None:
             self._remove(next(known for known, entry in self._entries.items() if entry is other))
         reference = weakref.ref(storage, lambda reference: dead.append((key, reference)))
-        entry = self._entries[key] = Entry(slot, reference, storage.nbytes(), storage.device.type, int(flags))
+        entry = self._entries[key] = StorageEntry(
+            slot, reference, storage.nbytes(), storage.device.type, int(flags)
+        )
         self._groups.setdefault(slot // _GROUP_SLOTS, {})[slot] = entry
         self._dirty.add(slot // _GROUP_SLOTS)
         return entry
@@ -172,7 +174,7 @@ class Slots:
     def _place(self) -> None:
         self._inline, self._guarded = [], []
         room = {False: INLINE_BYTES, True: SPARE_INLINE_BYTES}
-        initial, obtainable = int(Flag.INITIAL), int(Flag.INITIAL | Flag.SHARED)
+        initial, obtainable = int(StorageFlag.INITIAL), int(StorageFlag.INITIAL | StorageFlag.SHARED)
         for entry in self._with_content - self._reached.keys():
             room[bool(entry.flags & obtainable)] -= entry.size_bytes
         for entry in sorted(self._reached, key=lambda entry: (entry.size_bytes, entry.slot)):
@@ -185,17 +187,19 @@ class Slots:
                 self._guarded.append(entry)
         self._room_bytes = room[False]
 
-    def _place_written(self, candidates: Iterable[Entry]) -> None:
+    def _place_written(self, candidates: Iterable[StorageEntry]) -> None:
         """Move into the snapshot what was left out as obtainable, and has turned out to be written."""
         for entry in candidates:
-            is_private = entry.content is None and not entry.flags & (Flag.INITIAL | Flag.SHARED)
+            is_private = entry.content is None and not entry.flags & (
+                StorageFlag.INITIAL | StorageFlag.SHARED
+            )
             if is_private and entry.size_bytes <= self._room_bytes:
                 self._room_bytes -= entry.size_bytes
                 self._store(entry, memory.read([self._reached[entry][0]]).values[0])
                 self._guarded.remove(entry)
                 self._inline.append(entry)
 
-    def finish_reading(self, compared: Iterable[Entry]) -> list[bytes]:
+    def finish_reading(self, compared: Iterable[StorageEntry]) -> list[bytes]:
         """Return the pages of all slots. The entries in `compared` get a fingerprint even if they are inline."""
         contents, samples = (reading.values for reading in self._readings)
         for entry, data in zip(self._inline, contents, strict=True):
@@ -204,7 +208,7 @@ class Slots:
         for entry, value in zip(self._guarded, samples, strict=True):
             young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
             moved = value != entry.sample or entry.version not in (self._reached[entry][1], None)
-            if young or moved or entry.flags & Flag.UNVERSIONED:
+            if young or moved or entry.flags & StorageFlag.UNVERSIONED:
                 suspects.append(entry)
             entry.sample = value
         suspects += self._check_trusted(set(suspects))
@@ -220,7 +224,7 @@ class Slots:
         self._readings = []
         return self._encode()
 
-    def _store(self, entry: Entry, data: Segment) -> None:
+    def _store(self, entry: StorageEntry, data: Segment) -> None:
         """Update an inline entry's content, and keep the pages that are unchanged."""
         old, view = entry.content, memoryview(data)
         pieces = [view[at : at + PAGE_BYTES] for at in range(0, len(view), PAGE_BYTES)] or [view]
@@ -238,17 +242,21 @@ class Slots:
         entry.sums, entry.fingerprint = (), ""
         self._dirty.add(entry.slot // _GROUP_SLOTS)
 
-    def _note_change(self, entry: Entry) -> None:
-        flags = entry.flags if entry.flags & Flag.CHANGING else int(Flag.CHANGING)
-        entry.flags = flags | (int(Flag.UNVERSIONED) if self._reached[entry][1] == entry.version else 0)
+    def _note_change(self, entry: StorageEntry) -> None:
+        flags = entry.flags if entry.flags & StorageFlag.CHANGING else int(StorageFlag.CHANGING)
+        entry.flags = flags | (
+            int(StorageFlag.UNVERSIONED) if self._reached[entry][1] == entry.version else 0
+        )
 
-    def _check_trusted(self, read_anyway: Collection[Entry]) -> list[Entry]:
+    def _check_trusted(self, read_anyway: Collection[StorageEntry]) -> list[StorageEntry]:
         """Look for writes that move no version counter. Returns the entries that must be read in full."""
         trusted = [entry for entry in self._guarded if entry not in read_anyway]
         on_host = {entry: self._reached[entry][0] for entry in trusted if entry.device_type == "cpu"}
         # NumPy writes without a version counter. Memory that it can reach cannot be resized.
         arrays = [entry for entry, data in on_host.items() if not data.untyped_storage().resizable()]
-        spans = {entry: Span(on_host[entry].data_ptr(), entry.size_bytes) for entry in (*arrays, *on_host)}
+        spans = {
+            entry: MemorySpan(on_host[entry].data_ptr(), entry.size_bytes) for entry in (*arrays, *on_host)
+        }
         unchanged, suspects = self._page_guards.check(spans)
         room_bytes = _UNGUARDED_READ_BYTES
         for entry in arrays:
@@ -259,14 +267,14 @@ class Slots:
             entry for entry in trusted if entry not in unchanged and entry not in suspects
         )
         self.assumed_arrays = tuple(entry.description for entry in arrays if entry in assumed)
-        flag = int(Flag.ASSUMED)
+        flag = int(StorageFlag.ASSUMED)
         for entry in self._reached:
             if bool(entry.flags & flag) != (entry in assumed):
                 entry.flags ^= flag
                 self._dirty.add(entry.slot // _GROUP_SLOTS)
         return [*suspects, *self._probe(list(assumed))]
 
-    def _probe(self, trusted: list[Entry]) -> list[Entry]:
+    def _probe(self, trusted: list[StorageEntry]) -> list[StorageEntry]:
         """Check one chunk, in rotation, for a write that the guard has missed. Returns its entry if it changed."""
         if not trusted:
             return []
@@ -277,7 +285,7 @@ class Slots:
         data = self._reached[entry][0][chunk * memory.CHUNK_BYTES : (chunk + 1) * memory.CHUNK_BYTES]
         return [] if memory.sums_of([data]) == [entry.sums[chunk]] else [entry]
 
-    def _fingerprint(self, entries: list[Entry]) -> None:
+    def _fingerprint(self, entries: list[StorageEntry]) -> None:
         guarded = set(self._guarded) if entries else set()
         for entry, sums in zip(
             entries, memory.chunk_sums([self._reached[one][0] for one in entries]), strict=True
@@ -311,26 +319,28 @@ class Slots:
 
     # ---- comparison with a replica --------------------------------------------------------------
 
-    def comparable(self) -> list[Entry]:
+    def comparable(self) -> list[StorageEntry]:
         """Return the entries of this capture for which it matters whether a replica holds the same."""
-        lasting = [one for one in self._inline if one.age and not one.flags & Flag.INITIAL]
-        outside = [one for one in self._guarded if not one.flags & Flag.INITIAL]
+        lasting = [one for one in self._inline if one.age and not one.flags & StorageFlag.INITIAL]
+        outside = [one for one in self._guarded if not one.flags & StorageFlag.INITIAL]
         if sum(entry.size_bytes for entry in lasting) <= SPARE_INLINE_BYTES and not outside:
             return []
         return [entry for entry in lasting if entry.size_bytes > pages.PACKED_BYTES] + outside
 
-    def unconfirmed(self) -> list[Entry]:
+    def unconfirmed(self) -> list[StorageEntry]:
         """Return the entries of this capture that did not fit, and that no replica is known to hold."""
-        return [one for one in self._guarded if not one.flags & (Flag.INITIAL | Flag.SHARED)]
+        return [one for one in self._guarded if not one.flags & (StorageFlag.INITIAL | StorageFlag.SHARED)]
 
-    def note_comparison(self, results: Iterable[tuple[Entry, bool]]) -> list[Entry]:
+    def note_comparison(self, results: Iterable[tuple[StorageEntry, bool]]) -> list[StorageEntry]:
         """Note which entries a replica held too. Returns those that it did not, and that did not fit."""
         lost = []
         for entry, shared in results:
             # One that was taken for shared may fit from now on.
-            if not shared and entry.content is None and not entry.flags & Flag.SHARED:
+            if not shared and entry.content is None and not entry.flags & StorageFlag.SHARED:
                 lost.append(entry)
-            entry.flags = entry.flags | int(Flag.SHARED) if shared else entry.flags & ~int(Flag.SHARED)
+            entry.flags = (
+                entry.flags | int(StorageFlag.SHARED) if shared else entry.flags & ~int(StorageFlag.SHARED)
+            )
             self._dirty.add(entry.slot // _GROUP_SLOTS)
         return lost
 
@@ -350,16 +360,16 @@ class Slots:
             if storage is None or entry.content is not None or self.find(storage) is not entry:
                 continue
             held = self.held[entry] = Held(entry.fingerprint, entry.sample, None, False)
-            if entry.flags & Flag.INITIAL:
+            if entry.flags & StorageFlag.INITIAL:
                 continue
             self._strongly_held.add(entry)
             held.data = memory.view_of(storage)
-            if entry.age > _YOUNG_CAPTURES and not entry.flags & Flag.CHANGING:
+            if entry.age > _YOUNG_CAPTURES and not entry.flags & StorageFlag.CHANGING:
                 continue
             data, buffer = held.data, known.data if known is not None and known.copied else None
             if known is None or buffer is None:
                 if (buffer := memory.copy_of(data)) is None:
-                    self.uncopied += [entry.label] * bool(entry.flags & Flag.CHANGING)
+                    self.uncopied += [entry.label] * bool(entry.flags & StorageFlag.CHANGING)
                     continue
             elif known.fingerprint != entry.fingerprint:
                 targets.append(buffer)
@@ -367,7 +377,7 @@ class Slots:
             held.data, held.copied = buffer, True
         memory.copy_all(targets, sources)
 
-    def _live(self) -> list[tuple[Entry, Held, Tensor]]:
+    def _live(self) -> list[tuple[StorageEntry, Held, Tensor]]:
         """Return the held storages that have no copy."""
         return [
             (entry, held, memory.view_of(storage))
@@ -410,7 +420,7 @@ class Slots:
             live, memory.sample(views).values, memory.fingerprints(views), strict=True
         ):
             if now != held.fingerprint and value == held.sample:
-                entry.flags |= int(Flag.UNVERSIONED)
+                entry.flags |= int(StorageFlag.UNVERSIONED)
                 missed.append(entry.label)
         return missed
 
@@ -419,7 +429,7 @@ class Slots:
     def storages(self) -> list[UntypedStorage]:
         return [storage for entry in self._entries.values() if (storage := entry.reference()) is not None]
 
-    def adopt(self, storage: UntypedStorage, row: Row) -> Entry:
+    def adopt(self, storage: UntypedStorage, row: StorageRow) -> StorageEntry:
         """Enter a restored storage under the slot that it had in the snapshot."""
         entry = self.add(storage, row.slot, row.flags)
         entry.content, entry.fingerprint, entry.age = row.content, row.fingerprint, _YOUNG_CAPTURES

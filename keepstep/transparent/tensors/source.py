@@ -18,7 +18,7 @@ from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.holdings import Holdings, Offering
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.tensors import serialization
-from keepstep.worker.transfer import Manifest, StateServer, TensorSpec
+from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 from keepstep.worker.transfer.staging import outgoing
 
@@ -39,13 +39,15 @@ def verification_key(step: int) -> str:
 
 def _manifest(
     pieces: Mapping[str, Tensor], values: Any, step: int, lineage: str
-) -> tuple[Manifest, list[Buffer]]:
+) -> tuple[TransferManifest, list[Buffer]]:
     specs = tuple(TensorSpec(name, "uint8", (data.numel(),), data.numel()) for name, data in pieces.items())
-    manifest = Manifest(tensors=specs, values=serialization.to_bytes(values), step=step, lineage=lineage)
+    manifest = TransferManifest(
+        tensors=specs, values=serialization.to_bytes(values), step=step, lineage=lineage
+    )
     return manifest, [outgoing(data, name) for name, data in pieces.items()]
 
 
-class Source:
+class TensorSource:
     """One worker's offers."""
 
     def __init__(self, session: Session, holdings: Holdings) -> None:
@@ -61,12 +63,12 @@ class Source:
         self._verification_asked = False
         self._verification: str | None = None
 
-    def export(self) -> tuple[Manifest, list[Buffer]]:
+    def export(self) -> tuple[TransferManifest, list[Buffer]]:
         """Return what `offer` would serve."""
         with self._lock, self._holdings.order.reading():
             return self._export()[1:]
 
-    def _export(self, *, with_overwritten: bool = False) -> tuple[Offering, Manifest, list[Buffer]]:
+    def _export(self, *, with_overwritten: bool = False) -> tuple[Offering, TransferManifest, list[Buffer]]:
         offering, machine = self._holdings.offering(with_overwritten=with_overwritten), self._session.machine
         if offering is None:
             raise ProtectionError("asked to serve tensors before the first update")

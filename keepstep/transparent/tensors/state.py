@@ -21,23 +21,29 @@ from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import interception, memory, optimizers, pages
-from keepstep.transparent.tensors.capture import Capture, Capturer
+from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
-from keepstep.transparent.tensors.holdings import Holdings, Offering, Update, used_generators
-from keepstep.transparent.tensors.layout import Layout, Role, Values, has_storage, local_of
+from keepstep.transparent.tensors.holdings import Holdings, Offering, UpdateValues, used_generators
+from keepstep.transparent.tensors.layout import (
+    OptimizerValues,
+    StorageLayout,
+    StorageRole,
+    has_storage,
+    local_of,
+)
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
-from keepstep.transparent.tensors.restore import Copied, Restore, advance_generators
-from keepstep.transparent.tensors.slots import Flag
-from keepstep.transparent.tensors.source import MAX_SOURCES, Source, state_key
+from keepstep.transparent.tensors.restore import Copied, TensorRestore, advance_generators
+from keepstep.transparent.tensors.slots import StorageFlag
+from keepstep.transparent.tensors.source import MAX_SOURCES, TensorSource, state_key
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.recovery_steps import TransferResult, report_inexact
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import rng
 from keepstep.worker.tensors.buffers import host_memory
-from keepstep.worker.transfer import Manifest, TransferCancelledError, TransferError
+from keepstep.worker.transfer import TransferCancelledError, TransferError, TransferManifest
 from keepstep.worker.transfer.pinned import Buffer
 
 if TYPE_CHECKING:
@@ -103,13 +109,13 @@ class TensorState:
         self._commit_points.on_freed = self.free_device_memory
         self._holdings = Holdings()
         self._holdings.before_write = self._before_write
-        self._source = Source(session, self._holdings)
+        self._source = TensorSource(session, self._holdings)
         self.peers = Peers(session)
         self._capturer = Capturer(self._holdings, self._commit_points, self.peers)
-        self._capture: Capture | None = None  # from `before_capture` to the update
-        self._update: Update | None = None  # during an update
+        self._capture: OptimizerCapture | None = None  # from `before_capture` to the update
+        self._update: UpdateValues | None = None  # during an update
         self._generators: dict[str, Any] = {}
-        self._restore: Restore | None = None
+        self._restore: TensorRestore | None = None
         self._received = False
         self._missing: Sequence[str] = ()  # gradients for which zeros stand in, from a rebuild to its update
         self._unverified: tuple[int, str, list[str]] | None = None  # source, its address, and regions
@@ -156,7 +162,7 @@ class TensorState:
         return self.peers.own is not None and len(self.peers.own["ranks"]) == 1
 
     @property
-    def layout(self) -> Layout | None:
+    def layout(self) -> StorageLayout | None:
         """The optimizers' storages after the last update."""
         return self._holdings.retention.layout
 
@@ -208,10 +214,10 @@ class TensorState:
             if capture is not None and capture.digests:
                 self._begin_update(capture.digests, capture.values)
 
-    def _begin_update(self, digests: dict[str, int], values: Values) -> None:
+    def _begin_update(self, digests: dict[str, int], values: OptimizerValues) -> None:
         self._holdings.slots.hold()
         before = {owner: {**tree, "state": {}} for owner, tree in values.trees.items()}
-        self._update, self._generators = Update(digests, before=before), rng.capture()
+        self._update, self._generators = UpdateValues(digests, before=before), rng.capture()
 
     @_never_raises
     def after_update(self, optimizer: Optimizer) -> None:
@@ -255,7 +261,10 @@ class TensorState:
             return
         if on_device := {id(region.storage) for region in layout.regions if not region.data.is_cpu}:
             with holdings.lock:
-                if not on_device <= Layout(Values(self._commit_points.alive())).by_storage.keys():
+                if (
+                    not on_device
+                    <= StorageLayout(OptimizerValues(self._commit_points.alive())).by_storage.keys()
+                ):
                     holdings.spill()
                     self._capturer.layout = None
 
@@ -281,7 +290,7 @@ class TensorState:
         if not (has_storage(local) and tensor.requires_grad):
             return False
         description = self._restore.binder.descriptions.get(id(local.untyped_storage()))
-        return description is not None and f"/{Role.PARAMETER.value}/" in description[1]
+        return description is not None and f"/{StorageRole.PARAMETER.value}/" in description[1]
 
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Return a small plain value from which `materialize` gets the storage."""
@@ -317,7 +326,7 @@ class TensorState:
         """During a restore: return whether the lost rank might have overlooked a write to the storage."""
         assert self._restore is not None
         row = self._restore.record.rows.get(description[1]) if description[0] == "slot" else None
-        return row is not None and bool(row.flags & Flag.ASSUMED)
+        return row is not None and bool(row.flags & StorageFlag.ASSUMED)
 
     def materialize(self, description: Any, existing: UntypedStorage | None) -> UntypedStorage:
         """Return the storage for a description. Its contents may arrive later, in `receive`."""
@@ -334,7 +343,7 @@ class TensorState:
         """Stop serving. Any thread."""
         self._source.withdraw()
 
-    def export(self) -> tuple[Manifest, list[Buffer]]:
+    def export(self) -> tuple[TransferManifest, list[Buffer]]:
         """Return what `offer` would serve, for `receive_from`. The buffers may be the script's live memory."""
         return self._source.export()
 
@@ -368,13 +377,13 @@ class TensorState:
     def begin_restore(self, record: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
         """Call before `Heap.restore`. `final` is False for a waypoint, which no `receive` follows."""
         holdings = self._holdings
-        self._restore = restore = Restore(pages.decode(record), optimizer, holdings.slots, final=final)
+        self._restore = restore = TensorRestore(pages.decode(record), optimizer, holdings.slots, final=final)
         holdings.slots, self._capture = restore.slots, None
         self._capturer.resume(restore.record.facts)
         self._capturer.mirrored = MIRRORED in restore.record.header
         optimizers.continue_numbering(restore.record.facts["optimizers"])
 
-    def _adopt_optimizers(self, restore: Restore) -> dict[int, Optimizer]:
+    def _adopt_optimizers(self, restore: TensorRestore) -> dict[int, Optimizer]:
         states = {ordinal: state for (_, ordinal, position), state in restore.states.items() if not position}
         stepping = {restore.record.header["stepping"]: restore.optimizer}
         self._commit_points.adopt(restore.record.facts["optimizers"], states, stepping)
@@ -433,7 +442,7 @@ class TensorState:
         with holdings.lock:
             holdings.slots.settle()
             self._capturer.stepping = optimizers.updated_by(restore.optimizer)
-            self._begin_update(restore.record.header["digests"], Values(self._commit_points.alive()))
+            self._begin_update(restore.record.header["digests"], OptimizerValues(self._commit_points.alive()))
         self._received = True
 
     def receive_from(self, addresses: Sequence[str], key: str) -> TransferResult:

@@ -38,7 +38,7 @@ class UnsupportedValueError(Exception):
 
 
 @dataclass(slots=True)
-class Node:
+class TreeNode:
     """A copy of a container, or of an object's attributes. Plain dicts are copied as dicts."""
 
     kind: type
@@ -114,15 +114,15 @@ class Copier:
             if kind is dict and len(value) <= _MAX_ITEMS:
                 return self._mapping(value, depth)
             if kind in _MAPPINGS and len(value) <= _MAX_ITEMS:
-                return Node(kind, self._mapping(value, depth), getattr(value, "default_factory", None))
+                return TreeNode(kind, self._mapping(value, depth), getattr(value, "default_factory", None))
             if kind in _SEQUENCES and len(value) <= _MAX_ITEMS:
                 items = [self._copy(item, depth + 1) for item in value]
-                return Node(kind, items, getattr(value, "maxlen", None), id(value))
+                return TreeNode(kind, items, getattr(value, "maxlen", None), id(value))
             if (frozen := _freeze(value)) is not None:
                 return frozen
             if self._is_helper(value):
                 self._entered.add(id(value))
-                return Node(kind, self._mapping(vars(value), depth))
+                return TreeNode(kind, self._mapping(vars(value), depth))
         if self._in_state:
             self.unsupported.append(kind.__qualname__)
         elif kind in _MAPPINGS or kind in _SEQUENCES:
@@ -163,7 +163,7 @@ def tensors_in(copied: Any, path: str, label: Callable[[Any], str]) -> Iterator[
     """Yield the tensors of a copy with their paths. `label` turns a key into a part of a path."""
     if isinstance(copied, Tensor):
         yield path, copied
-    elif type(copied) is Node:
+    elif type(copied) is TreeNode:
         yield from tensors_in(copied.items, path, label)
     elif type(copied) in (dict, list):
         for key, item in copied.items() if type(copied) is dict else enumerate(copied):
@@ -206,7 +206,9 @@ class Encoder:
         """Say which values are one object. Pickle writes that once, so it decides the bytes of a saved state."""
         if type(copied) is str and is_interned(copied):
             return ("interned", copied)
-        address = copied.address if type(copied) is Node else id(copied) if type(copied) in _SHAREABLE else 0
+        address = (
+            copied.address if type(copied) is TreeNode else id(copied) if type(copied) in _SHAREABLE else 0
+        )
         if not address:
             return encoded
         return ("shared", self._numbers.setdefault(address, len(self._numbers)), encoded)
@@ -243,11 +245,11 @@ class Encoder:
 
 
 def _items(copied: Any) -> Any:
-    return copied if type(copied) is dict else copied.items if type(copied) is Node else None
+    return copied if type(copied) is dict else copied.items if type(copied) is TreeNode else None
 
 
 def _kind(copied: Any) -> type:
-    return copied.kind if type(copied) is Node else type(copied)
+    return copied.kind if type(copied) is TreeNode else type(copied)
 
 
 def _is_same(after: Any, before: Any) -> bool:

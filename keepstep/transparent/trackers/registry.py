@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import Any, Protocol
 
 from keepstep.transparent.sandbox.patches import Patches
-from keepstep.transparent.snapshot import Rule, register_rule
+from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.trackers.log_files import LogFiles
 from keepstep.transparent.trackers.tensorboard import TensorBoard
 from keepstep.transparent.trackers.wandb_runs import WandbRuns
@@ -37,7 +37,7 @@ class TrackerState:
     states: tuple[tuple[str, tuple[Any, ...]], ...]
 
 
-class _StateRule(Rule):
+class _StateRule(SnapshotRule):
     def capture(self, obj: TrackerState) -> object:
         return obj.states
 

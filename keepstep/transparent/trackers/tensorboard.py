@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox.patches import Patches
-from keepstep.transparent.snapshot import Rule, register_rule
+from keepstep.transparent.snapshot import SnapshotRule, register_rule
 
 _HEADER, _FOOTER_BYTES = struct.Struct("<QI"), 4
 
@@ -125,7 +125,7 @@ def _key(event: Any) -> Hashable:
     return event.step, event.WhichOneof("what"), tuple(value.tag for value in event.summary.value)
 
 
-class _WriterRule(Rule):
+class _WriterRule(SnapshotRule):
     def __init__(self, writers: weakref.WeakKeyDictionary[Any, _Writer]) -> None:
         self._writers = writers
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from keepstep.transparent import sandbox
 from keepstep.transparent.sandbox.patches import Patches
-from keepstep.transparent.snapshot import Rule, register_rule
+from keepstep.transparent.snapshot import SnapshotRule, register_rule
 from keepstep.transparent.trackers import wandb_log
 
 # How long a row may stay in the service: until the log is flushed, or until it is uploaded.
@@ -240,7 +240,7 @@ class WandbRuns:
         run._local_step = step
 
 
-class _RunRule(Rule):
+class _RunRule(SnapshotRule):
     def __init__(self, runs: WandbRuns, cls: type) -> None:
         self._runs, self._cls = runs, cls
 

@@ -22,7 +22,7 @@ from keepstep.wire.backup_frames import RecordSent
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.backup.connection import clear_eventfd
 from keepstep.worker.backup.link import BackupLink
-from keepstep.worker.process.peer_client import Route, SocketCallback
+from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
 
 BACKUP_NODES = 2
 # The slower node may take twice as long as the faster one, and at least this much longer, before it lags.
@@ -66,7 +66,7 @@ class BackupClient:
         owner: Owner,
         page: WorkerSegment,
         limit_s: float,
-        dial: Callable[[Route, SocketCallback], socket.socket],
+        dial: Callable[[PeerRoute, SocketCallback], socket.socket],
         report: Callable[[Any], object],
     ) -> None:
         self.spent_s = self._step_spent_s = 0.0
@@ -82,7 +82,7 @@ class BackupClient:
         self._degraded = False  # it was logged that only one of two has it
         self._next_log_s = 0.0
 
-    def set_routes(self, routes: Sequence[Route]) -> None:
+    def set_routes(self, routes: Sequence[PeerRoute]) -> None:
         """Set the backup nodes, keeping the connections to those that stay. Non-blocking, from any one thread."""
         current = [link.route for link in self._links]
         added = iter([route for route in routes if route not in current])

@@ -14,7 +14,7 @@ from dataclasses import replace
 from keepstep.errors import KeepstepError
 from keepstep.wire import chunks, framing
 from keepstep.wire.backup_frames import ACK_BYTES, RecordSent, pack_record, unpack_ack
-from keepstep.worker.process.peer_client import Route, SocketCallback
+from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
 
 MIN_BACKOFF_S, MAX_BACKOFF_S = 0.2, 5.0
 SEND_BUFFER_BYTES = 4 << 20
@@ -35,32 +35,32 @@ def clear_eventfd(wake: int) -> bool:
 class Connector:
     """Connects to the backup node in a background thread, which starts when the first route is set."""
 
-    def __init__(self, dial: Callable[[Route, SocketCallback], socket.socket]) -> None:
-        self.route: Route | None = None
+    def __init__(self, dial: Callable[[PeerRoute, SocketCallback], socket.socket]) -> None:
+        self.route: PeerRoute | None = None
         self.failure = ""
         self._dial = dial
         self._changed = threading.Condition()
-        self._connected: tuple[Route, socket.socket] | None = None
+        self._connected: tuple[PeerRoute, socket.socket] | None = None
         self._wanted = False
         self._route_changed = False
         self.ready = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)  # readable while `take` has a result
         self._dialling: socket.socket | None = None
         self._thread: threading.Thread | None = None
 
-    def set_route(self, route: Route | None) -> None:
+    def set_route(self, route: PeerRoute | None) -> None:
         with self._changed:
             if route == self.route:
                 return
             self.route, self.failure, self._route_changed = route, "", True
             self._request_connection()
 
-    def reconnect(self, route: Route) -> None:
+    def reconnect(self, route: PeerRoute) -> None:
         """Reconnect after the connection to `route` was lost."""
         with self._changed:
             if route == self.route:
                 self._request_connection()
 
-    def take(self) -> tuple[Route, socket.socket] | None:
+    def take(self) -> tuple[PeerRoute, socket.socket] | None:
         """Return the new connection, if there is one. Each connection is returned only once."""
         if self._connected is None:
             return None
@@ -136,7 +136,7 @@ class BackupConnection:
         last_chunk_s: When part of a chunk was last written.
     """
 
-    def __init__(self, route: Route, sock: socket.socket, segment_path: str) -> None:
+    def __init__(self, route: PeerRoute, sock: socket.socket, segment_path: str) -> None:
         self.route = route
         self.accepted = True
         self.withheld = False

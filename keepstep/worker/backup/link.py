@@ -11,7 +11,7 @@ from keepstep.errors import WireError
 from keepstep.wire import chunks
 from keepstep.wire.backup_frames import RecordSent
 from keepstep.worker.backup.connection import BackupConnection, Connector
-from keepstep.worker.process.peer_client import Route, SocketCallback
+from keepstep.worker.process.peer_client import PeerRoute, SocketCallback
 
 # Reconnect if the backup node does not respond for this long.
 ACK_TIMEOUT_S = 5.0
@@ -41,7 +41,7 @@ class BackupLink:
     def __init__(
         self,
         limit_s: float,
-        dial: Callable[[Route, SocketCallback], socket.socket],
+        dial: Callable[[PeerRoute, SocketCallback], socket.socket],
         segment_path: str,
         stored_records: Callable[[], list[RecordSent]],
     ) -> None:
@@ -51,7 +51,7 @@ class BackupLink:
         self._segment_path = segment_path
         self._stored_records = stored_records
         self._connection: BackupConnection | None = None
-        self._seen_route: Route | None = None
+        self._seen_route: PeerRoute | None = None
         self._failure = ""
         self._skipped = False  # records were left out, because the node was behind
         self._uploading = False  # waits last as long as chunks make progress
@@ -61,7 +61,7 @@ class BackupLink:
         self._lag_free_s = float("-inf")  # when the time spent on this node's lag is paid off
 
     @property
-    def route(self) -> Route | None:
+    def route(self) -> PeerRoute | None:
         """The route to the backup node, or None if the link is unused."""
         return self._connector.route
 
@@ -87,7 +87,7 @@ class BackupLink:
             and connection.accepted
         )
 
-    def set_route(self, route: Route | None) -> None:
+    def set_route(self, route: PeerRoute | None) -> None:
         """Switch to another backup node, or to none. Thread-safe."""
         self._connector.set_route(route)
 
@@ -204,7 +204,7 @@ class BackupLink:
         if not self.outage and (route := self.route) is not None:
             self.outage = self._reason(route)
 
-    def _reason(self, route: Route) -> str:
+    def _reason(self, route: PeerRoute) -> str:
         if self._connection is None:
             failure = self._failure or self._connector.failure
             return failure or f"could not connect to {route.node} within {self._limit_s:g} s"

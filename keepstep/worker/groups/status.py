@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _statuses: weakref.WeakSet[GroupStatus] = weakref.WeakSet()
 
 
-class Place(enum.StrEnum):
+class ScriptPlace(enum.StrEnum):
     """The training thread's location in the script, which determines whether collectives are allowed."""
 
     SETUP = "setup"
@@ -34,7 +34,7 @@ class Place(enum.StrEnum):
     CLOSING = "closing"
 
 
-ALLOWED = frozenset({Place.SETUP, Place.STEP, Place.ASIDE, Place.CLOSING})
+ALLOWED = frozenset({ScriptPlace.SETUP, ScriptPlace.STEP, ScriptPlace.ASIDE, ScriptPlace.CLOSING})
 
 
 def _disable_in_child() -> None:
@@ -53,7 +53,7 @@ class GroupStatus:
 
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
-        self.place = Place.SETUP
+        self.place = ScriptPlace.SETUP
         self.solo = False
         self.poisoned = False
         # Observe mode, or protection off: failures reach the script, as without Keepstep.
@@ -72,7 +72,7 @@ class GroupStatus:
         _statuses.add(self)
 
     def set_state(
-        self, *, place: Place | None = None, solo: bool | None = None, poisoned: bool | None = None
+        self, *, place: ScriptPlace | None = None, solo: bool | None = None, poisoned: bool | None = None
     ) -> None:
         """Update the given fields and recompute the fast-path flag."""
         if place is not None:
@@ -113,9 +113,9 @@ class GroupStatus:
         exit need not be a failure.
         """
         place = self.place
-        if place is Place.SETUP and self._all_completed():
+        if place is ScriptPlace.SETUP and self._all_completed():
             return False  # a script with its own loop exits here, one rank at a time
-        if place in ALLOWED and place is not Place.CLOSING:
+        if place in ALLOWED and place is not ScriptPlace.CLOSING:
             self.poison(f"lost the connection to a rank at {host}")
         return place in ALLOWED
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from keepstep.worker.mirror import entries
 from keepstep.worker.mirror.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.uplink import Uplink
 
 _PIECE_BYTES = 64 << 20
@@ -27,7 +27,7 @@ def send_attachments(uplink: Uplink, attachments: Mapping[str, Tensor]) -> tuple
     pieces = {key: piece for name, data in attachments.items() for key, piece in _pieces(name, data)}
     for key, piece in pieces.items():
         if not uplink.holds(key):
-            uplink.put_parts([Part(("", "", ""), 0, piece)], key=key)
+            uplink.put_parts([TensorPart(("", "", ""), 0, piece)], key=key)
     return tuple(pieces)
 
 

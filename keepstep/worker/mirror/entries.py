@@ -18,7 +18,7 @@ _ALIGNMENT = 16  # the widest dtype
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class TensorPart:
     """Consecutive elements of a tensor, beginning at element `start`."""
 
     address: Address
@@ -26,18 +26,18 @@ class Part:
     values: Tensor  # flat and contiguous
 
 
-def header(parts: Sequence[Part]) -> bytes:
+def header(parts: Sequence[TensorPart]) -> bytes:
     rows = [[*part.address, part.start, part.values.numel(), str(part.values.dtype)] for part in parts]
     text = json.dumps(rows, separators=(",", ":")).encode()
     text = text.ljust(_aligned(_LENGTH.size + len(text)) - _LENGTH.size)
     return _LENGTH.pack(len(text)) + text
 
 
-def payload_bytes(parts: Sequence[Part]) -> int:
+def payload_bytes(parts: Sequence[TensorPart]) -> int:
     return sum([-(-part.values.nbytes // _ALIGNMENT) for part in parts]) * _ALIGNMENT
 
 
-def placed(parts: Sequence[Part], payload: Tensor) -> list[Tensor]:
+def placed(parts: Sequence[TensorPart], payload: Tensor) -> list[Tensor]:
     """Return the view of `payload`, a uint8 tensor, that holds each part."""
     views, offset = [], 0
     for part in parts:
@@ -46,7 +46,7 @@ def placed(parts: Sequence[Part], payload: Tensor) -> list[Tensor]:
     return views
 
 
-def pack(parts: Sequence[Part], payload: Tensor) -> None:
+def pack(parts: Sequence[TensorPart], payload: Tensor) -> None:
     """Fill `payload` as `placed` divides it, in one operation. The padding has arbitrary bytes."""
     pieces, padding = [], payload.new_empty(_ALIGNMENT)
     for part in parts:
@@ -57,7 +57,7 @@ def pack(parts: Sequence[Part], payload: Tensor) -> None:
     torch.cat(pieces, out=payload)
 
 
-def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[Part]:
+def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[TensorPart]:
     """Yield the parts of an entry, which is copied to `device` in one transfer.
 
     Args:
@@ -75,7 +75,7 @@ def parse(entry: Tensor, head: memoryview, device: torch.device) -> Iterator[Par
         size = elements * dtype.itemsize
         if start < 0 or size < 0 or offset + size > entry.numel():
             raise ValueError(f"a part of {name} exceeds its entry")
-        yield Part((name, owner, key), start, entry[offset : offset + size].view(dtype))
+        yield TensorPart((name, owner, key), start, entry[offset : offset + size].view(dtype))
         offset += _aligned(size)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from keepstep.worker.mirror.shard import Codec, Contents
+from keepstep.worker.mirror.shard import Codec, ShardContents
 from keepstep.worker.tensors.checksums import device_checksums
 
 _SMALL_BYTES = 32 << 10  # up to this size, a CRC is faster than calling operators
@@ -54,7 +54,7 @@ class PendingFingerprints:
 
     def __init__(
         self,
-        contents: Contents,
+        contents: ShardContents,
         codec: Codec,
         names: Iterable[str] | None = None,
         owners: Iterable[str] | None = None,
@@ -66,7 +66,7 @@ class PendingFingerprints:
             values: list[tuple[str, str, Any]] = [("", "", contents.tensors[name])]
             for owner, state in sorted(contents.states[name].items()):
                 values += [(owner, key, state[key]) for key in sorted(state)]
-            # `Contents` has no subclasses of Tensor.
+            # `ShardContents` has no subclasses of Tensor.
             tensors += [value for _, _, value in values if type(value) is Tensor]
             facts = [
                 (
@@ -101,7 +101,7 @@ def digest(fingerprints: Mapping[str, str]) -> str:
     return _hash(sorted(fingerprints.items()))
 
 
-def digest_of(contents: Contents, codec: Codec) -> str:
+def digest_of(contents: ShardContents, codec: Codec) -> str:
     """Return the digest of all fingerprints, as of now."""
     return digest(PendingFingerprints(contents, codec).read())
 

@@ -18,9 +18,9 @@ import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from keepstep.worker.mirror.entries import Part, placed
+from keepstep.worker.mirror.entries import TensorPart, placed
 from keepstep.worker.mirror.fingerprints import Checksums
-from keepstep.worker.mirror.layout import Layout
+from keepstep.worker.mirror.layout import ShardLayout
 from keepstep.worker.mirror.scaling import find_factor, scaled
 from keepstep.worker.mirror.shard import Shard, plain
 from keepstep.worker.mirror.staging import can_keep_copies
@@ -33,7 +33,7 @@ MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it
 @dataclass(frozen=True, slots=True)
 class _Sent:
     key: str
-    parts: list[Part]  # copies, on the gradients' device
+    parts: list[TensorPart]  # copies, on the gradients' device
 
 
 class GradientLog:
@@ -43,7 +43,9 @@ class GradientLog:
         guarded: Runs a function and handles its errors, which must not reach backward.
     """
 
-    def __init__(self, layout: Layout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(
+        self, layout: ShardLayout, uplink: Uplink, guarded: Callable[[Callable[[], None]], None]
+    ) -> None:
         self._layout = layout
         self._uplink = uplink
         self._guarded = guarded
@@ -91,7 +93,7 @@ class GradientLog:
 
     def finish(
         self, gradients: Mapping[str, Tensor]
-    ) -> tuple[dict[int, tuple[str, float]], dict[int, list[Part]]]:
+    ) -> tuple[dict[int, tuple[str, float]], dict[int, list[TensorPart]]]:
         """Return the key and factor of each group that was sent correctly, and the parts of the other groups."""
         final = {g: self._layout.gradient_parts(g, gradients) for g in self._layout.groups_of(gradients)}
         sent, self._sent, self._ready, self._open = self._sent, {}, {}, False
@@ -132,7 +134,9 @@ class GradientLog:
                 continue
             key, payload = self._uplink.put_parts(parts)
             copies = zip(parts, placed(parts, payload), strict=True)
-            self._sent[group] = _Sent(key, [Part(part.address, part.start, copy) for part, copy in copies])
+            self._sent[group] = _Sent(
+                key, [TensorPart(part.address, part.start, copy) for part, copy in copies]
+            )
 
 
 def _hooks_of(parameter: Tensor) -> dict[Any, Any]:
@@ -146,7 +150,7 @@ def _is_offloaded(parameter: Tensor) -> bool:
     return isinstance(parameter, DTensor) and parameter.device.type != parameter.device_mesh.device_type
 
 
-def _place(part: Part) -> tuple[object, ...]:
+def _place(part: TensorPart) -> tuple[object, ...]:
     return part.address, part.start, part.values.shape, part.values.dtype, part.values.device
 
 
@@ -154,7 +158,9 @@ def _fits_twice(tensors: Sequence[Tensor]) -> bool:
     return 2 * sum([one.nbytes for one in tensors]) <= budget_of(tensors[0].device).size_bytes
 
 
-def _verified_factors(groups: Mapping[int, tuple[Sequence[Part], Sequence[Part]]]) -> dict[int, float]:
+def _verified_factors(
+    groups: Mapping[int, tuple[Sequence[TensorPart], Sequence[TensorPart]]],
+) -> dict[int, float]:
     """Return the factor of each group whose early parts, multiplied by it, have the final parts' checksums."""
     runs: list[tuple[int, list[Tensor], list[Tensor]]] = []  # each is compared as one tensor
     for group, sides in groups.items():

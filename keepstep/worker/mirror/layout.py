@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.replay import is_elementwise
-from keepstep.worker.mirror.shard import Contents, Shard, flat
+from keepstep.worker.mirror.shard import Shard, ShardContents, flat
 from keepstep.worker.mirror.sizing import SLOTS
 
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
@@ -18,7 +18,7 @@ _CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole g
 
 
 @dataclass(frozen=True, slots=True)
-class Piece:
+class ElementRange:
     """A range of a tensor's elements, in row-major order."""
 
     name: str
@@ -26,13 +26,13 @@ class Piece:
     stop: int
 
 
-class Layout:
+class ShardLayout:
     """The groups of a shard. Trained parameters come first, in order, so backward completes groups one by one.
 
     A tensor is split only if its optimizers update each element independently.
     """
 
-    def __init__(self, shard: Shard, contents: Contents) -> None:
+    def __init__(self, shard: Shard, contents: ShardContents) -> None:
         self._signature = _signature(shard, contents)
         whole = {
             name
@@ -51,14 +51,14 @@ class Layout:
                 self._groups_of[piece.name].append(number)
         self.digest = hashlib.blake2b(repr(self.groups).encode(), digest_size=8).hexdigest()
 
-    def fits(self, shard: Shard, contents: Contents) -> bool:
+    def fits(self, shard: Shard, contents: ShardContents) -> bool:
         return self._signature == _signature(shard, contents)
 
     def groups_of(self, names: Iterable[str]) -> set[int]:
         """Return the groups that hold pieces of these tensors. Other names are ignored."""
         return {group for name in names for group in self._groups_of.get(name, ())}
 
-    def share(self, group: int, contents: Contents, sizes: Mapping[str, int]) -> int:
+    def share(self, group: int, contents: ShardContents, sizes: Mapping[str, int]) -> int:
         """Return a group's share of `sizes`, which are given per tensor."""
         return sum(
             sizes.get(piece.name, 0)
@@ -67,26 +67,28 @@ class Layout:
             for piece in self.groups[group]
         )
 
-    def base_parts(self, group: int, contents: Contents) -> Iterator[Part]:
+    def base_parts(self, group: int, contents: ShardContents) -> Iterator[TensorPart]:
         """Yield a group's share of parameters and optimizer state."""
         for piece in self.groups[group]:
             elements = contents.tensors[piece.name].numel()
             for address, tensor in contents.bulk(piece.name):
                 if tensor.numel() == elements:
-                    yield Part(address, piece.start, flat(tensor)[piece.start : piece.stop])
+                    yield TensorPart(address, piece.start, flat(tensor)[piece.start : piece.stop])
                 elif piece.start == 0:
-                    yield Part(address, 0, flat(tensor))
+                    yield TensorPart(address, 0, flat(tensor))
 
-    def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[Part]:
+    def gradient_parts(self, group: int, gradients: Mapping[str, Tensor]) -> list[TensorPart]:
         """Return a group's share of `gradients`."""
         return [
-            Part((piece.name, "", ""), piece.start, flat(gradients[piece.name])[piece.start : piece.stop])
+            TensorPart(
+                (piece.name, "", ""), piece.start, flat(gradients[piece.name])[piece.start : piece.stop]
+            )
             for piece in self.groups[group]
             if piece.name in gradients
         ]
 
 
-def _signature(shard: Shard, contents: Contents) -> tuple[object, ...]:
+def _signature(shard: Shard, contents: ShardContents) -> tuple[object, ...]:
     return (
         [(name, tensor.shape, tensor.dtype) for name, tensor in contents.tensors.items()],
         [(type(shard.optimizers[owner]), names) for owner, names in shard.parameters.items()],
@@ -97,17 +99,17 @@ def _count(tensors: Mapping[str, Tensor], limit_bytes: int) -> int:
     return max(1, -(-sum(tensor.nbytes for tensor in tensors.values()) // limit_bytes))
 
 
-def _divide(tensors: Mapping[str, Tensor], whole: set[str], count: int) -> list[list[Piece]]:
+def _divide(tensors: Mapping[str, Tensor], whole: set[str], count: int) -> list[list[ElementRange]]:
     """Lay the tensors end to end and cut them into `count` groups. Empty groups are omitted."""
     size_bytes = max(1, -(-sum(tensor.nbytes for tensor in tensors.values()) // count))
-    groups: dict[int, list[Piece]] = {}
+    groups: dict[int, list[ElementRange]] = {}
     offset = 0
     for name, tensor in tensors.items():
         start, elements, width = 0, tensor.numel(), tensor.element_size()
         while True:
             number, used = divmod(offset, size_bytes)
             stop = elements if name in whole else min(elements, start - (used - size_bytes) // width)
-            groups.setdefault(min(number, count - 1), []).append(Piece(name, start, stop))
+            groups.setdefault(min(number, count - 1), []).append(ElementRange(name, start, stop))
             offset += (stop - start) * width
             if (start := stop) == elements:
                 break

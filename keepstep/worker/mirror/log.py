@@ -10,13 +10,13 @@ from torch import Tensor
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.attachments import send_attachments
 from keepstep.worker.mirror.gradients import GradientLog
-from keepstep.worker.mirror.layout import Layout
-from keepstep.worker.mirror.recipes import Findings, Recipe, Update, encode_index
-from keepstep.worker.mirror.shard import Contents
+from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.recipes import Findings, LoggedUpdate, Recipe, encode_index
+from keepstep.worker.mirror.shard import ShardContents
 from keepstep.worker.mirror.uplink import Uplink
 
 
-class Log:
+class RecipeLog:
     """The recipes of one open mirror.
 
     Attributes:
@@ -40,7 +40,7 @@ class Log:
     def withdraw(self, matches: Callable[[Lineage], bool]) -> None:
         self.offered = [one for one in self.offered if not matches(one.lineage)]
 
-    def send_bases(self, layout: Layout, contents: Contents, groups: Iterable[int]) -> None:
+    def send_bases(self, layout: ShardLayout, contents: ShardContents, groups: Iterable[int]) -> None:
         """Send the groups as they are now, and base `working` on them."""
         assert self.working is not None
         keys = {
@@ -73,7 +73,7 @@ class Log:
             self.publish(early)
         for group, parts in missing.items():
             logged[group] = self._uplink.put_parts(parts)[0], 1.0
-        update = Update(
+        update = LoggedUpdate(
             working.lineage.step, working.state, self._uplink.put_bytes(settings), logged, replayable
         )
         self.pending = working.followed_by(update, lineage, send_attachments(self._uplink, attachments))

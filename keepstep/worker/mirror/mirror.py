@@ -15,12 +15,12 @@ from keepstep.core.types import Lineage
 from keepstep.worker.mirror import fingerprints, sizing, structure
 from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.mirror.gradients import GradientLog
-from keepstep.worker.mirror.layout import Layout
-from keepstep.worker.mirror.log import Log
-from keepstep.worker.mirror.observer import Observer, gradients_of
+from keepstep.worker.mirror.layout import ShardLayout
+from keepstep.worker.mirror.log import RecipeLog
+from keepstep.worker.mirror.observer import ReplayObserver, gradients_of
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.recipes import Recipe, read_index
-from keepstep.worker.mirror.shard import Codec, Contents, Shard, UnsupportedStateError
+from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
@@ -39,7 +39,7 @@ class Coverage:
     interval: int = 0
 
 
-class Mirror:
+class ShardMirror:
     """Writes a rank's mirror. Its methods never raise, and do nothing while no node is assigned.
 
     The training thread calls `begin_step` between steps and `log_update` before each commit barrier.
@@ -79,7 +79,7 @@ class Mirror:
         self._resumes_script = resumes_script
         self._during_backward = during_backward
         self._uplink = Uplink(client, timeout_s, cancelled)
-        self._observer = Observer(codec, collectives)
+        self._observer = ReplayObserver(codec, collectives)
         self.coverage = Coverage()
         self.surprise = self.digest = ""
         self._lineage: Lineage | None = None  # of the live state
@@ -87,9 +87,9 @@ class Mirror:
         self._extra = b""
         self._promised = False  # whether a replacement may rely on the logged update
         self._rebuilt: Rebuilt | None = None
-        self._layout: Layout | None = None
+        self._layout: ShardLayout | None = None
         self._gradients: GradientLog | None = None
-        self._log: Log | None = None
+        self._log: RecipeLog | None = None
         self._retired: list[GradientLog] = []
         self._hooked: list[Optimizer] = []
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
@@ -227,7 +227,9 @@ class Mirror:
             self._gradients.watch(shard)
         self._report(flushed=False)
 
-    def _advance(self, log: Log, shard: Shard, contents: Contents, wrong: list[str] | None) -> None:
+    def _advance(
+        self, log: RecipeLog, shard: Shard, contents: ShardContents, wrong: list[str] | None
+    ) -> None:
         """Bring the mirror to the current step. `wrong` is None unless the logged update has led to it."""
         layout, lineage = self._layout, self._lineage
         assert layout is not None
@@ -255,7 +257,7 @@ class Mirror:
             log.offer(replace(applied, updates=updates, state=log.working.state, digest=log.working.digest))
         log.publish()
 
-    def _start(self, log: Log) -> set[int]:
+    def _start(self, log: RecipeLog) -> set[int]:
         """Make sure that there is a working recipe. Returns the groups that it has no base for."""
         layout, lineage = self._layout, self._lineage
         assert layout is not None
@@ -273,7 +275,7 @@ class Mirror:
         log.working = Recipe(lineage, layout.digest)
         return set(range(len(layout.groups)))
 
-    def _send_state(self, log: Log, shard: Shard, contents: Contents) -> None:
+    def _send_state(self, log: RecipeLog, shard: Shard, contents: ShardContents) -> None:
         expected = self._observer.expected
         state = (structure.describe(shard, contents), expected, self._extra)
         log.send_state(self._codec.encode(state), fingerprints.digest(expected))
@@ -338,7 +340,7 @@ class Mirror:
             self._log.publish()
             self._uplink.flush()
 
-    def _observe(self, shard: Shard, owner: str, contents: Contents, *, check: bool) -> None:
+    def _observe(self, shard: Shard, owner: str, contents: ShardContents, *, check: bool) -> None:
         self._observer.update_begins(owner, contents, check=check)
         if self._resumes_script:
             return
@@ -358,12 +360,12 @@ class Mirror:
 
     # ---- set-up and reports ---------------------------------------------------------------------
 
-    def _prepare(self, shard: Shard, contents: Contents) -> Layout:
+    def _prepare(self, shard: Shard, contents: ShardContents) -> ShardLayout:
         """Follow changes of the shard's tensors and of the assignment."""
         if self._layout is None or not self._layout.fits(shard, contents):
             if self._gradients is not None:
                 self._gradients.close()
-            self._layout, self._resent = Layout(shard, contents), set()
+            self._layout, self._resent = ShardLayout(shard, contents), set()
             self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
             self._update_estimate(shard, contents)
         assert self._lineage is not None
@@ -371,13 +373,13 @@ class Mirror:
         self._uplink.step = self._lineage.step
         inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached_bytes)
         if inherited is not None:
-            self._log = Log(self._uplink, lambda: self._observer.findings, read_index(inherited)[0])
+            self._log = RecipeLog(self._uplink, lambda: self._observer.findings, read_index(inherited)[0])
             self._gradients.forget()
         elif not self._uplink.is_open:
             self._log = None
         return self._layout
 
-    def _update_estimate(self, shard: Shard, contents: Contents) -> None:
+    def _update_estimate(self, shard: Shard, contents: ShardContents) -> None:
         layout, unreplayable = self._layout, self._observer.findings.unreplayable
         assert layout is not None
         sizes = {name: contents.nbytes(name) for name in contents.tensors}

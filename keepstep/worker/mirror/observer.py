@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from keepstep.worker.mirror import replay, trial
 from keepstep.worker.mirror.fingerprints import Checksums, Fingerprints, PendingFingerprints, differences
 from keepstep.worker.mirror.recipes import Findings
-from keepstep.worker.mirror.shard import Codec, Contents, Shard
+from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
 
 EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state
 TRIAL_INTERVAL = 64  # later updates between trials
@@ -35,12 +35,12 @@ class Prediction:
     inputs: dict[str, Checksums] = field(default_factory=dict)  # of each optimizer's gradients
     begun: list[str] = field(default_factory=list)
     results: dict[str, PendingFingerprints] = field(default_factory=dict)
-    trials: dict[str, trial.Trial] = field(default_factory=dict)
+    trials: dict[str, trial.ReplayTrial] = field(default_factory=dict)
     deviations: dict[str, str] = field(default_factory=dict)  # by optimizer
     collectives: int = 0  # when the latest update began
 
 
-class Observer:
+class ReplayObserver:
     """Tracks the fingerprints that a replay of the log would produce."""
 
     def __init__(self, codec: Codec, collectives: Callable[[], int]) -> None:
@@ -52,7 +52,7 @@ class Observer:
         self._updates: Counter[str] = Counter()
         self._tried: Counter[str] = Counter()  # parameters, so that trials rotate through them
 
-    def changes(self, contents: Contents) -> list[str]:
+    def changes(self, contents: ShardContents) -> list[str]:
         """Return what differs from the expected state, and expect the current state from now on."""
         found = PendingFingerprints(contents, self._codec).read()
         changed, self.expected = differences(self.expected, found), found
@@ -86,7 +86,7 @@ class Observer:
         known = all(owner in self.findings.followers for owner in list(prediction.settings)[:1])
         return prediction.complete and verified and known and not self.findings.unpredictable
 
-    def update_begins(self, owner: str, contents: Contents, *, check: bool) -> None:
+    def update_begins(self, owner: str, contents: ShardContents, *, check: bool) -> None:
         """Note that an optimizer is about to update. With `check`, compare its inputs with the logged ones."""
         prediction = self.prediction
         assert prediction is not None
@@ -121,7 +121,7 @@ class Observer:
             owner in prediction.results for owner in prediction.begun[:1] if owner in prediction.settings
         )
 
-    def step_ended(self, contents: Contents, *, unchanged: bool) -> tuple[list[str], str]:
+    def step_ended(self, contents: ShardContents, *, unchanged: bool) -> tuple[list[str], str]:
         """Check the prediction. Returns what a replay would get wrong, and why.
 
         Args:
@@ -158,7 +158,7 @@ class Observer:
         elif owner not in self.findings.verified:
             self.findings.verified.append(owner)
 
-    def _prepare_trial(self, owner: str, contents: Contents) -> None:
+    def _prepare_trial(self, owner: str, contents: ShardContents) -> None:
         prediction, updates = self.prediction, self._updates[owner]
         assert prediction is not None
         due = updates < EARLY_TRIALS or updates % TRIAL_INTERVAL == 0 or owner not in self.findings.verified
@@ -168,11 +168,11 @@ class Observer:
         self._tried[owner] += len(chosen)
         gradients = gradients_of(prediction.shard, chosen)
         with contextlib.suppress(torch.OutOfMemoryError):
-            prediction.trials[owner] = trial.Trial(
+            prediction.trials[owner] = trial.ReplayTrial(
                 prediction.shard, owner, contents, gradients, prediction.settings[owner]
             )
 
-    def _has_logged_inputs(self, owner: str, contents: Contents) -> bool:
+    def _has_logged_inputs(self, owner: str, contents: ShardContents) -> bool:
         prediction = self.prediction
         assert prediction is not None
         shard, names = prediction.shard, prediction.gradients[owner]

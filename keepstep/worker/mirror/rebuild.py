@@ -15,12 +15,12 @@ from keepstep.core.types import Lineage
 from keepstep.errors import KeepstepError
 from keepstep.worker.mirror import entries, fingerprints, structure
 from keepstep.worker.mirror.client import MirrorError, MirrorReader
-from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.fingerprints import Fingerprints, PendingFingerprints
-from keepstep.worker.mirror.recipes import Findings, Recipe, Update, read_index
+from keepstep.worker.mirror.recipes import Findings, LoggedUpdate, Recipe, read_index
 from keepstep.worker.mirror.replay import apply_update
 from keepstep.worker.mirror.scaling import scaled
-from keepstep.worker.mirror.shard import Codec, Contents, Shard, flat, local
+from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, flat, local
 from keepstep.worker.tensors.buffers import memory_of
 
 
@@ -207,7 +207,7 @@ class _Replay:
                 _write(self._contents.at(part.address), part.start, part.values)
         return described, expected, extra
 
-    def _apply(self, update: Update) -> list[str]:
+    def _apply(self, update: LoggedUpdate) -> list[str]:
         """Replay an update, and return the optimizers that stepped."""
         if not update.replayable:
             raise RebuildError(
@@ -219,7 +219,7 @@ class _Replay:
             apply_update(self._shard, owner, self._contents, self._codec.decode(settings), own)
         return [owner for owner, _ in steps]
 
-    def _gradients(self, update: Update) -> dict[str, Tensor]:
+    def _gradients(self, update: LoggedUpdate) -> dict[str, Tensor]:
         gradients: dict[str, Tensor] = {}
         for key, factor in update.gradients.values():
             for part in self._parts(key):
@@ -246,7 +246,7 @@ class _Replay:
     def _value(self, key: str) -> Any:
         return self._codec.decode(bytes(self._read(key)))
 
-    def _parts(self, key: str) -> list[Part]:
+    def _parts(self, key: str) -> list[TensorPart]:
         data = self._read(key)
         return list(entries.parse(self._buffer[: len(data)], data, self._device))
 
@@ -258,7 +258,7 @@ def _write(tensor: Tensor, start: int, values: Tensor) -> None:
         tensor.copy_(elements.view(tensor.shape))
 
 
-def _mismatch(contents: Contents, expected: Fingerprints, codec: Codec) -> str:
+def _mismatch(contents: ShardContents, expected: Fingerprints, codec: Codec) -> str:
     """Return a name whose fingerprint is not the expected one, or ""."""
     found = PendingFingerprints(contents, codec).read()
     return next(iter(fingerprints.differences(found, expected)), "")

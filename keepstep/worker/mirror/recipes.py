@@ -20,7 +20,7 @@ _MAX_INDEX_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Update:
+class LoggedUpdate:
     """A logged update. Strings are the keys of entries."""
 
     step: int  # of the state that it applies to
@@ -37,7 +37,7 @@ class Recipe:
     lineage: Lineage
     layout: str
     bases: Mapping[int, tuple[int, str]] = field(default_factory=dict)  # step and key, by group
-    updates: tuple[Update, ...] = ()
+    updates: tuple[LoggedUpdate, ...] = ()
     state: str = ""  # the result's description; empty until the rank has finished the last update
     digest: str = ""  # of the result's fingerprints
     attachments: tuple[str, ...] = ()
@@ -64,7 +64,9 @@ class Recipe:
             updates=tuple(update for update in updates if update.gradients),
         )
 
-    def followed_by(self, update: Update, lineage: Lineage, attachments: tuple[str, ...] = ()) -> Recipe:
+    def followed_by(
+        self, update: LoggedUpdate, lineage: Lineage, attachments: tuple[str, ...] = ()
+    ) -> Recipe:
         return Recipe(lineage, self.layout, self.bases, (*self.updates, update), attachments=attachments)
 
 
@@ -114,7 +116,9 @@ def _recipe(row: Sequence[Any]) -> Recipe:
         layout,
         {group: (at, key) for group, (at, key) in bases},
         tuple(
-            Update(at, before, settings, {group: (key, by) for group, (key, by) in gradients}, replayable)
+            LoggedUpdate(
+                at, before, settings, {group: (key, by) for group, (key, by) in gradients}, replayable
+            )
             for at, before, settings, gradients, replayable in updates
         ),
         state,

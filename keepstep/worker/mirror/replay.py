@@ -18,7 +18,7 @@ from torch import Tensor, nn, optim
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
-from keepstep.worker.mirror.shard import Codec, Contents, Shard, custom_attributes, is_simple, local
+from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, custom_attributes, is_simple, local
 
 _ELEMENTWISE = (
     *(optim.SGD, optim.Adam, optim.AdamW, optim.Adamax, optim.NAdam, optim.RAdam),
@@ -69,7 +69,7 @@ def settings_of(optimizer: Optimizer, codec: Codec) -> bytes:
 
 
 def apply_update(
-    shard: Shard, owner: str, contents: Contents, settings: Any, gradients: Mapping[str, Tensor]
+    shard: Shard, owner: str, contents: ShardContents, settings: Any, gradients: Mapping[str, Tensor]
 ) -> None:
     """Update `contents` in place, as one step of the optimizer would. Only names in `gradients` change.
 

@@ -34,7 +34,7 @@ class Codec:
 
 
 @dataclass(slots=True)
-class Contents:
+class ShardContents:
     """A shard's local tensors and values. The dicts are copies, and the tensors share memory with the shard."""
 
     tensors: dict[str, Tensor]
@@ -92,10 +92,10 @@ class Shard:
         """Return the names of the optimizers' parameters that are not frozen."""
         return [name for name in self.names.values() if self.tensors[name].requires_grad]
 
-    def contents(self) -> Contents:
+    def contents(self) -> ShardContents:
         """Return the current tensors and values. Raises UnsupportedStateError."""
         tensors = {name: plain(tensor, name) for name, tensor in self.tensors.items()}
-        found = Contents(tensors, {name: {} for name in tensors}, {}, {})
+        found = ShardContents(tensors, {name: {} for name in tensors}, {}, {})
         for owner, optimizer in self.optimizers.items():
             own = custom_attributes(optimizer)
             found.attributes[owner] = {key: value for key, value in own.items() if is_simple(value)}

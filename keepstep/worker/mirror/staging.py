@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror import entries
-from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.tensors.buffers import memory_of
 from keepstep.worker.tensors.device_budget import budget_of
 from keepstep.worker.transfer.pinned import read_chunks, tolerate_graph_capture
@@ -63,14 +63,14 @@ class Staged:
             raise OSError(f"a copy on the GPU failed: {error}") from error
 
 
-def can_keep_copies(parts: Sequence[Part]) -> bool:
+def can_keep_copies(parts: Sequence[TensorPart]) -> bool:
     """Return whether `Stager.stage` would copy the parts on their own device."""
     if (gpu := _only_gpu(parts)) is not None:
         return entries.payload_bytes(parts) <= budget_of(gpu).size_bytes
     return all(part.values.is_cpu for part in parts)
 
 
-def _only_gpu(parts: Sequence[Part]) -> torch.device | None:
+def _only_gpu(parts: Sequence[TensorPart]) -> torch.device | None:
     devices = {part.values.device for part in parts}
     return next((device for device in devices if len(devices) == 1 and device.type == "cuda"), None)
 
@@ -82,7 +82,7 @@ class Stager:
         self._free: list[Tensor] = []
         self._idle: list[Tensor] = []  # free since before the last `trim`
 
-    def stage(self, parts: Sequence[Part]) -> tuple[Staged, Tensor]:
+    def stage(self, parts: Sequence[TensorPart]) -> tuple[Staged, Tensor]:
         """Copy the parts as they are at this point of the current stream. Returns the entry and its payload."""
         size_bytes, gpu = entries.payload_bytes(parts), _only_gpu(parts)
         if gpu is not None and size_bytes and (packed := budget_of(gpu).allocate(size_bytes)) is not None:

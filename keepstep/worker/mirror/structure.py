@@ -11,13 +11,13 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
-from keepstep.worker.mirror.shard import Address, Contents, Shard, is_bulk, local
+from keepstep.worker.mirror.shard import Address, Shard, ShardContents, is_bulk, local
 from keepstep.worker.tensors.tensors import dtype_named
 
 Description = tuple[Any, ...]
 
 
-def describe(shard: Shard, contents: Contents) -> Description:
+def describe(shard: Shard, contents: ShardContents) -> Description:
     """Return the shapes of bulk tensors and all other values, for `expand`."""
     rows, values, unusual = [], [], []
     for name, states in contents.states.items():
@@ -73,7 +73,7 @@ def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) 
     return Shard(optimizers, tensors)
 
 
-def conform(contents: Contents, described: dict[str, Any]) -> None:
+def conform(contents: ShardContents, described: dict[str, Any]) -> None:
     """Give `contents` the described values and state tensors. Tensors that already fit keep their elements.
 
     Raises:
@@ -95,7 +95,7 @@ def conform(contents: Contents, described: dict[str, Any]) -> None:
     contents.shared.update(described["shared"])
 
 
-def install(shard: Shard, contents: Contents, described: dict[str, Any]) -> None:
+def install(shard: Shard, contents: ShardContents, described: dict[str, Any]) -> None:
     """Make `contents` the state of the script's optimizers. Existing tensors are written in place."""
     unusual: dict[Address, Distribution] = {(a, b, c): found for a, b, c, found in described["unusual"]}
     for owner, optimizer in shard.optimizers.items():

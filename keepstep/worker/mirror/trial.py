@@ -10,12 +10,12 @@ from torch import Tensor
 
 from keepstep.worker.mirror.fingerprints import PendingFingerprints, differences
 from keepstep.worker.mirror.replay import apply_update
-from keepstep.worker.mirror.shard import Codec, Contents, Shard
+from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
 
 _BUDGET_BYTES = 256 << 20  # of copied state, unless a single parameter has more
 
 
-def choose(names: Sequence[str], contents: Contents, first: int) -> list[str]:
+def choose(names: Sequence[str], contents: ShardContents, first: int) -> list[str]:
     """Return the parameters for a trial, beginning at position `first`.
 
     They are at most half of `names`, so that an update that depends on other parameters fails the trial.
@@ -31,15 +31,20 @@ def choose(names: Sequence[str], contents: Contents, first: int) -> list[str]:
     return chosen
 
 
-class Trial:
+class ReplayTrial:
     """Copies the inputs of an update that is about to run."""
 
     def __init__(
-        self, shard: Shard, owner: str, contents: Contents, gradients: Mapping[str, Tensor], settings: bytes
+        self,
+        shard: Shard,
+        owner: str,
+        contents: ShardContents,
+        gradients: Mapping[str, Tensor],
+        settings: bytes,
     ) -> None:
         self._shard, self._owner, self._settings = shard, owner, settings
         self._gradients = {name: gradient.clone() for name, gradient in gradients.items()}
-        self._contents = Contents(
+        self._contents = ShardContents(
             {name: contents.tensors[name].clone() for name in gradients},
             {
                 name: {one: _copied(state) for one, state in contents.states[name].items()}

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
-from keepstep.worker.mirror.entries import Part
+from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.recipes import INDEX_KEY
 from keepstep.worker.mirror.staging import Staged, Stager
 
@@ -86,7 +86,7 @@ class Uplink:
         """Queue an entry, and return its key."""
         return self._put([data], len(data))
 
-    def put_parts(self, parts: Sequence[Part], *, key: str = "") -> tuple[str, Tensor]:
+    def put_parts(self, parts: Sequence[TensorPart], *, key: str = "") -> tuple[str, Tensor]:
         """Queue a copy of the parts. Returns its key and its payload, which is valid until `recycle`."""
         staged, payload = self._stager.stage(parts)
         key = self._put(staged.chunks(), staged.size_bytes, key)

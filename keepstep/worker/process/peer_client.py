@@ -29,7 +29,7 @@ Dial = Callable[[SocketCallback], socket.socket]
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class PeerRoute:
     """The name and address of another node's agent."""
 
     node: str
@@ -67,9 +67,9 @@ class PeerDirectory:
         return self._mirror_nodes.get(rank, "")
 
     @property
-    def backups(self) -> list[Route]:
+    def backups(self) -> list[PeerRoute]:
         """The backup nodes for this worker's per-rank state: two, one or none."""
-        return [Route(node, address) for node, address in self._backups.items()]
+        return [PeerRoute(node, address) for node, address in self._backups.items()]
 
     def dial_store(self, generation: Generation) -> Dial:
         """Return a dial function for the store of `generation`, on this node's agent or a remote one."""
@@ -81,11 +81,11 @@ class PeerDirectory:
             raise ProtectionError(
                 f"the store of generation {generation.number} is on {node}, whose address is unknown"
             )
-        return lambda on_socket: self.dial(Route(node, address), "store", on_socket)
+        return lambda on_socket: self.dial(PeerRoute(node, address), "store", on_socket)
 
     def dial(
         self,
-        route: Route,
+        route: PeerRoute,
         role: Literal["store", "keep", "mirror"],
         on_socket: SocketCallback,
         timeout_s: float = CONNECT_TIMEOUT_S,
@@ -104,11 +104,11 @@ class PeerDirectory:
         address = self._peers.get(node, "")
         if not address:
             raise ProtectionError(f"the address of {node} is unknown")
-        with self.dial(Route(node, address), "mirror", on_socket) as sock:
+        with self.dial(PeerRoute(node, address), "mirror", on_socket) as sock:
             referral = codec.decode(framing.recv_frame(sock) or b"")
         if not isinstance(referral, MirrorListening):
             raise WireError(f"expected MirrorListening, got {type(referral).__name__}")
-        return self.dial(Route(node, referral.address), "mirror", on_socket)
+        return self.dial(PeerRoute(node, referral.address), "mirror", on_socket)
 
 
 def _dial_own_agent(identity: Identity, on_socket: SocketCallback) -> socket.socket:

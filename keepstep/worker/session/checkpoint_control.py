@@ -17,7 +17,7 @@ from typing import Any, NoReturn, Protocol
 from keepstep.checkpoint.background import describe_error
 from keepstep.core.actions import DeliverSignal, RescueCheckpoint, SaveCheckpoint
 from keepstep.core.checkpoints import barrier
-from keepstep.core.checkpoints.barrier import Request
+from keepstep.core.checkpoints.barrier import BarrierRequest
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.events import (
     CheckpointOffered,
@@ -49,7 +49,7 @@ class Rescuer(Protocol):
         """Write the part of `rank`, which may be another worker's, and return its size in bytes."""
 
 
-class Worker(Protocol):
+class CheckpointedSession(Protocol):
     """The session, as checkpoints use it."""
 
     lock: threading.Condition
@@ -78,7 +78,7 @@ class CheckpointControl:
 
     def __init__(
         self,
-        session: Worker,
+        session: CheckpointedSession,
         spec: CheckpointSpec | None,
         send: Callable[[Any], object],
         fail: Callable[[str], None],
@@ -93,7 +93,7 @@ class CheckpointControl:
         self._serial = -1  # of the newest request, which the controller repeats
         self._signaled: SaveCheckpoint | None = None  # in the current barrier
         self._barrier: Generation | None = None  # the generation of that barrier
-        self._due = Request.NONE
+        self._due = BarrierRequest.NONE
         self._leads = False  # whether the due save is this worker's request
         self._holds = False
         self._lineages: dict[str, tuple[int, str, float]] = {}  # by name, until the part is written
@@ -176,9 +176,12 @@ class CheckpointControl:
         self._barrier = machine.generation
         assert self._barrier is not None
         if request is None or final or (machine.step_count + 1) % request.multiple_of:
-            self._signaled, wanted = None, Request.NONE
+            self._signaled, wanted = None, BarrierRequest.NONE
         else:
-            self._signaled, wanted = request, Request.SAVE_AND_STOP if request.stop else Request.SAVE
+            self._signaled, wanted = (
+                request,
+                BarrierRequest.SAVE_AND_STOP if request.stop else BarrierRequest.SAVE,
+            )
         return barrier.encode(self._barrier.number, pending, wanted)
 
     def decode(self, reduced: int) -> int:
@@ -201,7 +204,7 @@ class CheckpointControl:
     @property
     def stopping(self) -> bool:
         """Whether the job stops after the save that is due or has just begun."""
-        return self._holds or (self.due and self._due is Request.SAVE_AND_STOP)
+        return self._holds or (self.due and self._due is BarrierRequest.SAVE_AND_STOP)
 
     # ---- saving ---------------------------------------------------------------------------------
 
@@ -209,7 +212,7 @@ class CheckpointControl:
         """Start the save that is due, of `step` committed steps, and return the name of its directory."""
         assert self._spec is not None and self._barrier is not None
         name = self._spec.name(step, self._barrier.number)
-        self._holds, self._due = self._due is Request.SAVE_AND_STOP, Request.NONE
+        self._holds, self._due = self._due is BarrierRequest.SAVE_AND_STOP, BarrierRequest.NONE
         self._lineages[name] = (step, lineage, time.monotonic())
         if self._leads:
             self._send(CheckpointStarted(worker=self._worker, name=name, step=step, stop=self._holds))

@@ -11,7 +11,7 @@ from keepstep.errors import WireError
 from keepstep.wire import framing
 from keepstep.wire.chunks import Chunk, digests_of, pack_request
 from keepstep.wire.messages import NEWEST, Fetched
-from keepstep.worker.process.peer_client import PeerDirectory, Route
+from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
 
 if TYPE_CHECKING:
     from keepstep.worker.session.session import Session
@@ -76,7 +76,7 @@ def download(
     received = {} if received is None else received
     wanted = [digest for digest in dict.fromkeys(digests) if digest not in received]
     complete = True
-    with directory.dial(Route(address, address), "keep", lambda _: None) as connection:
+    with directory.dial(PeerRoute(address, address), "keep", lambda _: None) as connection:
         for first in range(0, len(wanted), _REQUESTS_IN_FLIGHT):
             batch = wanted[first : first + _REQUESTS_IN_FLIGHT]
             connection.sendall(b"".join(framing.frame(pack_request(rank, digest)) for digest in batch))

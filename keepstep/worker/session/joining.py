@@ -15,11 +15,11 @@ from keepstep.core.worker.events import Connect
 from keepstep.errors import ProtectionError
 from keepstep.wire.messages import DumpStacks
 from keepstep.worker.groups import nccl
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import devices
 from keepstep.worker.process.loader_processes import configure_multiprocessing
 from keepstep.worker.session.faults import read_check_faults
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.rank_environment import enter_init
 from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
 from keepstep.worker.session.session import Session
@@ -29,7 +29,7 @@ from keepstep.worker.session.timeouts import timeout_s
 
 
 def start_session(
-    session: Session, progress: Progress, mode: Literal["model-aware", "transparent"]
+    session: Session, progress: LoopProgress, mode: Literal["model-aware", "transparent"]
 ) -> SpareCheck:
     """Install the exit hooks, start receiving messages and report the mode. Returns the spare check, not yet run."""
     spare_check = SpareCheck(session, read_check_faults(os.environ.get("KEEPSTEP_FAULTS", "")))
@@ -76,6 +76,6 @@ def start_fresh(session: Session, generation: Generation) -> None:
         session.groups.poison(f"setup: {error}")
         session.await_restart()
     groups = session.groups
-    groups.set_state(place=Place.SETUP, solo=False, poisoned=groups.poisoned)
+    groups.set_state(place=ScriptPlace.SETUP, solo=False, poisoned=groups.poisoned)
     if groups.poisoned:
         session.await_restart()

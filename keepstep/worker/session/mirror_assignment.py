@@ -8,7 +8,7 @@ from typing import Any
 
 from keepstep.core.events import MirrorChanged
 from keepstep.worker.mirror.codec import CODEC
-from keepstep.worker.mirror.mirror import Coverage, Mirror
+from keepstep.worker.mirror.mirror import Coverage, ShardMirror
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.session import Session
 
@@ -16,10 +16,10 @@ DECISION_WAIT_S = 1.0
 
 
 class MirrorAssignment:
-    """Owns the worker's `Mirror`. Call `follow` whenever the worker has started or stopped running a rank.
+    """Owns the worker's `ShardMirror`. Call `follow` whenever the worker has started or stopped running a rank.
 
     Args:
-        options: Passed to `Mirror`.
+        options: Passed to `ShardMirror`.
 
     Attributes:
         node: The node that the worker writes to, or "" if it has no mirror.
@@ -29,7 +29,7 @@ class MirrorAssignment:
         self._session = session
         self._rank = -1
         self.node = ""
-        self.mirror = Mirror(
+        self.mirror = ShardMirror(
             session.mirrors,
             shard,
             CODEC,

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 from keepstep.checkpoint.background import BackgroundWriter, describe_error
 from keepstep.checkpoint.manifest import CheckpointError
-from keepstep.checkpoint.writer import Part
+from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.inputs.host_memory import has_room_for_copies, read_host_memory
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.session import Session
@@ -17,7 +17,7 @@ POLL_S = 0.1
 
 #: Returns the part, or a function that builds it on the writer's thread. Its argument takes the size of the rank's
 #: tensors, and returns whether to copy them.
-Stage = Callable[[Callable[[int], bool]], Part | Callable[[], Part]]
+Stage = Callable[[Callable[[int], bool]], CheckpointPart | Callable[[], CheckpointPart]]
 
 
 class PartWriter:

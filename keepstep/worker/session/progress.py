@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True)
-class Progress:
+class LoopProgress:
     """Loop state that `Run`, recovery and the exit hooks also use. Only the training thread changes it.
 
     Attributes:

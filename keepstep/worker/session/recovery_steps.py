@@ -30,7 +30,7 @@ from keepstep.worker.groups.nccl import NcclFabric
 from keepstep.worker.groups.store import AgentStore
 from keepstep.worker.session import timeouts
 from keepstep.worker.session.nccl_monitor import monitored_fabric
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 from keepstep.worker.session.session import Session
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ def report_assumed(session: Session, constant: Sequence[str], unverified: str = 
         )
 
 
-def report_resumed(session: Session, reports: Reports) -> None:
+def report_resumed(session: Session, reports: ReportWriter) -> None:
     """Report the first committed step of a generation to the controller and in the reports file."""
     assert session.rank is not None
     line = {

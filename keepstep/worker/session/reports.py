@@ -22,7 +22,7 @@ from keepstep.errors import UsageError
 RESERVED = frozenset({"step", "generation", "worker", "time_s", "final", "fingerprint", "resumed"})
 
 
-class Reports:
+class ReportWriter:
     """Appends to `reports/rank-<r>.jsonl` of the run directory."""
 
     def __init__(self, run_dir: str, worker: int) -> None:

@@ -40,7 +40,7 @@ from keepstep.core.worker.events import (
     ReportFailure,
     ServeState,
     WorkerAction,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.machine import WorkerMachine, WorkerPhase
 from keepstep.errors import UsageError
@@ -236,7 +236,7 @@ class Session:
 
     # ---- state machine --------------------------------------------------------------------------
 
-    def dispatch(self, event: WorkerEvent) -> list[WorkerAction]:
+    def dispatch(self, event: WorkerMachineEvent) -> list[WorkerAction]:
         """Pass `event` to the state machine. Run urgent actions now, and queue the rest for the training
         thread.
         """

@@ -18,11 +18,11 @@ from keepstep.errors import REFUSED, ProtectionError, UsageError
 from keepstep.exit_codes import EXIT_HARDWARE, EXIT_PEER_LOST, EXIT_USAGE, EXIT_WARMUP_FAILED
 from keepstep.wire.signals import STACKS_SIGNAL
 from keepstep.worker.groups.nccl import NcclFabric
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process import error_classifier, mode
 from keepstep.worker.process.error_origin import at_script_line, is_internal
 from keepstep.worker.process.exit_status import install_status_writer
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Released, Session
 from keepstep.worker.session.timeouts import timeout_s
 
@@ -55,7 +55,7 @@ def _trace_crashes() -> None:
         faulthandler.enable(file=STDERR)
 
 
-def has_invalid_results(session: Session, progress: Progress) -> bool:
+def has_invalid_results(session: Session, progress: LoopProgress) -> bool:
     """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
     return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.poisoned_collectives > 0)
@@ -64,7 +64,7 @@ def has_invalid_results(session: Session, progress: Progress) -> bool:
 class ExitHooks:
     """The exception hook and exit hook of a worker. Installed once per session."""
 
-    def __init__(self, session: Session, progress: Progress) -> None:
+    def __init__(self, session: Session, progress: LoopProgress) -> None:
         self._session = session
         self._progress = progress
         self._failed = False
@@ -104,7 +104,7 @@ class ExitHooks:
             return
         groups = session.groups
         if (
-            groups.place is Place.SETUP
+            groups.place is ScriptPlace.SETUP
             and session.live
             and not groups.observing
             and (failure := error_classifier.lost_peer(error))
@@ -173,7 +173,7 @@ class ExitHooks:
         session = self._session
         if has_invalid_results(session, self._progress):
             session.terminate("the script exited based on an aborted step", status=EXIT_PEER_LOST)
-        in_setup = session.groups.place is Place.SETUP and mode.chosen() != TRANSPARENT
+        in_setup = session.groups.place is ScriptPlace.SETUP and mode.chosen() != TRANSPARENT
         if in_setup and session.rank == 0 and not session.checks.failing:
             session.log(NO_LOOP)
         session.link.deliver(

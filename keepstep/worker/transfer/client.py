@@ -20,7 +20,7 @@ from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.transfer import same_host
 from keepstep.worker.transfer.errors import TransferCancelledError, TransferError
-from keepstep.worker.transfer.manifest import Manifest
+from keepstep.worker.transfer.manifest import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.worker.transfer.planner import Stripe, plan_stripes
 from keepstep.worker.transfer.protocol import (
@@ -71,7 +71,7 @@ def fetch_manifest(
     after: int = -1,
     tls: ssl.SSLContext | None = None,
     cancelled: threading.Event | None = None,
-) -> Manifest:
+) -> TransferManifest:
     """Return the manifest that the source offers under `key`, waiting up to `deadline_s` for the offer.
 
     Only state of a step later than `after` is accepted.
@@ -83,7 +83,7 @@ def fetch_manifest(
     source = _SourceConnection(address, token, tls, time.monotonic() + deadline_s, cancelled)
     try:
         with contextlib.closing(source):
-            return Manifest.from_json(source.request({"op": "manifest", "key": key, "after": after}))
+            return TransferManifest.from_json(source.request({"op": "manifest", "key": key, "after": after}))
     except TransferCancelledError:
         raise
     except _FAILURES as error:
@@ -111,7 +111,7 @@ def receive(
     sources: Sequence[str],
     token: str,
     key: str,
-    manifest: Manifest,
+    manifest: TransferManifest,
     buffers: Sequence[Buffer],
     deadline_s: float,
     cancelled: threading.Event,
@@ -331,7 +331,7 @@ class _Stream(threading.Thread):
             raise WireError("several chunks had a wrong checksum")
 
 
-def _validate_buffers(buffers: Sequence[Buffer], manifest: Manifest) -> list[Buffer]:
+def _validate_buffers(buffers: Sequence[Buffer], manifest: TransferManifest) -> list[Buffer]:
     if len(buffers) != len(manifest.tensors):
         raise ValueError(f"{len(buffers)} buffers for the manifest's {len(manifest.tensors)} tensors")
     for buffer, spec in zip(buffers, manifest.tensors, strict=True):

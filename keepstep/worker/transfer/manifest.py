@@ -21,7 +21,7 @@ class TensorSpec(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Manifest:
+class TransferManifest:
     """The state after `step` committed steps of `lineage`.
 
     The data of `tensors` is sent separately. `values` holds the packed non-tensor state.
@@ -49,7 +49,7 @@ class Manifest:
         return json.dumps(body, separators=(",", ":")).encode()
 
     @classmethod
-    def from_json(cls, text: bytes) -> Manifest:
+    def from_json(cls, text: bytes) -> TransferManifest:
         """Parse the output of `to_json`. Raises WireError on missing, extra or mistyped fields."""
         try:
             body = json.loads(text)

@@ -21,7 +21,7 @@ from keepstep.wire.framing import MAX_FRAME_BYTES
 from keepstep.wire.listener import ThreadedListener
 from keepstep.worker.tensors.checksum import checksum
 from keepstep.worker.transfer import same_host
-from keepstep.worker.transfer.manifest import Manifest
+from keepstep.worker.transfer.manifest import TransferManifest
 from keepstep.worker.transfer.pinned import Buffer, DeviceBuffer, flat
 from keepstep.worker.transfer.protocol import (
     CHUNK,
@@ -45,7 +45,7 @@ _MAX_WAIT_S = 3600.0
 
 @dataclass(eq=False)
 class _Offer:
-    manifest: Manifest
+    manifest: TransferManifest
     text: bytes
     buffers: list[Buffer]
     users: set[BulkConnection] = field(default_factory=set)
@@ -93,7 +93,7 @@ class StateServer:
         )
         self.address = self._listener.address
 
-    def offer(self, key: str, manifest: Manifest, buffers: Sequence[Buffer]) -> None:
+    def offer(self, key: str, manifest: TransferManifest, buffers: Sequence[Buffer]) -> None:
         """Serve `buffers` under `key`, including to targets that are already waiting.
 
         Raises ValueError if the key is in use, the buffers do not match the manifest, or the manifest is too

@@ -13,7 +13,7 @@ import pytest
 from keepstep.agent.control.failover import read_followers
 from keepstep.client.job import status_of
 from keepstep.client.step_reports import compare
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 from keepstep.dashboard.documents import Documents
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
@@ -212,7 +212,10 @@ def test_agent_that_was_down_during_a_failover_finds_the_new_controller(tmp_path
 
         def all_connected() -> bool:
             status = status_of(controller_dir(tmp_path))
-            return status["live"] and [node["state"] for node in status["nodes"]] == [Link.CONNECTED] * 4
+            return (
+                status["live"]
+                and [node["state"] for node in status["nodes"]] == [AgentConnectionState.CONNECTED] * 4
+            )
 
         job.wait_until(all_connected, 60, "the agent to rejoin")
         permit(tmp_path, 1000)

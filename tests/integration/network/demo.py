@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.cli.output import echo
-from keepstep.client.step_reports import Comparison, compare
+from keepstep.client.step_reports import RunComparison, compare
 from keepstep.errors import KeepstepError
 from keepstep.tools.local_job import JobFailed, stoppable
 from tests.integration.jobs import HOT, SCRIPT, run_job
@@ -49,7 +49,7 @@ class Outcome:
     healthy: Phase
     lossy: Phase
     migrated: Phase
-    comparison: Comparison
+    comparison: RunComparison
 
     def problems(self, network: Fabric) -> list[str]:
         """Return what went wrong. Step times depend on the machine's load, so their cause is checked instead."""

@@ -16,7 +16,7 @@ import pytest
 import keepstep
 from keepstep.errors import WireError
 from keepstep.monitor.network.encoding import decode_report, encode_plan
-from keepstep.monitor.network.messages import Plan, Report
+from keepstep.monitor.network.messages import ProbePlan, Report
 from keepstep.monitor.network.probing import child, process
 from keepstep.monitor.network.probing.process import ProberError, ProberProcess
 from tests.support import skewed_prober
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.integration
 
 WINDOW_S, DEADLINE_S = 0.15, 60
 PLAIN = [sys.executable, "-S", "-P", "-m", child.__name__]
-EMPTY_PLAN = encode_plan(Plan(collector=1, window=0, window_s=1.0))
+EMPTY_PLAN = encode_plan(ProbePlan(collector=1, window=0, window_s=1.0))
 
 
 class Fleet:
@@ -52,7 +52,7 @@ class Fleet:
         endpoints, answers = [report.endpoint for report in self.reports.values()], {}
         for host in self.probers.keys() - set(without):
             peers = tuple(endpoint for endpoint in endpoints if endpoint.host != host)
-            plan = Plan(collector=1, window=self.window, window_s=WINDOW_S, peers=peers)
+            plan = ProbePlan(collector=1, window=self.window, window_s=WINDOW_S, peers=peers)
             try:
                 answers[host] = decode_report(self.run(self.probers[host].exchange(encode_plan(plan))))
             except ProberError:
@@ -180,7 +180,7 @@ def test_a_bad_plan_or_a_cancelled_call_leaves_the_prober_running(fleet):
     fleet.child("a").suspend()
     with pytest.raises(TimeoutError):
         fleet.run(
-            asyncio.wait_for(prober.exchange(encode_plan(Plan(collector=9, window=0, window_s=1))), 0.05)
+            asyncio.wait_for(prober.exchange(encode_plan(ProbePlan(collector=9, window=0, window_s=1))), 0.05)
         )
     with pytest.raises(ProberError, match="previous plan"):
         fleet.run(prober.exchange(EMPTY_PLAN))

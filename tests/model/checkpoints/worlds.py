@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from keepstep.core.checkpoints.barrier import Request
+from keepstep.core.checkpoints.barrier import BarrierRequest
 from keepstep.worker.session.checkpoint_control import CheckpointControl
 from tests.model.checkpoints.model import SaveModel
 from tests.model.checkpoints.world import SaveWorld
@@ -42,7 +42,7 @@ class WithoutAgreement(CheckpointControl):
     def decode(self, reduced: int) -> int:
         pending = super().decode(reduced)
         if self._signaled is None:
-            self._due = Request.NONE
+            self._due = BarrierRequest.NONE
         return pending
 
 

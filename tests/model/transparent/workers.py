@@ -21,7 +21,7 @@ from keepstep.core.worker.events import (
     SafePointReached,
     ServeState,
     VotesCounted,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.transparent.collectives import number_of, rank_of
@@ -46,7 +46,7 @@ class Workers(Invariants):
         super().__init__(world, rules)
         self.machines = Machines()
 
-    def dispatch(self, state: State, x: int, event: WorkerEvent) -> None:
+    def dispatch(self, state: State, x: int, event: WorkerMachineEvent) -> None:
         machine, actions = self.machines.step(state.worker(x).machine, event)
         state.change(x, machine=machine)
         for action in actions:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from keepstep.core.types import Generation, Vote
-from keepstep.core.worker.events import WorkerAction, WorkerEvent
+from keepstep.core.worker.events import WorkerAction, WorkerMachineEvent
 from keepstep.core.worker.machine import WorkerMachine
 
 # A contribution is the number of its worker, so a replacement never reproduces that of the lost worker.
@@ -90,7 +90,9 @@ class Machines:
         machine.shard = shard
         return self._intern(machine)
 
-    def step(self, machine: WorkerMachine, event: WorkerEvent) -> tuple[WorkerMachine, list[WorkerAction]]:
+    def step(
+        self, machine: WorkerMachine, event: WorkerMachineEvent
+    ) -> tuple[WorkerMachine, list[WorkerAction]]:
         """Return the next state and the actions. `machine` is not modified."""
         generation = getattr(event, "generation", None)
         # A generation is not hashable, but the model creates each one only once.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 from tests.integration.jobs import FinishedJob, reference
 from tests.schedulers.kubernetes.cluster import Cluster
 from tests.schedulers.kubernetes.pods import pod_of, wait_for_phase
@@ -77,7 +77,8 @@ def test_new_controller_pod_resumes_and_keeps_a_quarantine(cluster: Cluster, bas
         assert rank_nodes(after) == rank_nodes(before)
         job.wait_for(
             lambda status: any(
-                node["node"] == faulty and node["state"] == Link.CONNECTED for node in status["nodes"]
+                node["node"] == faulty and node["state"] == AgentConnectionState.CONNECTED
+                for node in status["nodes"]
             ),
             "the new pod on the quarantined node",
         )

@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import psutil
 
 from keepstep.client.job import get_json
-from keepstep.client.step_reports import Reports, compare, merge, read_reports
+from keepstep.client.step_reports import RunReports, compare, merge, read_reports
 from keepstep.errors import KeepstepError
 from keepstep.ledger.checkpoints import list_checkpoints
 from keepstep.ledger.rundir import RunDirectory
@@ -152,7 +152,7 @@ class Submitted:
         comparison = compare(baseline.reports, self.reports())
         assert comparison.identical, f"{comparison.difference}\n{self.output()}"
 
-    def reports(self) -> Reports:
+    def reports(self) -> RunReports:
         return merge(read_reports(path) for path in (*self.run.path.glob("previous-*"), self.run.path))
 
     def _has_caught_up(self) -> bool:

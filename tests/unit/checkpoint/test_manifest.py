@@ -6,9 +6,17 @@ import json
 import pytest
 
 from keepstep.checkpoint import manifest as manifests
-from keepstep.checkpoint.manifest import DamagedError, FileSum, IncompatibleError, Manifest, read_manifest
+from keepstep.checkpoint.manifest import (
+    CheckpointManifest,
+    DamagedError,
+    FileSum,
+    IncompatibleError,
+    read_manifest,
+)
 
-MANIFEST = Manifest(120, "ab12", 2, "model-aware", "2.13.0", {"rank-0.json": FileSum(10, "0" * 64)}, "jöb", 3)
+MANIFEST = CheckpointManifest(
+    120, "ab12", 2, "model-aware", "2.13.0", {"rank-0.json": FileSum(10, "0" * 64)}, "jöb", 3
+)
 
 
 def read(tmp_path, data):

@@ -25,7 +25,7 @@ from keepstep.checkpoint.manifest import (
     IncompatibleError,
 )
 from keepstep.checkpoint.names import module_paths
-from keepstep.checkpoint.pieces import Piece, Position, stage
+from keepstep.checkpoint.pieces import Piece, ShardPosition, stage
 from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import write_part
 from keepstep.ledger.checkpoints import discard_incomplete, list_checkpoints
@@ -109,7 +109,7 @@ def test_equal_names_with_different_values_are_all_kept(tmp_path):
 
 
 def test_tensor_with_a_missing_shard_is_not_exported(tmp_path):
-    half = Piece("weight", values(2), (("model", "weight"),), position=Position((4,), (0,), 0))
+    half = Piece("weight", values(2), (("model", "weight"),), position=ShardPosition((4,), (0,), 0))
     write_part(tmp_path / "step-5", dataclasses.replace(part_of(0, 1, {}), pieces=[half]))
     with pytest.raises(dcp.CheckpointException, match="Missing key"):
         dcp.load({"model": {"weight": torch.empty(4)}}, checkpoint_id=tmp_path / "step-5")

@@ -14,15 +14,15 @@ import pytest
 from keepstep.cli.main import run
 from keepstep.client.views import progress_bar
 from keepstep.inputs import tables
-from keepstep.sim.trace import Failure, Trace, read
+from keepstep.sim.trace import Trace, TraceFailure, read
 from keepstep.sim.trace_options import TraceOptions
 
 Capture = pytest.CaptureFixture[str]
 COST = ("cost", "--gpus", "2048", "--failures", "100")
 CLEAN = "time_h,kind,cause,rank,repair_h\n1.5,device,fan,3,0.25\n20,link,,,\n"
 EXPECTED = [
-    Failure(time_h=1.5, kind="device", cause="fan", rank=3, repair_h=0.25),
-    Failure(time_h=20, kind="link", cause="link"),
+    TraceFailure(time_h=1.5, kind="device", cause="fan", rank=3, repair_h=0.25),
+    TraceFailure(time_h=20, kind="link", cause="link"),
 ]
 FIRST = '{"time_h":1.5,"kind":"device","cause":"fan","rank":3.0,"repair_h":0.25}'
 SECOND = '{"time_h":20.0,"kind":"link","cause":null,"rank":NaN,"repair_h":null}'
@@ -229,8 +229,8 @@ def test_titan_layout_needs_no_options() -> None:
         "03,c0-0c0s0n2,2016-01-01 00:00:00,2016-01-02 00:00:00,86400,TRUE,DBE\n"
     )
     assert trace.failures == [
-        Failure(time_h=0, kind="device", cause="DBE", rank=2),
-        Failure(time_h=24, kind="device", cause="OTB", rank=0),
+        TraceFailure(time_h=0, kind="device", cause="DBE", rank=2),
+        TraceFailure(time_h=24, kind="device", cause="OTB", rank=0),
     ]
     assert trace.summary() == "2 failures on 3 GPUs in 24 h"
 
@@ -244,8 +244,8 @@ def test_lanl_layout_needs_only_a_system() -> None:
     )
     assert "mixes 2 systems. Select one, as in --where System=7." in " ".join(trace_of(text).assumptions)
     assert trace_of(text, where={"System": ["7"]}, node_gpus=1).failures == [
-        Failure(time_h=0, kind="node", cause="Hardware", rank=3, repair_h=1.5),
-        Failure(time_h=24, kind="node", cause="Network", rank=0, repair_h=0.5),
+        TraceFailure(time_h=0, kind="node", cause="Hardware", rank=3, repair_h=1.5),
+        TraceFailure(time_h=24, kind="node", cause="Network", rank=0, repair_h=0.5),
     ]
 
 

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.agent.logs.reader import Batch, Line
+from keepstep.agent.logs.reader import LogBatch, LogLine
 from keepstep.cli.main import run
 from keepstep.client import clocks, logs
 from keepstep.client.clocks import Corrector
 from keepstep.client.job import RemoteJob, RequestFailed
-from keepstep.client.logs import MergedLog, Stream
+from keepstep.client.logs import LogStream, MergedLog
 from keepstep.controller.diagnostics.clocks import ClockRecorder
 from keepstep.controller.diagnostics.incidents import _body, _Incident
 from keepstep.core import events as evt
@@ -90,7 +90,7 @@ def folder(tmp_path: Path) -> Path:
         ledger.append("end", {"exit_code": 0, "reason": "done"})
     for worker, node in enumerate("ab"):
         write_log(tmp_path, worker, node, {str(at): shown_ns(node, at) for at in range(worker + 1, 10, 3)})
-    tail = [Line(shown_ns("c", at), 2, "stdout", str(at), node="c").to_list() for at in (3, 6, 9)]
+    tail = [LogLine(shown_ns("c", at), 2, "stdout", str(at), node="c").to_list() for at in (3, 6, 9)]
     RunDirectory(tmp_path).log_tail_path("c").write_text(json.dumps(tail))
     store_history(tmp_path)
     return tmp_path
@@ -155,19 +155,19 @@ def test_lines_keep_their_order_when_a_clock_is_set_back(folder: Path, capsys: C
     assert "the times of b around 2026-11-30 14:30:02 may be off by 20.00 s" in notices
 
 
-def shared_stream(*, fails: bool = False) -> Stream:
+def shared_stream(*, fails: bool = False) -> LogStream:
     """Return what a node reads from a directory that it shares, in raw order."""
     lines = [
-        Line(shown_ns(node, at), "abc".index(node), "stdout", str(at), node=node)
+        LogLine(shown_ns(node, at), "abc".index(node), "stdout", str(at), node=node)
         for at, node in enumerate("abcabc")
     ]
 
-    def read(cursors: dict[str, int]) -> Batch:
+    def read(cursors: dict[str, int]) -> LogBatch:
         if cursors:
             raise RequestFailed("it is gone")
-        return Batch(sorted(lines, key=lambda line: line.time_ns), {"0.stdout": 1}, fails)
+        return LogBatch(sorted(lines, key=lambda line: line.time_ns), {"0.stdout": 1}, fails)
 
-    return Stream("a", read)
+    return LogStream("a", read)
 
 
 def test_held_lines_of_a_failing_node_are_shown_once(folder: Path) -> None:

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from keepstep.agent.logs.reader import Batch, Line
+from keepstep.agent.logs.reader import LogBatch, LogLine
 from keepstep.cli.commands.logs import format_line
 from keepstep.cli.main import run
 from keepstep.client import log_follower
 from keepstep.client.job import RequestFailed
 from keepstep.client.log_query import parse_since
-from keepstep.client.logs import MergedLog, Stream
+from keepstep.client.logs import LogStream, MergedLog
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import Ledger
@@ -47,11 +47,13 @@ def test_invalid_since_is_rejected(text: str) -> None:
 def test_line_shows_time_and_origin() -> None:
     at = int(NOW_S * 1e9) + 250_000_000
     assert (
-        format_line(Line(at, 7, "stdout", "loss 1", 2, 1))
+        format_line(LogLine(at, 7, "stdout", "loss 1", 2, 1))
         == "14:30:00.250 [rank 2 | worker 7 | gen 1] loss 1"
     )
-    assert format_line(Line(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
-    assert format_line(Line(at, 7, "", "worker 7 ended", note=True)) == "14:30:00.250 --- worker 7 ended ---"
+    assert format_line(LogLine(at, 7, "stderr", "imports")) == "14:30:00.250 [worker 7] imports"
+    assert (
+        format_line(LogLine(at, 7, "", "worker 7 ended", note=True)) == "14:30:00.250 --- worker 7 ended ---"
+    )
 
 
 def test_several_nodes_are_merged_by_time() -> None:
@@ -59,17 +61,17 @@ def test_several_nodes_are_merged_by_time() -> None:
     assert [line.text for line in merged.lines()] == list("123456")
 
 
-def source(worker: int, *batches: list[int] | None) -> Stream:
+def source(worker: int, *batches: list[int] | None) -> LogStream:
     """Return a node's stream whose batches have lines at these times. None is a failed read."""
     answers = iter(batches)
 
-    def read(cursors: dict[str, int]) -> Batch:
+    def read(cursors: dict[str, int]) -> LogBatch:
         if (times := next(answers)) is None:
             raise RequestFailed("it is gone")
-        lines = [Line(time, worker, "stdout", str(time)) for time in times]
-        return Batch(lines, {f"{worker}.stdout": max(times, default=0)}, False)
+        lines = [LogLine(time, worker, "stdout", str(time)) for time in times]
+        return LogBatch(lines, {f"{worker}.stdout": max(times, default=0)}, False)
 
-    return Stream("n", read)
+    return LogStream("n", read)
 
 
 def test_shared_run_directory_yields_each_line_once() -> None:
@@ -125,7 +127,9 @@ def test_saved_last_lines_of_remote_nodes_are_shown_with_warning(
     with Ledger(run_dir / "ledger.sqlite") as ledger:
         for worker in (2, 3):
             ledger.append("note", {"about": "worker", "worker": worker, "node": f"n{worker}", "slot": 0})
-    lines = [Line(int(at * 1e9), 2, "stdout", f"at {at}", 1, 0, "n2").to_list() for at in (NOW_S, NOW_S + 60)]
+    lines = [
+        LogLine(int(at * 1e9), 2, "stdout", f"at {at}", 1, 0, "n2").to_list() for at in (NOW_S, NOW_S + 60)
+    ]
     RunDirectory(run_dir).log_tail_path("n2").write_text(json.dumps(lines))
     for follow in ([], ["-f"]):
         assert run(["logs", *follow, "--run", str(run_dir)]) == 0

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.client.step_reports import (
     ReportReader,
-    Reports,
+    RunReports,
     compare,
     kill_to_next_new_step_s,
     read_reports,
@@ -45,7 +45,7 @@ def final(number: int, digest: str = "aa") -> dict[str, object]:
     }
 
 
-def two_ranks(folder: Path, loss: float = 1.0, digest: str = "aa") -> Reports:
+def two_ranks(folder: Path, loss: float = 1.0, digest: str = "aa") -> RunReports:
     for rank in (0, 1):
         write(folder, rank, step(0, 1.0), step(1, 2.0, loss=loss), final(2, digest))
     return read_reports(folder)

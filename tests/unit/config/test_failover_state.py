@@ -14,7 +14,7 @@ from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.errors import UsageError
 from keepstep.launcher import failover, successor
 from keepstep.launcher.head import _spec
-from keepstep.ledger.store import Entry, Ledger, restore
+from keepstep.ledger.store import Ledger, LedgerEntry, restore
 
 # Options that are specific to a machine, or secret. `job_named` is always true after a failover.
 MACHINE_SPECIFIC = {
@@ -138,7 +138,7 @@ def test_ledger_restored_from_entries_has_the_same_head(tmp_path: Path) -> None:
     with Ledger(tmp_path / "one" / "ledger.sqlite") as one:
         lines = [json.dumps(dataclasses.astuple(one.append("note", {"n": n}))) for n in range(3)]
         head = one.head
-    restore(tmp_path / "other" / "ledger.sqlite", [Entry(*json.loads(line)) for line in lines])
+    restore(tmp_path / "other" / "ledger.sqlite", [LedgerEntry(*json.loads(line)) for line in lines])
     with Ledger(tmp_path / "other" / "ledger.sqlite") as other:
         assert other.head == head and other.verify().flaw is None
         other.append("note", {"n": 3})

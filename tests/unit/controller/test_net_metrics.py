@@ -11,14 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from keepstep.controller.net_metrics import MAX_SERIES, MAX_SUSPECTS, RATIO_WINDOWS, NetMetrics
 from keepstep.core.network.clocks import ClockEstimate
-from keepstep.core.network.findings import Device, Finding, Link
+from keepstep.core.network.findings import Device, FabricLink, NetworkFinding
 from keepstep.core.network.summary import HostSummary, Summary
 from tests.support.needs import needs
 
 
-def finding(host: str, symptom="loss", score: float = 50.0) -> Finding:
-    link = Link(Device(host, "host"), Device("leaf", "switch"))
-    return Finding(component=link, symptom=symptom, value=0.02, score=score, flows=9, bad_flows=9, probes=99, lost=2)  # fmt: skip
+def finding(host: str, symptom="loss", score: float = 50.0) -> NetworkFinding:
+    link = FabricLink(Device(host, "host"), Device("leaf", "switch"))
+    return NetworkFinding(component=link, symptom=symptom, value=0.02, score=score, flows=9, bad_flows=9, probes=99, lost=2)  # fmt: skip
 
 
 def fleet(names: list[str]) -> Summary:

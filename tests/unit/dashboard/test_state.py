@@ -13,7 +13,7 @@ from keepstep.core.events import SignalSeen
 from keepstep.core.policy.rules import Policy
 from keepstep.dashboard import follower, protection
 from keepstep.dashboard.documents import Documents
-from keepstep.dashboard.follower import Follower, Snapshot
+from keepstep.dashboard.follower import JobFollower, JobStatus
 from keepstep.dashboard.health import health_document
 from keepstep.dashboard.protection import protection_document
 from keepstep.ledger.rundir import Address
@@ -25,7 +25,7 @@ NO_SPARES = {"hot": 0, "warm": 0, "starting": 0}
 
 def judged(replicas: Any = None, **changes: Any) -> dict[str, Any]:
     return protection_document(
-        Snapshot(job=REMOTE, status=running_status(**changes), connection="live"), replicas
+        JobStatus(job=REMOTE, status=running_status(**changes), connection="live"), replicas
     )
 
 
@@ -77,7 +77,7 @@ def test_remote_job_keeps_its_last_status_while_it_does_not_respond(monkeypatch:
         return answer
 
     monkeypatch.setattr(follower, "status_of", status_of)
-    job = Follower(REMOTE)
+    job = JobFollower(REMOTE)
     with pytest.raises(RequestFailed):
         job.poll()
     seen = [job.poll() for _ in range(5)]
@@ -86,7 +86,7 @@ def test_remote_job_keeps_its_last_status_while_it_does_not_respond(monkeypatch:
 
 
 def test_later_controller_in_the_run_directory_is_followed(tmp_path: Path) -> None:
-    job = Follower(recorded_run(tmp_path, ended=False))
+    job = JobFollower(recorded_run(tmp_path, ended=False))
     assert job.poll().connection == "down"
     later = recorded_run(tmp_path / "controller-2-node1")
     assert job.poll().connection == "ended" and later.root().path == tmp_path

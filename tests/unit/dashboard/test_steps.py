@@ -13,7 +13,7 @@ import pytest
 from keepstep.client.job import RemoteJob, RequestFailed
 from keepstep.client.step_reports import read_reports
 from keepstep.dashboard import steps
-from keepstep.dashboard.follower import Snapshot
+from keepstep.dashboard.follower import JobStatus
 from keepstep.dashboard.stats import compute_stats
 from keepstep.dashboard.steps import StepHistory, sample
 from keepstep.ledger.report_chunks import CHUNK_BYTES, read_chunks
@@ -23,8 +23,8 @@ from tests.unit.dashboard.runs import recorded_run, running_status
 from tests.unit.tools.test_report import incident, trained
 
 
-def history_of(folder: Path, ranks: int = 2) -> tuple[StepHistory, Snapshot]:
-    snapshot = Snapshot(job=recorded_run(folder, ranks), status=running_status(ranks), connection="ended")
+def history_of(folder: Path, ranks: int = 2) -> tuple[StepHistory, JobStatus]:
+    snapshot = JobStatus(job=recorded_run(folder, ranks), status=running_status(ranks), connection="ended")
     history = StepHistory(snapshot, [folder])
     assert history.update(snapshot)
     return history, snapshot
@@ -48,8 +48,8 @@ def asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return nodes
 
 
-def live(status: dict[str, Any]) -> Snapshot:
-    return Snapshot(
+def live(status: dict[str, Any]) -> JobStatus:
+    return JobStatus(
         job=RemoteJob(Address(url="", token="", pid=0, job="j")), status=status, connection="live"
     )
 

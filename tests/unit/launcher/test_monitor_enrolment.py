@@ -14,14 +14,14 @@ from keepstep.controller.api.server import Server, bind
 from keepstep.errors import KeepstepError
 from keepstep.launcher.monitor import enrolment as enrolment_module
 from keepstep.launcher.monitor.enrolment import Enrolment
-from keepstep.launcher.monitor.protocol import PATH, Hello, pack, unpack
+from keepstep.launcher.monitor.protocol import PATH, MonitorHello, pack, unpack
 from keepstep.wire.auth import read_token
 
 TOKEN = "t" * 32
 
 
 def hello(**changes):
-    return Hello(**{"token": TOKEN, "host": "b", "session": "1", **changes}).encode()
+    return MonitorHello(**{"token": TOKEN, "host": "b", "session": "1", **changes}).encode()
 
 
 def run(scenario):

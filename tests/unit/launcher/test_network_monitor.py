@@ -13,7 +13,7 @@ import pytest
 
 from keepstep.config.options import RunOptions, resolve_run_options
 from keepstep.core.events import NetworkRated, SignalSeen
-from keepstep.core.network.findings import Device, Finding, Link
+from keepstep.core.network.findings import Device, FabricLink, NetworkFinding
 from keepstep.core.network.summary import HostSummary, Summary
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy
 from keepstep.errors import UsageError
@@ -91,8 +91,8 @@ def test_a_policy_without_network_rules_gets_a_warning() -> None:
 
 
 def test_a_window_reaches_the_state_machine_health_and_metrics(tmp_path: Path) -> None:
-    link = Link(Device("node1", "host"), Device("leaf0", "switch"))
-    found = Finding(
+    link = FabricLink(Device("node1", "host"), Device("leaf0", "switch"))
+    found = NetworkFinding(
         component=link, symptom="loss", value=0.02, score=9, flows=9, bad_flows=9, probes=9, lost=9
     )
 

@@ -14,7 +14,7 @@ import pytest
 
 import keepstep
 from keepstep.cli.main import run as run_command
-from keepstep.client.step_reports import Final, Line, Reports
+from keepstep.client.step_reports import Final, RunReports, StepReport
 from keepstep.client.views.console import Console
 from keepstep.errors import UsageError
 from keepstep.tools.demo import runs as demo
@@ -23,14 +23,14 @@ from keepstep.tools.demo.view import DemoView, trend
 from keepstep.tools.local_job import JobFailed, SentSignal
 
 
-def reports(*, kill_after: int | None = None, digest: str = "aa") -> Reports:
+def reports(*, kill_after: int | None = None, digest: str = "aa") -> RunReports:
     """Return ten one-second steps of two ranks. After step `kill_after`, worker 2 runs rank 1."""
-    found = Reports()
+    found = RunReports()
     for step in range(10):
         faulted = kill_after is not None and step > kill_after
         for rank in (0, 1):
             worker = 2 if faulted and rank == 1 else rank
-            line = Line(
+            line = StepReport(
                 rank=rank,
                 step=step,
                 generation=int(faulted),
@@ -51,8 +51,8 @@ INCIDENT = {"phases_s": {"detect": 0.001, "resume": 0.2}, "steps_lost": 0, "step
 
 
 def test_fault_plan_is_reproducible_by_seed() -> None:
-    assert demo.Plan.draw(7, 80) == demo.Plan.draw(7, 80)
-    plans = [demo.Plan.draw(seed, 80) for seed in range(200)]
+    assert demo.DemoFault.draw(7, 80) == demo.DemoFault.draw(7, 80)
+    plans = [demo.DemoFault.draw(seed, 80) for seed in range(200)]
     assert {plan.rank for plan in plans} == set(range(demo.RANKS))
     assert all(80 // 3 <= plan.step < 2 * 80 // 3 and 0 <= plan.fraction < 1 for plan in plans)
 
@@ -116,7 +116,7 @@ def test_unknown_mode_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert "auto, transparent or model-aware, not 'observe'" in capsys.readouterr().err
 
 
-def with_printed_losses(run_dir: Path, logs: dict[int, str]) -> Reports:
+def with_printed_losses(run_dir: Path, logs: dict[int, str]) -> RunReports:
     """Return the reports of an unmodified script whose rank 1 was killed in the update of step 4."""
     found = reports(kill_after=4)
     found.lines = {1: [replace(line, values={}) for line in found.lines[1] if line.step != 4]}

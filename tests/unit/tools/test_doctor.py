@@ -22,7 +22,7 @@ from keepstep.config.addresses import Endpoint
 from keepstep.core.events import StopRequested
 from keepstep.model_aware import torch_compat
 from keepstep.tools.doctor import host, pytorch
-from keepstep.tools.doctor.cluster import Controller, network_checks
+from keepstep.tools.doctor.cluster import ControllerChecks, network_checks
 from keepstep.tools.doctor.host import Check
 from keepstep.wire.auth import read_token
 from tests.unit.controller import scripted
@@ -173,7 +173,7 @@ def test_clock_offset_warns_only_beyond_measurement_error() -> None:
 def test_unreachable_controller_gives_one_failed_check() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
-        (check,) = Controller(Endpoint("127.0.0.1", bound.getsockname()[1]), "x" * 32, None).checks()
+        (check,) = ControllerChecks(Endpoint("127.0.0.1", bound.getsockname()[1]), "x" * 32, None).checks()
     assert check.outcome == "failed"
     assert "refused" in check.found.lower()
 
@@ -186,7 +186,7 @@ def test_read_only_token_skips_network_measurement_with_warning(
 
     async def scenario(job: scripted.Job, running: asyncio.Task[int]) -> None:
         endpoint = Endpoint("127.0.0.1", int(job.server.url.rsplit(":", 1)[1]))
-        reader = Controller(endpoint, read_token(scripted.TOKEN), None)
+        reader = ControllerChecks(endpoint, read_token(scripted.TOKEN), None)
         found.extend(await asyncio.to_thread(lambda: list(reader.checks())))
         job.controller.request_stop("SIGTERM", hard=True)
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.client.step_reports import Line, Reports
+from keepstep.client.step_reports import RunReports, StepReport
 from keepstep.tools.doctor import gpu_results
 from tests.integration.jobs import keepstep
 
@@ -18,22 +18,22 @@ INCIDENT = {
     "transfer_bytes": 1000,
     "phases_s": {"transfer": 2.0},
 }
-KILL = gpu_results.Trial(
+KILL = gpu_results.RecoveryTrial(
     name="kill", rank=1, replaced=frozenset({1}), incidents=[INCIDENT], steps=range(3, 6)
 )
 
 
-def reports(changed: str = "", since: int = 0) -> Reports:
+def reports(changed: str = "", since: int = 0) -> RunReports:
     """Return six steps of three ranks. The value `changed` differs on the last rank from step `since`."""
 
-    def line(rank: int, step: int) -> Line:
+    def line(rank: int, step: int) -> StepReport:
         values = {
             name: float((name, rank) == (changed, 2) and step >= since)
             for name in ("loss", "weights", "probe")
         }
-        return Line(rank=rank, step=step, generation=0, worker=rank, time_s=0.0, values=values)
+        return StepReport(rank=rank, step=step, generation=0, worker=rank, time_s=0.0, values=values)
 
-    return Reports(lines={rank: [line(rank, step) for step in range(6)] for rank in range(3)})
+    return RunReports(lines={rank: [line(rank, step) for step in range(6)] for rank in range(3)})
 
 
 def test_no_gpu_gives_one_message(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,10 +14,17 @@ from keepstep.client.views.console import Console
 from keepstep.core.faults import parse_fault
 from keepstep.errors import UsageError
 from keepstep.tools.prove import runs
-from keepstep.tools.prove.compare import Death, Difference, first_difference, usual_cause
+from keepstep.tools.prove.compare import Death, RunDifference, first_difference, usual_cause
 from keepstep.tools.prove.faults import Injection, beyond_the_end, deaths, find_injections, read_faults
 from keepstep.tools.prove.record import RunRecord
-from keepstep.tools.prove.runs import Inconclusive, Proof, Request, Run, describe_result, run_proof
+from keepstep.tools.prove.runs import (
+    FinishedRun,
+    Inconclusive,
+    Proof,
+    ProofRequest,
+    describe_result,
+    run_proof,
+)
 from keepstep.tools.prove.view import ProveView
 from tests.unit.tools.prove_records import read_record
 
@@ -56,7 +63,7 @@ def at(rank: int, step: int, kind: str, **values: object) -> Change:
     return change
 
 
-def difference(tmp_path: Path, change: Change, *lost: Death) -> Difference | None:
+def difference(tmp_path: Path, change: Change, *lost: Death) -> RunDifference | None:
     return first_difference(write_run(tmp_path / "a"), write_run(tmp_path / "b", change), lost)
 
 
@@ -69,7 +76,7 @@ def test_equal_runs_have_no_difference(tmp_path: Path) -> None:
 
 def test_first_differing_tensor_is_named_with_step_and_rank(tmp_path: Path) -> None:
     found = difference(tmp_path, at(1, 3, "fingerprint", tensors={"model.weight": "w3", "model.bias": "x"}))
-    assert found == Difference(what="tensor", name="model.bias", rank=1, step=3, expected="b3", found="x")
+    assert found == RunDifference(what="tensor", name="model.bias", rank=1, step=3, expected="b3", found="x")
     assert str(found) == "the tensor model.bias after step 3 on rank 1"
 
 
@@ -191,13 +198,13 @@ def test_growing_file_is_read_incrementally(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("found", "agrees", "expected"),
     [
-        (Difference(what="value", name="loss", rank=0, step=0), False, "torch.manual_seed"),
-        (Difference(what="tensor", name="w", rank=0, step=3), False, "use_deterministic_algorithms"),
-        (Difference(what="value", name="tokens_per_s", rank=0, step=0), True, "--ignore tokens_per_s"),
-        (Difference(what="missing", name="x", rank=0, step=3), False, "depend on time"),
+        (RunDifference(what="value", name="loss", rank=0, step=0), False, "torch.manual_seed"),
+        (RunDifference(what="tensor", name="w", rank=0, step=3), False, "use_deterministic_algorithms"),
+        (RunDifference(what="value", name="tokens_per_s", rank=0, step=0), True, "--ignore tokens_per_s"),
+        (RunDifference(what="missing", name="x", rank=0, step=3), False, "depend on time"),
     ],
 )
-def test_usual_cause_fits_the_difference(found: Difference, agrees: bool, expected: str) -> None:
+def test_usual_cause_fits_the_difference(found: RunDifference, agrees: bool, expected: str) -> None:
     assert expected in usual_cause(found, state_agrees=agrees)
 
 
@@ -250,14 +257,16 @@ def prove_with(
         }
     ]
 
-    def fake_run(request: Request, run_dir: Path, view: ProveView, *, limit_s: float, **given: object) -> Run:
+    def fake_run(
+        request: ProofRequest, run_dir: Path, view: ProveView, *, limit_s: float, **given: object
+    ) -> FinishedRun:
         with_faults = bool(given.get("faults"))
         change = faulted if with_faults else second if run_dir.name == "undisturbed-2" else None
         record = write_run(run_dir, change) if change else write_run(run_dir)
         if with_faults and injected:
             (run_dir / "faults").mkdir()
             (run_dir / "faults" / "0.done").write_text("1.0 worker 1\n")
-        return Run(
+        return FinishedRun(
             record=record,
             exit_code=faulted_exit if with_faults else 0,
             seconds=1.0,
@@ -269,8 +278,8 @@ def prove_with(
     return run_proof(request_for(*faults), tmp_path, ProveView(Console(file=io.StringIO())))
 
 
-def request_for(*faults: str) -> Request:
-    return Request(
+def request_for(*faults: str) -> ProofRequest:
+    return ProofRequest(
         script="train.py",
         args=(),
         ranks=2,
@@ -410,9 +419,9 @@ def test_fault_flags_may_follow_the_script(
     """If a fault precedes the script, a flag of the same name after it belongs to the script."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("")
-    asked: list[runs.Request] = []
+    asked: list[runs.ProofRequest] = []
 
-    def fake_proof(request: runs.Request, *_: object) -> None:
+    def fake_proof(request: runs.ProofRequest, *_: object) -> None:
         asked.append(request)
         raise UsageError("far enough")
 

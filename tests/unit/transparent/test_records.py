@@ -9,22 +9,22 @@ from collections import Counter
 import pytest
 
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.records import Record, RecordCodec, Route, SavedState, Waypoint
+from keepstep.transparent.records import CommitRecord, CommitState, RecordCodec, WarmupRoute, Waypoint
 
 LARGE = random.Random(0).randbytes(2_500_000)
 
 
 def make_record(changing=b"step 7"):
-    first = SavedState(step=2, site="a/0", heap=(LARGE, b"step 2"), tensors=(), groups=b"")
-    state = SavedState(step=7, site="b/1", heap=(LARGE, changing), tensors=(LARGE[:70_000],), groups=b"{}")
-    route = Route(
+    first = CommitState(step=2, site="a/0", heap=(LARGE, b"step 2"), tensors=(), groups=b"")
+    state = CommitState(step=7, site="b/1", heap=(LARGE, changing), tensors=(LARGE[:70_000],), groups=b"{}")
+    route = WarmupRoute(
         setup_results=b"setup",
         files=b"files",
         waypoints=(Waypoint(start=first, results=b"results", leads_to="b/1"),),
         sites=("a/0", "b/1"),
         native=Counter({"threading.Thread": 3}),
     )
-    return Record(state, route)
+    return CommitRecord(state, route)
 
 
 def encode(record):
@@ -40,7 +40,9 @@ def test_record_survives_encoding_and_stores_a_shared_page_once():
 def test_only_the_first_chunk_changes_with_a_small_page():
     codec, record = RecordCodec("secret", "job", 1), make_record()
     before = codec.encode(record)
-    after = codec.encode(Record(dataclasses.replace(record.state, heap=(LARGE, b"step 8")), record.route))
+    after = codec.encode(
+        CommitRecord(dataclasses.replace(record.state, heap=(LARGE, b"step 8")), record.route)
+    )
     assert before[0].digest != after[0].digest
     assert all(one is other for one, other in zip(before[1:], after[1:], strict=True))
 

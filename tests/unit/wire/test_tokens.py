@@ -18,7 +18,7 @@ import keepstep
 from keepstep.agent.peers import bandwidth
 from keepstep.agent.store import GenerationStore
 from keepstep.agent.workers import cleanup, state_file
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.server import WorkerSocket
 from keepstep.errors import WireError
 from keepstep.wire import auth
@@ -110,7 +110,7 @@ def agent_state_file(token: str, directory: Path) -> bool:
             token=TOKEN,
             spec=JobSpec(job="job", script="train.py", args=(), world_size=1),
             socket=directory / "sock",
-            describe=lambda: {"workers": [], "announcements": Membership().to_state(), "peer": ""},
+            describe=lambda: {"workers": [], "announcements": AnnouncedMembership().to_state(), "peer": ""},
         ).write_now()
         saved = state_file.load_state("node", directory, token)
         cleanup.remove(segments)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from keepstep.client.views.network.formatting import natural_key, shorten
-from keepstep.core.network.findings import Device, Link
+from keepstep.core.network.findings import Device, FabricLink
 from keepstep.escaping import for_terminal
 
 MAX_SINGLE_HOSTS = 160  # in a larger fleet, the unmarked hosts of a switch share one box
@@ -22,7 +22,7 @@ _Neighbours = Mapping[Device, set[Device]]
 
 
 @dataclass(frozen=True, slots=True)
-class Box:
+class DeviceBox:
     """The place of one device, or of several hosts. `x` and `y` are its centre."""
 
     devices: tuple[Device, ...]
@@ -35,13 +35,15 @@ class Box:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
-    boxes: Mapping[Device, Box]
+class DiagramLayout:
+    boxes: Mapping[Device, DeviceBox]
     width: float
     height: float
 
 
-def arrange(devices: Iterable[Device], links: Iterable[Link], marked: Collection[Device]) -> Layout:
+def arrange(
+    devices: Iterable[Device], links: Iterable[FabricLink], marked: Collection[Device]
+) -> DiagramLayout:
     """Place every device, including the ends of all links. Those in `marked` always get their own box."""
     neighbours: dict[Device, set[Device]] = {device: set() for device in (*devices, *marked)}
     for link in links:
@@ -54,15 +56,15 @@ def arrange(devices: Iterable[Device], links: Iterable[Link], marked: Collection
     width = max([MIN_WIDTH, *(len(row) * pitch for row, pitch in zip(rows, pitches, strict=True))])
     height = sum(size[1] for size in sizes) + TIER_GAP * max(len(rows) - 1, 0)
 
-    boxes: dict[Device, Box] = {}
+    boxes: dict[Device, DeviceBox] = {}
     bottom = height
     for row, names, (box_width, box_height, upright) in zip(rows, labels, sizes, strict=True):
         for index, (cell, label) in enumerate(zip(row, names, strict=True)):
             x = (index + 0.5) * width / len(row)
-            box = Box(cell, label, x, bottom - box_height / 2, box_width, box_height, upright)
+            box = DeviceBox(cell, label, x, bottom - box_height / 2, box_width, box_height, upright)
             boxes |= dict.fromkeys(cell, box)
         bottom -= box_height + TIER_GAP
-    return Layout(boxes, width, height)
+    return DiagramLayout(boxes, width, height)
 
 
 def _tiers(neighbours: _Neighbours) -> list[list[Device]]:

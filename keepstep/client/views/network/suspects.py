@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from keepstep.client.views.network.formatting import duration, name_list, percent
-from keepstep.core.network.findings import Component, Finding, Link
+from keepstep.core.network.findings import Component, FabricLink, NetworkFinding
 
 _SYMPTOMS = {
     "loss": "loses {} of packets",
@@ -15,20 +15,20 @@ _SYMPTOMS = {
 
 def component_name(component: Component) -> str:
     """Return a name such as "link node3 -> leaf1" or "switch spine0"."""
-    if isinstance(component, Link):
+    if isinstance(component, FabricLink):
         port = f" (port {component.port})" if component.port else ""
         return f"link {component.source.name} -> {component.target.name}{port}"
     return f"{'switch group' if component.kind == 'group' else component.kind} {component.name}"
 
 
-def headline(finding: Finding) -> str:
+def headline(finding: NetworkFinding) -> str:
     """Return the suspect and its symptom."""
     is_fraction = finding.symptom in ("loss", "corruption")
     size = percent(finding.value) if is_fraction else duration(finding.value * 1e9)
     return f"{component_name(finding.component)} {_SYMPTOMS[finding.symptom].format(size)}"
 
 
-def details(finding: Finding) -> list[tuple[str, str]]:
+def details(finding: NetworkFinding) -> list[tuple[str, str]]:
     """Return the evidence, the limits of the localisation and the affected hosts, each with its label."""
     evidence = (
         f"{finding.bad_flows:,} of the {finding.flows:,} flows across it show the symptom; "
@@ -39,7 +39,7 @@ def details(finding: Finding) -> list[tuple[str, str]]:
     if finding.alternatives:
         rows.append(("Cannot be told apart from", name_list(map(component_name, finding.alternatives))))
     component = finding.component
-    ends = (component.source, component.target) if isinstance(component, Link) else (component,)
+    ends = (component.source, component.target) if isinstance(component, FabricLink) else (component,)
     if groups := [end.name for end in ends if end.kind == "group"]:
         rows.append(("Not resolved", f"the known paths do not separate the switches in {name_list(groups)}"))
     if finding.hosts:

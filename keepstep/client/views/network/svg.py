@@ -13,9 +13,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from keepstep.client.views.network.formatting import name_list
-from keepstep.client.views.network.layout import Box, Layout, arrange
+from keepstep.client.views.network.layout import DeviceBox, DiagramLayout, arrange
 from keepstep.client.views.network.suspects import component_name
-from keepstep.core.network.findings import Component, Device, Finding, Link, ends_of
+from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding, ends_of
 from keepstep.escaping import for_html, for_terminal
 
 MARGIN = 24
@@ -47,8 +47,8 @@ _ALTERNATIVE = _Mark("alternative", "#c76a00", "#ffe9c7", dashes="6 3")
 
 def fabric_svg(
     devices: Iterable[Device],
-    links: Collection[Link],
-    findings: Sequence[Finding],
+    links: Collection[FabricLink],
+    findings: Sequence[NetworkFinding],
     *,
     silent: Collection[str] = (),
     caption: Sequence[str],
@@ -63,7 +63,7 @@ def fabric_svg(
     marks: dict[Component, _Mark] = {Device(host, "host"): _SILENT for host in silent}
     marks |= {other: _ALTERNATIVE for finding in findings for other in finding.alternatives}
     marks |= {finding.component: _SUSPECT for finding in findings}
-    marked_links = [one for one in marks if isinstance(one, Link)]
+    marked_links = [one for one in marks if isinstance(one, FabricLink)]
     marked_devices = {end for one in marks for end in ends_of(one)}
     layout = arrange(devices, [*links, *marked_links], marked_devices)
 
@@ -117,7 +117,7 @@ def _paragraph(lines: Sequence[str], top: float, size: int) -> Iterator[str]:
 _Point = tuple[float, float]
 
 
-def _curve(source: Box, target: Box, bend: float) -> tuple[_Point, _Point, _Point]:
+def _curve(source: DeviceBox, target: DeviceBox, bend: float) -> tuple[_Point, _Point, _Point]:
     """Return the start, control point and end of a line between two boxes.
 
     A line within a tier arches over it. `bend` moves the middle sideways, to separate the two directions.
@@ -137,7 +137,7 @@ def _path(points: tuple[_Point, _Point, _Point]) -> str:
     return f"M{start}Q{middle} {end}"
 
 
-def _cables(links: Iterable[Link], layout: Layout) -> Iterator[str]:
+def _cables(links: Iterable[FabricLink], layout: DiagramLayout) -> Iterator[str]:
     """Draw one line for all links between two boxes, fainter the more there are."""
     cables = {
         frozenset(ends): ends
@@ -152,11 +152,11 @@ def _cables(links: Iterable[Link], layout: Layout) -> Iterator[str]:
     yield "</g>"
 
 
-def _link_curve(link: Link, layout: Layout) -> tuple[_Point, _Point, _Point]:
+def _link_curve(link: FabricLink, layout: DiagramLayout) -> tuple[_Point, _Point, _Point]:
     return _curve(layout.boxes[link.source], layout.boxes[link.target], 22)
 
 
-def _arrow(link: Link, layout: Layout, mark: _Mark) -> str:
+def _arrow(link: FabricLink, layout: DiagramLayout, mark: _Mark) -> str:
     points = _link_curve(link, layout)
     (x0, y0), (x, y) = points[1:]
     angle = math.degrees(math.atan2(y - y0, x - x0))
@@ -169,7 +169,7 @@ def _arrow(link: Link, layout: Layout, mark: _Mark) -> str:
     )
 
 
-def _box(box: Box, mark: _Mark) -> str:
+def _box(box: DeviceBox, mark: _Mark) -> str:
     first = box.devices[0]
     title = name_list(one.name for one in box.devices) if len(box.devices) > 1 else component_name(first)
     turn = " rotate(-90)" if box.upright else ""
@@ -184,13 +184,13 @@ def _box(box: Box, mark: _Mark) -> str:
     )
 
 
-def _badges(findings: Sequence[Finding], layout: Layout) -> Iterator[str]:
+def _badges(findings: Sequence[NetworkFinding], layout: DiagramLayout) -> Iterator[str]:
     """Number the suspects. Several findings of one component share a badge."""
     numbers: dict[Component, list[str]] = {}
     for number, finding in enumerate(findings, 1):
         numbers.setdefault(finding.component, []).append(str(number))
     for component, own in numbers.items():
-        if isinstance(component, Link):
+        if isinstance(component, FabricLink):
             start, middle, end = _link_curve(component, layout)
             x, y = ((start[axis] + 2 * middle[axis] + end[axis]) / 4 for axis in (0, 1))
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from keepstep.core.actions import RecordProgress
 from keepstep.core.checkpoints.types import CheckpointSpec
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 
 PROGRESS_INTERVAL_S = 2.0
 IDLE_INTERVAL_S = 10.0  # the file also records until when the job ran
@@ -22,12 +22,16 @@ def directory_node(state: JobState) -> str:
     """Return a connected node, or "". It changes rarely, because one agent executes its requests in order."""
     checkpoints = state.checkpoints
     known = state.nodes.get(checkpoints.node)
-    if known is None or known.link is not Link.CONNECTED or known.name in state.members.spare_nodes:
+    if (
+        known is None
+        or known.link is not AgentConnectionState.CONNECTED
+        or known.name in state.members.spare_nodes
+    ):
         spare_nodes, running = state.members.spare_nodes, state.member_nodes()
         usable = (
             name
             for name, node in state.nodes.items()
-            if node.link is Link.CONNECTED and (name in running or name not in spare_nodes)
+            if node.link is AgentConnectionState.CONNECTED and (name in running or name not in spare_nodes)
         )
         checkpoints.node = next(usable, "")
     return checkpoints.node

@@ -22,9 +22,9 @@ from keepstep.core.job.checkpointing.saving import (
 from keepstep.core.job.protection.self_checks import SCRIPT, failed_check
 from keepstep.core.job.restoring import is_warming_up
 from keepstep.core.job.stopping import stop_workers
-from keepstep.core.state.checkpoints import LastSave, Rescue
+from keepstep.core.state.checkpoints import EmergencySaveOffers, LastSave
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import Link
+from keepstep.core.state.nodes import AgentConnectionState
 
 
 def stop_requested(state: JobState, event: StopRequested, now_s: float) -> None:
@@ -65,7 +65,7 @@ def _begin(state: JobState, exit_code: int, reason: str, signal: str, now_s: flo
     )
     state.waiting = None
     state.log(f"{reason}: saving a checkpoint first (timeout {timeout_s:.0f} s)", "warning")
-    connected = (name for name, node in state.nodes.items() if node.link is Link.CONNECTED)
+    connected = (name for name, node in state.nodes.items() if node.link is AgentConnectionState.CONNECTED)
     state.actions.extend(StayForCheckpoint(node=name) for name in connected)
 
 
@@ -108,7 +108,7 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
             _assign_writers(state, last, rescue, now_s)
 
 
-def _ask_survivors(state: JobState, until_s: float) -> Rescue:
+def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
     state.checkpoints.request = None
     workers = state.members.workers
     asked = [n for n in state.member_ranks if workers[n].active and not is_warming_up(state, n)]
@@ -116,7 +116,7 @@ def _ask_survivors(state: JobState, until_s: float) -> Rescue:
         asked = []  # a failed step cannot be undone
     missing = tuple(sorted(set(range(state.config.world_size)) - {state.member_ranks[n] for n in asked}))
     state.actions.extend(RescueCheckpoint(worker=number, ranks=missing) for number in asked)
-    return Rescue(asked=set(asked), until_s=until_s)
+    return EmergencySaveOffers(asked=set(asked), until_s=until_s)
 
 
 def step_offered(state: JobState, event: CheckpointOffered) -> None:
@@ -127,7 +127,7 @@ def step_offered(state: JobState, event: CheckpointOffered) -> None:
             last.rescue.offers[event.worker] = (event.step, event.lineage)
 
 
-def _assign_writers(state: JobState, last: LastSave, rescue: Rescue, now_s: float) -> None:
+def _assign_writers(state: JobState, last: LastSave, rescue: EmergencySaveOffers, now_s: float) -> None:
     """Have the newest step saved. Every rank stored its record of that step before anyone committed it."""
     assert state.newest is not None
     offers = {n: offer for n, offer in rescue.offers.items() if state.members.workers[n].active}

@@ -13,7 +13,7 @@ from keepstep.core.job.waiting import refill_later
 from keepstep.core.process_status import describe_status
 from keepstep.core.state.job_state import FailureReport, JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.nodes import Link, NodeState
+from keepstep.core.state.nodes import AgentConnectionState, NodeState
 
 
 def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
@@ -96,13 +96,13 @@ def _register_node(state: JobState, event: AgentJoined) -> None:
     node = state.nodes.get(event.node)
     known = node is not None and (node.labels, node.peer) == (event.labels, event.peer)
     link = None if node is None else node.link
-    if not known or link is Link.LOST:
+    if not known or link is AgentConnectionState.LOST:
         body = {"node": event.node, "slots": event.slots, "labels": dict(event.labels), "peer": event.peer}
         state.persist("note", {"about": "node", **body})
-    if known and link is not Link.CONNECTED and event.node not in state.absent:
+    if known and link is not AgentConnectionState.CONNECTED and event.node not in state.absent:
         state.log(f"the agent of {event.node} has reconnected")
     state.nodes[event.node] = facts = NodeState(name=event.node, labels=event.labels, peer=event.peer)
-    state.link(facts, Link.CONNECTED)
+    state.link(facts, AgentConnectionState.CONNECTED)
     state.members.apply_labels(facts)
 
 
@@ -110,8 +110,8 @@ def node_lost(
     state: JobState, node: str, reason: str, now_s: float, first_evidence_s: float | None = None
 ) -> None:
     """Declare a node and all of its workers lost. Its ranks become victims of one incident."""
-    if node in state.nodes and state.nodes[node].link is not Link.LOST:
-        state.link(state.nodes[node], Link.LOST)
+    if node in state.nodes and state.nodes[node].link is not AgentConnectionState.LOST:
+        state.link(state.nodes[node], AgentConnectionState.LOST)
         state.persist("note", {"about": "node_lost", "node": node})
     if node not in state.members.slots and not state.has_workers(node):
         return

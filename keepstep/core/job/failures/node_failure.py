@@ -28,7 +28,14 @@ from keepstep.core.job.failures.agents import node_lost, slots_available
 from keepstep.core.job.observe_mode import observe_node
 from keepstep.core.job.protection.copies import holds_last_copy, survives_without_nodes
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import UNDATED, Link, NodeState, ProbeRound, domain_of, shared_levels
+from keepstep.core.state.nodes import (
+    UNDATED,
+    AgentConnectionState,
+    NodeState,
+    ProbeRound,
+    domain_of,
+    shared_levels,
+)
 from keepstep.exit_codes import EXIT_PEER_LOST
 
 MAX_PROBERS = 3
@@ -46,12 +53,12 @@ PROGRESS_EVIDENCE_STEPS = 2
 def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) -> None:
     """Mark a node as disconnected and probe it. Its workers may still be running."""
     node = state.nodes.get(event.node)
-    if node is None or node.link is Link.LOST:
+    if node is None or node.link is AgentConnectionState.LOST:
         return
     if not node.suspect:
         node.since_s, node.published_then = now_s, state.published
         node.published_seen, node.loss_logged = state.published, False
-    state.link(node, Link.DISCONNECTED)
+    state.link(node, AgentConnectionState.DISCONNECTED)
     node.reachable = False
     if state.has_workers(node.name):
         state.log(
@@ -64,23 +71,23 @@ def agent_disconnected(state: JobState, event: AgentDisconnected, now_s: float) 
 def heartbeat_late(state: JobState, event: HeartbeatLate, now_s: float) -> None:
     """Start probing early, so that the results are ready if the heartbeat times out."""
     node = state.nodes.get(event.node)
-    if node is not None and node.link is Link.CONNECTED:
+    if node is not None and node.link is AgentConnectionState.CONNECTED:
         _start_probes(state, node, now_s)
 
 
 def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> None:
     """Mark a node as missing heartbeats. The event repeats while that lasts."""
     node = state.nodes.get(event.node)
-    if node is None or node.link in (Link.LOST, Link.DISCONNECTED):
+    if node is None or node.link in (AgentConnectionState.LOST, AgentConnectionState.DISCONNECTED):
         return
     node.silent_s = event.silent_s
-    if node.link is Link.CONNECTED:
+    if node.link is AgentConnectionState.CONNECTED:
         node.since_s, node.published_then = now_s - event.silent_s, state.published
         node.published_seen, node.loss_logged = state.published, False
         node.reachable = False
         if node.asked_s < node.since_s:
             node.probe_round = None  # it belongs to an earlier outage
-        state.link(node, Link.SILENT)
+        state.link(node, AgentConnectionState.SILENT)
     if node.probe_round is None:
         node.reachable = False
         _start_probes(state, node, now_s)
@@ -89,13 +96,13 @@ def heartbeat_missed(state: JobState, event: HeartbeatMissed, now_s: float) -> N
 def heartbeat_resumed(state: JobState, event: HeartbeatResumed, now_s: float) -> None:
     """Handle resumed heartbeats. An agent that was declared lost does not know it and must rejoin."""
     node = state.nodes.get(event.node)
-    if node is not None and node.link is Link.LOST:
+    if node is not None and node.link is AgentConnectionState.LOST:
         reason = "it was declared lost while its heartbeats were missing"
         state.log(f"node {node.name} is responding again; {reason}, so it must rejoin", "warning")
         state.actions.append(DropAgent(node=node.name, reason=reason))
-    if node is not None and node.link is Link.SILENT:
+    if node is not None and node.link is AgentConnectionState.SILENT:
         node.probe_round, node.reachable, node.silent_s = None, False, 0.0
-        state.link(node, Link.CONNECTED)
+        state.link(node, AgentConnectionState.CONNECTED)
         slots_available(state, now_s)
 
 
@@ -146,7 +153,7 @@ def may_explain_report(state: JobState, now_s: float) -> bool:
     if now_s >= failure_report.seen_s + state.config.suspect_hold_s:
         return False
     return any(
-        (node.link is Link.DISCONNECTED or not node.reachable)
+        (node.link is AgentConnectionState.DISCONNECTED or not node.reachable)
         and not node.loss_logged
         and _loss_is_actionable(state, node)
         for node in state.suspects()
@@ -163,7 +170,7 @@ def watch_deadlines(state: JobState, now_s: float) -> list[float]:
     for node in state.suspects():
         if node.probe_round is not None:
             deadlines.append(node.probe_round.until_s)
-        if node.link is Link.DISCONNECTED:
+        if node.link is AgentConnectionState.DISCONNECTED:
             deadlines += [
                 _wait_until_s(state, node),
                 _stalled_until_s(state, node),
@@ -192,7 +199,7 @@ def _update_suspect(state: JobState, node: NodeState, now_s: float) -> None:
         if state.published >= node.published_then + PROGRESS_EVIDENCE_STEPS:
             node.progress_s = now_s
     if (
-        node.link is Link.DISCONNECTED
+        node.link is AgentConnectionState.DISCONNECTED
         and node.probe_round is None
         and now_s >= node.asked_s + PROBE_INTERVAL_S
     ):
@@ -202,7 +209,7 @@ def _update_suspect(state: JobState, node: NodeState, now_s: float) -> None:
 def _loss_reason(state: JobState, node: NodeState, now_s: float, grace_s: float) -> str | None:
     """Return why the node should be declared lost now, or None."""
     config = state.config
-    if node.link is Link.DISCONNECTED:
+    if node.link is AgentConnectionState.DISCONNECTED:
         seen_s = _unexplained_s(state)
         if seen_s is not None and now_s >= max(node.since_s, seen_s) + grace_s and _is_blamed(state, node):
             return f"its agent disconnected and {_describe_report(state)}"

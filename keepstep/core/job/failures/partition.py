@@ -17,7 +17,7 @@ from keepstep.core.job.failures.node_failure import (
     is_dispensable,
 )
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.nodes import Link, NodeState, PartitionCheck
+from keepstep.core.state.nodes import AgentConnectionState, NodeState, PartitionCheck
 
 MAX_PROBERS = 8
 MAX_CONCURRENT_CHECKS = 8  # concurrent checks; thousands of agents report if the whole network fails
@@ -34,10 +34,10 @@ def reachability_changed(state: JobState, event: ReachabilityChanged, now_s: flo
     call = calls.get(node.name)
     if event.answered:
         calls.pop(node.name, None)
-        if node.link is Link.LOST and node.isolated:
+        if node.link is AgentConnectionState.LOST and node.isolated:
             state.log(f"node {node.name} can reach other nodes again and will rejoin")
             state.actions.append(DropAgent(node=node.name, reason="it can reach other nodes again"))
-    elif node.link is not Link.CONNECTED:
+    elif node.link is not AgentConnectionState.CONNECTED:
         pass  # handled by `node_failure`
     elif call is None:
         _start_check(state, node, now_s)

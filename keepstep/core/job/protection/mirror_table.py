@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from keepstep.core.state.mirrors import Mirror
+from keepstep.core.state.mirrors import MirrorState
 from keepstep.core.text import counted, size
 
 
 def mirror_summary(
-    mirrors: Mapping[int, Mirror], nodes: Mapping[int, str], redundancy: str | None
+    mirrors: Mapping[int, MirrorState], nodes: Mapping[int, str], redundancy: str | None
 ) -> dict[str, Any]:
     """Return coverage and cost as JSON data. `nodes` maps ranks to the nodes that run them."""
     assigned = {rank: mirror for rank, mirror in sorted(mirrors.items()) if mirror.node}
@@ -31,7 +31,7 @@ def mirror_summary(
     }
 
 
-def coverage(mirror: Mirror | None) -> str:
+def coverage(mirror: MirrorState | None) -> str:
     """Return "none" if a rank needs no mirror, else "covered", "building", "unreachable" or "unavailable"."""
     if mirror is None:
         return "none"

@@ -16,8 +16,8 @@ from keepstep.core.job.protection.mirror_table import cost_line, mirror_summary
 from keepstep.core.job.protection.placement import NodePicker
 from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.job_state import JobState
-from keepstep.core.state.mirrors import Mirror
-from keepstep.core.state.nodes import UNDATED, Link
+from keepstep.core.state.mirrors import MirrorState
+from keepstep.core.state.nodes import UNDATED, AgentConnectionState
 from keepstep.core.text import name_ranks
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
@@ -187,7 +187,7 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
     picker, given_up = NodePicker(state, mirrors.assigned().values(), excluded=state.moves.draining), []
     for rank in sorted(wanted):
         known = mirrors.by_rank.get(rank)
-        mirror = known or Mirror()
+        mirror = known or MirrorState()
         node = _choose_node(state, rank, mirror, picker, now_s)
         if node and node != mirror.node:
             mirror = replace(mirror, node=node, failure="", reason="")
@@ -211,7 +211,7 @@ def _node_of(state: JobState, rank: int) -> str:
     return "" if worker is None else worker.node
 
 
-def _choose_node(state: JobState, rank: int, mirror: Mirror, picker: NodePicker, now_s: float) -> str:
+def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePicker, now_s: float) -> str:
     """Return the node for a rank's mirror, or "". Moving a mirror costs a snapshot, so a good one stays."""
     if mirror.failure == "unsupported":
         return ""
@@ -239,7 +239,7 @@ def _should_leave(state: JobState, rank: int, node: str, now_s: float) -> bool:
     since_s = state.mirrors.unreachable_s.get(rank)
     if since_s is None:
         return False
-    suspect = state.nodes[node].link is not Link.CONNECTED and node not in state.absent
+    suspect = state.nodes[node].link is not AgentConnectionState.CONNECTED and node not in state.absent
     return suspect or now_s >= since_s + UNREACHABLE_S
 
 

@@ -15,7 +15,7 @@ from keepstep.core.replicas.table import MAX_ROWS, Holder, ReplicaTable
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import ABOUT as MIRRORS_NOTE
-from keepstep.core.state.mirrors import Mirror, Mirrors
+from keepstep.core.state.mirrors import Mirrors, MirrorState
 
 ABOUT = "state"  # `about` value of the ledger note that stores the table
 
@@ -78,7 +78,7 @@ def replicas(state: JobState) -> dict[str, Any]:
 def _table(
     replica_table: ReplicaTable,
     held_by: Mapping[int, Holder],
-    mirrors: Mapping[int, Mirror],
+    mirrors: Mapping[int, MirrorState],
     config: JobConfig | None,
 ) -> dict[str, Any]:
     nodes = {rank: held_by[rank].node for rank in mirrors if rank in held_by}
@@ -90,10 +90,10 @@ def _table(
 
 
 def _rank_row(
-    rank: int, holder: Holder | None, mirror: Mirror | None, backups: Sequence[Mapping[str, str]]
+    rank: int, holder: Holder | None, mirror: MirrorState | None, backups: Sequence[Mapping[str, str]]
 ) -> dict[str, Any]:
     """Describe where a rank runs, and where its mirror and the backups of its per-rank state are."""
-    node, facts = holder.node if holder else None, mirror or Mirror()
+    node, facts = holder.node if holder else None, mirror or MirrorState()
     return {
         "rank": rank,
         "worker": holder.worker if holder else None,
@@ -112,7 +112,7 @@ def table_with_summary(
     replica_table: ReplicaTable,
     held_by: Mapping[int, Holder],
     generation: int | None,
-    mirrors: Mapping[int, Mirror] | None = None,
+    mirrors: Mapping[int, MirrorState] | None = None,
     config: JobConfig | None = None,
     backups: Sequence[Mapping[str, str]] = (),
 ) -> dict[str, Any]:

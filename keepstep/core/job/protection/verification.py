@@ -20,7 +20,7 @@ from keepstep.core.state.verification import (
     PASSED,
     STATE_DIFFERS,
     STEPS_DIFFER,
-    Drill,
+    RunningDrill,
 )
 
 MAX_DETAIL_CHARS = 2000
@@ -182,7 +182,9 @@ def advance_drills(state: JobState, now_s: float) -> None:
     spare = state.spares()[-1]  # the last one that a recovery would take
     found.drills += 1
     timeout_s = state.config.setup_timeout_s
-    found.running = Drill(number=found.drills, worker=spare.number, rank=rank, until_s=now_s + timeout_s)
+    found.running = RunningDrill(
+        number=found.drills, worker=spare.number, rank=rank, until_s=now_s + timeout_s
+    )
     address = found.addresses[state.newest.ranks[rank]]
     state.actions.append(
         StartDrill(worker=spare.number, drill=found.drills, rank=rank, address=address, timeout_s=timeout_s)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from keepstep.core.network.findings import Finding, Link, Symptom
+from keepstep.core.network.findings import FabricLink, NetworkFinding, Symptom
 from keepstep.monitor.network.diagnosis.evidence import describe
 from keepstep.monitor.network.diagnosis.likelihood import Background, Fit
 from keepstep.monitor.network.diagnosis.routing import Floats, Mask, Routing
@@ -65,7 +65,7 @@ class Delays:
         added_ns = self._found.p90_ns - self._found.min_ns + np.maximum(self._change_ns, 0)
         return _median(added_ns[self._routing.rows(column)]) / 1e9
 
-    def findings(self) -> list[Finding]:
+    def findings(self) -> list[NetworkFinding]:
         """Return the components on which most flows are slow."""
         found, routing = self._found, self._routing
         usable = ~np.isnan(self._waited_ns) & (found.kernel_timestamps > 0)
@@ -89,15 +89,15 @@ class Delays:
             findings.append(finding)
         return findings
 
-    def _in_either_direction(self, finding: Finding) -> Finding:
+    def _in_either_direction(self, finding: NetworkFinding) -> NetworkFinding:
         """Add the opposite link: the direction of a rise within the clock error is not certain."""
         link = finding.component
-        if not isinstance(link, Link):
+        if not isinstance(link, FabricLink):
             return finding
         opposite = [
             other
             for other in self._routing.components
-            if isinstance(other, Link) and (other.source, other.target) == (link.target, link.source)
+            if isinstance(other, FabricLink) and (other.source, other.target) == (link.target, link.source)
         ]
         return replace(finding, alternatives=tuple(dict.fromkeys([*finding.alternatives, *opposite])))
 

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import numpy as np
 
-from keepstep.core.network.findings import Finding, Symptom
+from keepstep.core.network.findings import NetworkFinding, Symptom
 from keepstep.monitor.network.diagnosis.likelihood import Fit
 from keepstep.monitor.network.diagnosis.routing import Floats, Routing
 
 
 def describe(
     routing: Routing, fit: Fit, column: int, symptom: Symptom, value: float, *, sent: Floats, missing: Floats
-) -> Finding:
+) -> NetworkFinding:
     """Return the finding. `missing` counts each flow's probes that did not arrive intact."""
     rows = routing.rows(column)
     rows = rows[sent[rows] > 0]
-    return Finding(
+    return NetworkFinding(
         component=routing.components[column],
         symptom=symptom,
         value=value,

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 import numpy as np
 
 from keepstep.core.network.confirmation import Confirmation, Identity, identity
-from keepstep.core.network.findings import Finding
+from keepstep.core.network.findings import NetworkFinding
 from keepstep.monitor.network.diagnosis.delays import Delays
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
 from keepstep.monitor.network.diagnosis.losses import BACKGROUND, Counts, Losses
@@ -28,17 +28,17 @@ class Localiser:
         self._by_block = Confirmation()
 
     @property
-    def confirmed(self) -> list[Finding]:
+    def confirmed(self) -> list[NetworkFinding]:
         """What two consecutive windows or blocks have found, and has not cleared since."""
         return _merge([*self._by_window.confirmed, *self._by_block.confirmed])
 
     @property
-    def unconfirmed(self) -> list[Finding]:
+    def unconfirmed(self) -> list[NetworkFinding]:
         """What only the last window has found. Do not act on it."""
         confirmed = {identity(finding) for finding in self.confirmed}
         return [finding for finding in self._by_window.unconfirmed if identity(finding) not in confirmed]
 
-    def update(self, flows: Iterable[FlowWindow]) -> list[Finding]:
+    def update(self, flows: Iterable[FlowWindow]) -> list[NetworkFinding]:
         """Analyse a window and return the confirmed findings. Call it for empty windows too."""
         table = self._table
         found = table.load(flows)
@@ -57,7 +57,7 @@ class Localiser:
         self._accumulate(counts, dropping)
         return self.confirmed
 
-    def _accumulate(self, counts: Counts, findings: list[Finding]) -> None:
+    def _accumulate(self, counts: Counts, findings: list[NetworkFinding]) -> None:
         """Add a window to the block, and analyse the block when it is complete."""
         table = self._table
         # A fault that one window can see is left out, or two short bursts would confirm it across blocks.
@@ -74,9 +74,9 @@ class Localiser:
             table.totals = np.zeros_like(table.totals)
 
 
-def _merge(findings: list[Finding]) -> list[Finding]:
+def _merge(findings: list[NetworkFinding]) -> list[NetworkFinding]:
     """Keep the first finding of each identity, and list faults first, then the strongest."""
-    merged: dict[Identity, Finding] = {}
+    merged: dict[Identity, NetworkFinding] = {}
     for finding in findings:
         merged.setdefault(identity(finding), finding)
     return sorted(merged.values(), key=lambda finding: (not identity(finding)[1], -finding.score))

@@ -9,7 +9,7 @@ import numpy as np
 from scipy import special
 
 from keepstep.core.network.confirmation import Identity, identity
-from keepstep.core.network.findings import Finding, Symptom
+from keepstep.core.network.findings import NetworkFinding, Symptom
 from keepstep.monitor.network.diagnosis.evidence import describe
 from keepstep.monitor.network.diagnosis.likelihood import THRESHOLD, Background, Fit
 from keepstep.monitor.network.diagnosis.routing import Floats, Mask, Routing, is_host_link
@@ -80,7 +80,7 @@ class Losses:
         trials, failures = trials + background.trials / 2, failures + background.failures / 2
         return Background(background.lowest, background.highest, trials, failures)
 
-    def findings(self, delivered: Floats, added_s: Callable[[int], float]) -> list[Finding]:
+    def findings(self, delivered: Floats, added_s: Callable[[int], float]) -> list[NetworkFinding]:
         """Return the faults and the queues that drop probes, the strongest first.
 
         Args:
@@ -102,7 +102,7 @@ class Losses:
                 )
         return sorted(findings, key=lambda finding: -finding.score)
 
-    def undecided(self, confirmed: Iterable[Finding]) -> set[Identity]:
+    def undecided(self, confirmed: Iterable[NetworkFinding]) -> set[Identity]:
         """Return the faults that these probes are too few to refute."""
         undecided = set()
         for finding in confirmed:

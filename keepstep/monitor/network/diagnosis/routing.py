@@ -9,7 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 from scipy import sparse
 
-from keepstep.core.network.findings import Component, Device, Link, Path
+from keepstep.core.network.findings import Component, Device, FabricLink, Path
 
 Floats = NDArray[np.float64]
 Indices = NDArray[np.intp]
@@ -74,5 +74,5 @@ def is_host_link(component: Component) -> bool:
     return not isinstance(component, Device) and "host" in (component.source.kind, component.target.kind)
 
 
-def _order(link: Link) -> tuple[str, ...]:
+def _order(link: FabricLink) -> tuple[str, ...]:
     return link.source.name, link.source.kind, link.target.name, link.target.kind, link.port

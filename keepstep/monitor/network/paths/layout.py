@@ -6,7 +6,7 @@ import itertools
 from collections import Counter
 from collections.abc import Sequence
 
-from keepstep.core.network.findings import Device, Link, Path
+from keepstep.core.network.findings import Device, FabricLink, Path
 from keepstep.monitor.network.paths.graph import Topology, device_for
 from keepstep.monitor.network.paths.inference import Inference, Switch
 
@@ -14,7 +14,7 @@ from keepstep.monitor.network.paths.inference import Inference, Switch
 NETWORK = Device("network", "group")
 
 
-class Layout:
+class NetworkLayout:
     """The current picture of the network, from traces and an optional topology file."""
 
     def __init__(self, topology: Topology | None) -> None:
@@ -26,7 +26,7 @@ class Layout:
         self._only_port: dict[tuple[Device, Device], str] = {}
         self._name_order: dict[str, int] = {}  # addresses that switches are named after, oldest first
         self._counter = itertools.count()
-        self._links: dict[tuple[str, str, str, str, str], Link] = {}
+        self._links: dict[tuple[str, str, str, str, str], FabricLink] = {}
 
     def update(self, inference: Inference) -> bool:
         """Adopt a new inference. Return whether any path may have changed."""
@@ -116,7 +116,7 @@ class Layout:
         for device, port in (*stops, (Device(target, "host"), "")):
             key = previous.name, previous.kind, device.name, device.kind, port
             if key not in self._links:
-                self._links[key] = Link(previous, device, port)
+                self._links[key] = FabricLink(previous, device, port)
             links.append(self._links[key])
             previous = device
         return tuple(links)

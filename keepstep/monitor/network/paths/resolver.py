@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from keepstep.core.network.findings import Link, Path
+from keepstep.core.network.findings import FabricLink, Path
 from keepstep.inputs.messages import shortened
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR, REPORT_LAG, Report
 from keepstep.monitor.network.paths.graph import Topology
 from keepstep.monitor.network.paths.inference import Evidence, infer
-from keepstep.monitor.network.paths.layout import Layout
+from keepstep.monitor.network.paths.layout import NetworkLayout
 
 # The traces of a host that has stopped reporting are forgotten after this many windows.
 RETENTION_WINDOWS = 30
@@ -38,7 +38,7 @@ class PathResolver:
     def __init__(self, topology: Topology | None = None) -> None:
         self._topology = topology
         self._evidence = Evidence()
-        self._layout = Layout(topology)
+        self._layout = NetworkLayout(topology)
         self._pairs: dict[str, dict[str, _Pair]] = {}
         self._reported_in: dict[str, int] = {}
         self._window = 0
@@ -88,7 +88,7 @@ class PathResolver:
                 )
         return pair.paths
 
-    def links(self) -> set[Link]:
+    def links(self) -> set[FabricLink]:
         """Return the links on all known paths."""
         # Paths share their Link objects, and hashing each occurrence would be several times slower.
         by_identity = {

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from keepstep.monitor.network.messages import Endpoint
+from keepstep.monitor.network.messages import ProberEndpoint
 from keepstep.monitor.network.paths import kernel
 from keepstep.monitor.network.paths.trace import FULL_TTL, FlowTrace
 
@@ -39,7 +39,7 @@ _REQUEST, _ECHO = 0, 1
 
 @dataclass(slots=True, eq=False)
 class _Flow:
-    peer: Endpoint
+    peer: ProberEndpoint
     index: int
     trace: FlowTrace = field(default_factory=FlowTrace)
     previous: tuple[str, ...] | None = None  # the last published path
@@ -75,7 +75,7 @@ class Tracer:
         self._sequence = self._turn = 0
         self._ticked_s = self._next_turn_s = self._rechecked_s = -math.inf
 
-    def set_peers(self, peers: Iterable[Endpoint]) -> None:
+    def set_peers(self, peers: Iterable[ProberEndpoint]) -> None:
         """Trace exactly these peers. A peer whose endpoint is unchanged keeps its paths."""
         old, self._peers = self._peers, {}
         for peer in peers:

@@ -12,7 +12,7 @@ from contextlib import closing, suppress
 
 from keepstep.errors import UsageError, WireError
 from keepstep.monitor.network.encoding import decode_plan, encode_report
-from keepstep.monitor.network.probing.frames import HEADER, Kind, frame
+from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.prober import Prober
 from keepstep.monitor.network.probing.sockets import open_sockets
 from keepstep.monitor.network.probing.timestamps import Clock
@@ -60,7 +60,7 @@ def main(clock: Clock | None = None) -> int:
     except Exception as error:
         reason = str(error) if isinstance(error, UsageError) else f"{type(error).__name__}: {error}"
         with suppress(OSError):
-            _write(Kind.FAILED, reason.encode(errors="replace"))
+            _write(FrameKind.FAILED, reason.encode(errors="replace"))
     return 1
 
 
@@ -78,14 +78,14 @@ def _serve(clock: Clock | None) -> None:
                 try:
                     plan = decode_plan(payload)
                 except WireError as error:
-                    _write(Kind.REJECTED, str(error).encode(errors="replace"))
+                    _write(FrameKind.REJECTED, str(error).encode(errors="replace"))
                 else:
-                    _write(Kind.REPORT, encode_report(prober.exchange(plan)))
+                    _write(FrameKind.REPORT, encode_report(prober.exchange(plan)))
             turned_s = time.monotonic()
             prober.turn()
 
 
-def _write(kind: Kind, payload: bytes) -> None:
+def _write(kind: FrameKind, payload: bytes) -> None:
     data = frame(kind, payload)
     while data:
         data = data[os.write(1, data) :]

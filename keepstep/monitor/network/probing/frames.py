@@ -8,7 +8,7 @@ import struct
 HEADER = struct.Struct("!BI")
 
 
-class Kind(enum.IntEnum):
+class FrameKind(enum.IntEnum):
     """The supervisor sends SETTINGS once and then plans. Each plan gets one of the other kinds as its answer."""
 
     SETTINGS = 1
@@ -18,6 +18,6 @@ class Kind(enum.IntEnum):
     FAILED = 5  # the prober is exiting
 
 
-def frame(kind: Kind, payload: bytes) -> bytes:
+def frame(kind: FrameKind, payload: bytes) -> bytes:
     """Return the bytes to write to the pipe."""
     return HEADER.pack(kind, len(payload)) + payload

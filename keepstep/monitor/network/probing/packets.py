@@ -25,7 +25,7 @@ TRAILER_BYTES = _MAC_BYTES + _CRC_BYTES
 PROBE_BYTES = _BODY_BYTES + TRAILER_BYTES
 
 
-class Header(NamedTuple):
+class ProbeHeader(NamedTuple):
     """Identifies a probe.
 
     Attributes:
@@ -58,7 +58,7 @@ def unpack_stamps(records: bytes) -> Iterator[tuple[int, int, int]]:
     return _STAMP.iter_unpack(records)
 
 
-class Signer:
+class ProbeSigner:
     """Makes and verifies probes with the result of `derive_key`."""
 
     def __init__(self, key: bytes) -> None:
@@ -68,7 +68,7 @@ class Signer:
         """Return both probes of a pair.
 
         Args:
-            fields: Those of `Header` without `second`.
+            fields: Those of `ProbeHeader` without `second`.
             stamps: Up to STAMPS_PER_PROBE results of `pack_stamp`.
         """
         records, probes = b"".join(stamps).ljust(_STAMPS_BYTES, b"\0"), []
@@ -93,9 +93,9 @@ def is_intact(probe: bytes) -> bool:
     return zlib.crc32(probe[:-_CRC_BYTES]) == int.from_bytes(probe[-_CRC_BYTES:])
 
 
-def header_of(probe: bytes) -> Header:
+def header_of(probe: bytes) -> ProbeHeader:
     """Return the header without verifying it."""
-    return Header._make(_FIELDS.unpack_from(probe))
+    return ProbeHeader._make(_FIELDS.unpack_from(probe))
 
 
 def stamps_of(probe: bytes) -> bytes:

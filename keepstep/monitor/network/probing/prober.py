@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
-from keepstep.monitor.network.messages import Endpoint, Plan, Report
+from keepstep.monitor.network.messages import ProbePlan, ProberEndpoint, Report
 from keepstep.monitor.network.paths.tracer import TRACE_MAGIC, Tracer
 from keepstep.monitor.network.probing.hardware import open_hardware_clock
-from keepstep.monitor.network.probing.receiver import Receiver
+from keepstep.monitor.network.probing.receiver import ProbeReceiver
 from keepstep.monitor.network.probing.sender import Sender
 from keepstep.monitor.network.probing.sockets import count_drops
 from keepstep.monitor.network.probing.steps import StepDetector
@@ -41,7 +41,9 @@ class Prober:
         self, host: str, sockets: Sequence[socket.socket], key: bytes, clock: Clock | None = None
     ) -> None:
         address, incarnation = sockets[0].getsockname()[0], secrets.randbits(63)
-        self.endpoint = Endpoint(host, incarnation, address, tuple(udp.getsockname()[1] for udp in sockets))
+        self.endpoint = ProberEndpoint(
+            host, incarnation, address, tuple(udp.getsockname()[1] for udp in sockets)
+        )
         self._sockets = sockets
         self._flows = {udp.fileno(): flow for flow, udp in enumerate(sockets)}
         self._timestamps = Timestamps(clock, open_hardware_clock(address))
@@ -53,7 +55,7 @@ class Prober:
         self._drops, self._read_s = 0, time.monotonic()
         self._tracer = Tracer(sockets, key=key, incarnation=incarnation)
         self._steps = StepDetector(self._timestamps.now_ns, _MAPPED_CLOCK_DRIFT if clock else 0.0)
-        self._receiver = Receiver(key, incarnation, self._rejected)
+        self._receiver = ProbeReceiver(key, incarnation, self._rejected)
         hardware = self._timestamps.hardware is not None
         self._sender = Sender(key, incarnation, self._send, self._rejected, hardware=hardware)
         self._windows = Windows(self.endpoint, self._sender, self._receiver, self._steps, self._tracer.hops)
@@ -68,7 +70,7 @@ class Prober:
         self._sender.send_due(time.monotonic)
         self._tracer.tick(time.monotonic())
 
-    def exchange(self, plan: Plan) -> Report:
+    def exchange(self, plan: ProbePlan) -> Report:
         """Start the plan's window, and return the results of an earlier one."""
         now_s = time.monotonic()
         if not self._read(READS_PER_PLAN):
@@ -97,7 +99,7 @@ class Prober:
         for udp in self._sockets:
             udp.close()
 
-    def _can_probe(self, peer: Endpoint) -> bool:
+    def _can_probe(self, peer: ProberEndpoint) -> bool:
         same_family = (":" in peer.address) == (":" in self.endpoint.address)
         return same_family and peer.incarnation != self.endpoint.incarnation
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import keepstep
 from keepstep.errors import KeepstepError, WireError, in_short
 from keepstep.monitor.network.encoding import MAX_MESSAGE_BYTES
-from keepstep.monitor.network.probing.frames import HEADER, Kind, frame
+from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.packets import derive_key
 
 ANSWER_DEADLINE_S = 15.0
@@ -113,26 +113,26 @@ class ProberProcess:
         except OSError as error:
             failure = f"cannot start it: {in_short(error)}"
         else:
-            if kind == Kind.REPORT:
+            if kind == FrameKind.REPORT:
                 return payload
             failure = payload.decode(errors="replace")
-            if kind == Kind.REJECTED:
+            if kind == FrameKind.REJECTED:
                 raise WireError(failure)
         await self._stop()
         self._schedule_restart(failure)
         raise ProberError(failure)
 
     async def _round_trip(self, plan: bytes) -> tuple[int, bytes]:
-        data = frame(Kind.PLAN, plan)
+        data = frame(FrameKind.PLAN, plan)
         if self._child is None:
             self._child = await self._start()
-            data = frame(Kind.SETTINGS, self._settings) + data  # the key stays out of `ps` and /proc
+            data = frame(FrameKind.SETTINGS, self._settings) + data  # the key stays out of `ps` and /proc
         assert self._child.stdin is not None and self._child.stdout is not None
         if not self._child.stdin.is_closing():
             self._child.stdin.write(data)
         kind, length = HEADER.unpack(await self._child.stdout.readexactly(HEADER.size))
-        if kind not in (Kind.REPORT, Kind.REJECTED, Kind.FAILED) or length > MAX_MESSAGE_BYTES:
-            return Kind.FAILED, b"its output is not a report"
+        if kind not in (FrameKind.REPORT, FrameKind.REJECTED, FrameKind.FAILED) or length > MAX_MESSAGE_BYTES:
+            return FrameKind.FAILED, b"its output is not a report"
         return kind, await self._child.stdout.readexactly(length)
 
     async def _start(self) -> asyncio.subprocess.Process:

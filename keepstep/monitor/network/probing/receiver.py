@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from keepstep.monitor.network.messages import REPORT_LAG, Endpoint, Inbound, Plan
+from keepstep.monitor.network.messages import REPORT_LAG, Inbound, ProbePlan, ProberEndpoint
 from keepstep.monitor.network.probing import packets
 from keepstep.monitor.network.probing.statistics import Arrivals, summarise
 
@@ -15,7 +15,7 @@ MAX_PROBES_PER_WINDOW = 1 << 18
 _MAX_COLLECTORS = 16
 
 
-class Receiver:
+class ProbeReceiver:
     """Holds probes until their window is closed.
 
     A peer may get its plan before this host does, so authentic probes are kept even if their sender or window
@@ -26,14 +26,14 @@ class Receiver:
     """
 
     def __init__(self, key: bytes, incarnation: int, rejected: Counter[str]) -> None:
-        self._signer, self._incarnation, self._rejected = packets.Signer(key), incarnation, rejected
+        self._signer, self._incarnation, self._rejected = packets.ProbeSigner(key), incarnation, rejected
         self._open: dict[tuple[int, int, int], Arrivals] = {}  # by sender, collector and window
         self._closed: dict[int, int] = {}  # by collector, the last window that takes no more probes
-        self._plan: Plan | None = None
-        self._peers: dict[tuple[str, int, int], Endpoint] = {}  # by address, port and flow
+        self._plan: ProbePlan | None = None
+        self._peers: dict[tuple[str, int, int], ProberEndpoint] = {}  # by address, port and flow
         self.dropped_s = -math.inf
 
-    def enrol(self, plan: Plan) -> None:
+    def enrol(self, plan: ProbePlan) -> None:
         """Start a window. All windows of the previous collector are closed if the plan is another's."""
         if self._plan is not None and self._plan.collector != plan.collector:
             self.close(self._plan.collector, self._plan.window)
@@ -44,7 +44,7 @@ class Receiver:
 
     def receive(
         self, flow: int, data: bytes, source: tuple[str, int], received_ns: int | None, now_s: float
-    ) -> Endpoint | None:
+    ) -> ProberEndpoint | None:
         """Keep or reject a datagram. Return its sender if it starts a new pair from an enrolled peer."""
         if len(data) != packets.PROBE_BYTES:
             self._rejected["garbage"] += 1
@@ -77,19 +77,19 @@ class Receiver:
             self._rejected["overflow"] += count
             self.dropped_s = now_s
 
-    def has_closed(self, peer: Endpoint, plan: Plan) -> bool:
+    def has_closed(self, peer: ProberEndpoint, plan: ProbePlan) -> bool:
         """Return whether the peer's probes show that it has already reported the plan's window."""
         return any(
             (sender, collector) == (peer.incarnation, plan.collector) and window >= plan.window + REPORT_LAG
             for sender, collector, window in self._open
         )
 
-    def first_arrival_s(self, plan: Plan) -> float:
+    def first_arrival_s(self, plan: ProbePlan) -> float:
         """Return when the first probe of the plan's window was read, or infinity."""
         window = (plan.collector, plan.window)
         return min((kept.since_s for key, kept in self._open.items() if key[1:] == window), default=math.inf)
 
-    def take(self, plan: Plan, drift_ppb: Mapping[str, float]) -> tuple[Inbound, ...]:
+    def take(self, plan: ProbePlan, drift_ppb: Mapping[str, float]) -> tuple[Inbound, ...]:
         """Remove and summarise the probes of the plan's window. A silent peer gets counts of zero."""
         results = []
         for peer in plan.peers:
@@ -108,7 +108,7 @@ class Receiver:
             self._rejected["stale" if key[0] in enrolled else "unenrolled"] += len(self._open.pop(key).probes)
 
     def _transmit_times(
-        self, peer: Endpoint, collector: int, windows: Sequence[int]
+        self, peer: ProberEndpoint, collector: int, windows: Sequence[int]
     ) -> dict[int, tuple[int, int]]:
         carriers = [self._open.get((peer.incarnation, collector, window)) for window in windows]
         records = b"".join(stamps for arrivals in carriers if arrivals for stamps in arrivals.stamps)
@@ -121,7 +121,9 @@ class Receiver:
             self._open[key] = Arrivals(now_s)
         return self._open[key]
 
-    def _count_damaged(self, flow: int, header: packets.Header, peer: Endpoint | None, now_s: float) -> None:
+    def _count_damaged(
+        self, flow: int, header: packets.ProbeHeader, peer: ProberEndpoint | None, now_s: float
+    ) -> None:
         """Count a datagram as corrupt if it has a peer's 5-tuple and still names one of the two incarnations."""
         if peer is None or (header.source != peer.incarnation and header.target != self._incarnation):
             self._rejected["garbage"] += 1

@@ -8,7 +8,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Plan
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, ProbePlan, ProberEndpoint
 from keepstep.monitor.network.probing import packets
 from keepstep.monitor.network.probing.hardware import MAX_NIC_LATENCY_NS
 
@@ -28,9 +28,9 @@ Send = Callable[[int, bytes, tuple[str, int]], int | None]
 class Window:
     """What was sent under one plan. Times are on the monotonic clock."""
 
-    plan: Plan
+    plan: ProbePlan
     started_s: float
-    sent: dict[Endpoint, list[int]]
+    sent: dict[ProberEndpoint, list[int]]
     last_sent_s: float = -math.inf
 
 
@@ -38,7 +38,7 @@ class Window:
 class _Target:
     """A peer, the flows left in its current round, and the timestamp records that are to be sent to it."""
 
-    endpoint: Endpoint
+    endpoint: ProberEndpoint
     sent: list[int] = field(default_factory=list)
     flows: list[int] = field(default_factory=list)
     fresh: deque[bytes] = field(default_factory=lambda: deque(maxlen=256))
@@ -71,11 +71,11 @@ class Sender:
     def __init__(
         self, key: bytes, incarnation: int, send: Send, rejected: Counter[str], *, hardware: bool = False
     ) -> None:
-        self._signer, self._incarnation = packets.Signer(key), incarnation
+        self._signer, self._incarnation = packets.ProbeSigner(key), incarnation
         self._send, self._rejected, self._hardware = send, rejected, hardware
         self._random = random.Random(incarnation)
         self._window: Window | None = None
-        self._targets: dict[Endpoint, _Target] = {}
+        self._targets: dict[ProberEndpoint, _Target] = {}
         self._round: list[_Target] = []
         self._credit, self._credited_s = 0.0, -math.inf
         self._pairs = 0
@@ -84,7 +84,7 @@ class Sender:
         self._without_kernel_stamp = self._without_hardware_stamp = 0
         self.timestamps = "software"
 
-    def start(self, plan: Plan, now_s: float) -> Window:
+    def start(self, plan: ProbePlan, now_s: float) -> Window:
         """End the current window and start the plan's. The result is updated until the next call."""
         self._window = Window(plan, now_s, {peer: [0] * FLOWS_PER_PAIR for peer in plan.peers})
         self._targets = {peer: self._targets.get(peer) or _Target(peer) for peer in plan.peers}
@@ -117,7 +117,7 @@ class Sender:
             pair.software_ns[index] = pair.software_ns[index] or software_ns
             pair.hardware_ns[index] = pair.hardware_ns[index] or hardware_ns
 
-    def _send_pair(self, plan: Plan, now_s: float) -> None:
+    def _send_pair(self, plan: ProbePlan, now_s: float) -> None:
         if not self._round:
             self._round = self._random.sample(list(self._targets.values()), len(self._targets))
         target = self._round.pop()

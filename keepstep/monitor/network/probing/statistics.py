@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 
 from keepstep.monitor.network.encoding import MAX_ENVELOPE_POINTS
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Endpoint, Inbound
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, Inbound, ProberEndpoint
 
 # A probe with at most this excess did not wait in a full buffer: 1 MB drains in 80 µs at 100 Gbit/s.
 IDLE_EXCESS_NS = 50_000
@@ -35,7 +35,7 @@ class Arrivals:
 
 
 def summarise(
-    peer: Endpoint, arrivals: Arrivals, sent_ns: Mapping[int, tuple[int, int]], drift_ppb: float | None
+    peer: ProberEndpoint, arrivals: Arrivals, sent_ns: Mapping[int, tuple[int, int]], drift_ppb: float | None
 ) -> Inbound:
     """Count all probes, and measure those whose pair has transmit timestamps in `sent_ns`."""
     received, trials, lost = ([0] * FLOWS_PER_PAIR for _ in range(3))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from keepstep.monitor.network.messages import REPORT_LAG, Endpoint, Outbound, Plan, Report
-from keepstep.monitor.network.probing.receiver import Receiver
+from keepstep.monitor.network.messages import REPORT_LAG, Outbound, ProbePlan, ProberEndpoint, Report
+from keepstep.monitor.network.probing.receiver import ProbeReceiver
 from keepstep.monitor.network.probing.sender import Sender, Window
 from keepstep.monitor.network.probing.steps import StepDetector
 
@@ -21,18 +21,23 @@ class Windows:
     """The windows that this host has started and not yet reported."""
 
     def __init__(
-        self, endpoint: Endpoint, sender: Sender, receiver: Receiver, steps: StepDetector, hops: Hops
+        self,
+        endpoint: ProberEndpoint,
+        sender: Sender,
+        receiver: ProbeReceiver,
+        steps: StepDetector,
+        hops: Hops,
     ) -> None:
         self._endpoint, self._sender, self._receiver = endpoint, sender, receiver
         self._steps, self._hops = steps, hops
         self._open: list[Window] = []
         self._newest: dict[int, int] = {}  # by collector
 
-    def is_new(self, plan: Plan) -> bool:
+    def is_new(self, plan: ProbePlan) -> bool:
         """Return False for a plan that was repeated or overtaken."""
         return plan.window > self._newest.get(plan.collector, -1)
 
-    def advance(self, plan: Plan, now_s: float) -> Report:
+    def advance(self, plan: ProbePlan, now_s: float) -> Report:
         """Start the window of a new plan, and report an earlier one. All datagrams must have been read."""
         if not self.is_new(plan):
             return Report(endpoint=self._endpoint, collector=plan.collector)
@@ -60,7 +65,7 @@ class Windows:
             if self._receiver.has_closed(peer, window.plan):
                 del window.sent[peer]
 
-    def _report(self, window: Window, newest: Plan) -> Report:
+    def _report(self, window: Window, newest: ProbePlan) -> Report:
         plan = window.plan
         since_s = min(window.started_s, self._receiver.first_arrival_s(plan))
         return Report(

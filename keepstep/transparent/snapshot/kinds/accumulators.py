@@ -7,10 +7,16 @@ import weakref
 from collections.abc import Sequence
 from typing import Any
 
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore, process_local
+from keepstep.transparent.snapshot.kinds.base import (
+    CaptureContext,
+    Description,
+    ObjectKind,
+    RestoreContext,
+    process_local,
+)
 from keepstep.transparent.snapshot.layout import layout_of
 from keepstep.transparent.snapshot.modules import namespace_of, type_name
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 
 
 def _handle_class() -> Any:
@@ -33,25 +39,25 @@ def _no_hook(*gradients: object) -> None:
     return None
 
 
-class Accumulators(Kind):
+class Accumulators(ObjectKind):
     """An `AccumulateGrad` node. Its children are its tensor and its two dicts of hooks.
 
     Any other node is part of a graph, which a replacement has built for itself.
     """
 
-    def stamp(self, obj: Any, capture: Capture) -> object:
+    def stamp(self, obj: Any, capture: CaptureContext) -> object:
         # A node keeps its tensor and its dicts for life, and has one `metadata` dict, which identifies it.
         return (id(obj.metadata), obj.metadata) if type(obj).__name__ == "AccumulateGrad" else None
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         if type(obj).__name__ != "AccumulateGrad":
             return process_local(obj)
         return Description("accumulator", type_name(type(obj)), None, [obj.variable, *_hook_dicts(obj)])
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[:1]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         tensor = restore.value(node.children[0])
         if existing is not None and existing.variable is tensor:
             return existing
@@ -61,7 +67,7 @@ class Accumulators(Kind):
         tensor.requires_grad_(required)
         return accumulator
 
-    def finish(self, obj: Any, node: Node, restore: Restore) -> None:
+    def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         for child, own in zip(node.children[1:], _hook_dicts(obj), strict=True):
             if (hooks := restore.value(child)) is own:
                 continue
@@ -74,7 +80,7 @@ class Accumulators(Kind):
                 _redirect_handles(hooks, own, restore)
 
 
-def _redirect_handles(old: object, new: object, restore: Restore) -> None:
+def _redirect_handles(old: object, new: object, restore: RestoreContext) -> None:
     handles = _handle_class()
     for handle in restore.built.values():
         if type(handle) is handles and namespace_of(handle)["hooks_dict_ref"]() is old:

@@ -12,10 +12,10 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.bulk import LARGE, Tracked
 from keepstep.transparent.snapshot.kinds.base import (
-    Capture,
+    CaptureContext,
     Description,
-    Kind,
-    Restore,
+    ObjectKind,
+    RestoreContext,
     by_name,
     process_local,
 )
@@ -23,7 +23,7 @@ from keepstep.transparent.snapshot.kinds.containers import describe_columns, res
 from keepstep.transparent.snapshot.kinds.homes import home_of
 from keepstep.transparent.snapshot.kinds.mappings import is_from_setup
 from keepstep.transparent.snapshot.modules import load, type_name
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 
 _MAX_INLINE_BYTES = 4 << 10
 _MAX_COPIED_FOREIGN_BYTES = 16 << 20
@@ -72,14 +72,14 @@ def _numpy() -> Any:
     return load("numpy")
 
 
-class Arrays(Kind):
+class Arrays(ObjectKind):
     """An array. `meta` is (form, shape, strides, whether it is writeable, details of the form).
 
     Its form is "view" (of an array), "tensor" or "buffer" (a view of one), "file", "objects", "pooled" (many
     objects), "bytes" or "stored" (by the `StorageStore`).
     """
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         numpy, cls = _numpy(), type(obj)
         array, base = numpy.ndarray.view(obj, numpy.ndarray), _base(obj)
         if cls is not numpy.ndarray and (home := home_of(obj)) is not None and not array.flags.writeable:
@@ -128,7 +128,7 @@ class Arrays(Kind):
         return Description("array", type_name(cls), meta, [cls, array.dtype, attributes, *parts], pages=pages)
 
     @staticmethod
-    def _objects(key: int, array: Any, capture: Capture) -> tuple[str, Any, list[Any], Any]:
+    def _objects(key: int, array: Any, capture: CaptureContext) -> tuple[str, Any, list[Any], Any]:
         tracked = capture.bulk.tracked.get(key)
         if array.size >= LARGE and key not in capture.bulk.exact:
             known = tracked.columns[0].items if tracked is not None else []
@@ -139,12 +139,12 @@ class Arrays(Kind):
                 return "pooled", *describe_columns(tracked)
         return "objects", None, array.ravel().tolist(), ()
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return (
             node.children[: _HEAD + 1] if node.meta[0] in ("view", "tensor", "buffer") else node.children[:2]
         )
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         numpy = _numpy()
         form, shape, strides, _, details = node.meta
         cls, dtype = restore.values(node.children[:2])
@@ -180,7 +180,7 @@ class Arrays(Kind):
             array = array if cls is numpy.ndarray else array.view(cls)
         return array
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         numpy = _numpy()
         form, shape, _, writeable, _ = node.meta
         if (attributes := restore.value(node.children[2])) is not None:
@@ -202,7 +202,7 @@ class Arrays(Kind):
             obj.flags.writeable = False
 
     @staticmethod
-    def _items(key: int, node: Node, restore: Restore) -> list[Any]:
+    def _items(key: int, node: HeapNode, restore: RestoreContext) -> list[Any]:
         restore.bulk.forget({key})
         if node.meta[0] == "objects":
             restore.bulk.exact.add(key)

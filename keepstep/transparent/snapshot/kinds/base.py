@@ -11,7 +11,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol
 from keepstep.transparent.snapshot.bulk import Bulk
 from keepstep.transparent.snapshot.image import Image
 from keepstep.transparent.snapshot.modules import is_user_namespace, type_name
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 from keepstep.transparent.snapshot.storages import StorageStore
 
 
@@ -26,12 +26,12 @@ class Validity(enum.Enum):
 
 
 class Description(NamedTuple):
-    """An object as its kind sees it. The first four fields become those of its `Node`.
+    """An object as its kind sees it. The first four fields become those of its `HeapNode`.
 
     Attributes:
         pages: Pages of bulk data that the node needs.
         native: Whether a restore needs the replacement's own object.
-        held: `Node.held`.
+        held: `HeapNode.held`.
         omission: What a restore would lose, although the object can be built.
     """
 
@@ -84,7 +84,7 @@ UNREAD = Marker()
 
 
 @dataclass(slots=True)
-class Capture:
+class CaptureContext:
     """What kinds may use while they describe objects. Addresses are those of live objects.
 
     Attributes:
@@ -118,7 +118,7 @@ class Capture:
         return not self.isolated and (namespace is self.script_globals or is_user_namespace(namespace))
 
 
-class Restore(Protocol):
+class RestoreContext(Protocol):
     """What kinds may use while they build objects."""
 
     image: Image
@@ -132,13 +132,13 @@ class Restore(Protocol):
 
     def values(self, children: Iterable[Any]) -> list[Any]: ...
 
-    def is_established(self, node: Node) -> bool:
+    def is_established(self, node: HeapNode) -> bool:
         """Return whether the node's object is one that is restored in place."""
 
     def globals_of(self, module: str) -> dict[str, Any]: ...
 
 
-class Kind:
+class ObjectKind:
     """A way to capture and restore objects.
 
     A restore calls `create` once for each node, `fill` twice (the second time all objects exist and have been
@@ -148,33 +148,33 @@ class Kind:
     #: Whether `create` gets the object at the same path even if it is not restored in place.
     always_matched: ClassVar[bool] = False
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         """Return whether the description of `obj` may have the validity REFERENTS."""
         return False
 
-    def stamp(self, obj: Any, capture: Capture) -> object:
+    def stamp(self, obj: Any, capture: CaptureContext) -> object:
         """Return a value that is cheaper than the description and changes whenever that does, or None."""
         return None
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         """Describe `obj` without changing it. The description may be that of another kind."""
         raise NotImplementedError
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         """Return the children that `create` uses."""
         return node.children
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         """Return why the node cannot be built without an object at the same path, or ""."""
         return ""
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         """Return the node's object. `existing` is this process's object to restore in place, or None."""
         raise NotImplementedError
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         """Give a mutable object its children."""
 
-    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+    def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> Callable[[], None] | None:
         """Do what must be done only once. A function that is returned runs after all other nodes have finished."""
         return None

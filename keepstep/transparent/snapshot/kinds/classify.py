@@ -19,18 +19,18 @@ from keepstep.transparent.snapshot.kinds import (
     native,
     tensors,
 )
-from keepstep.transparent.snapshot.kinds.base import Kind, Marker, Scope
+from keepstep.transparent.snapshot.kinds.base import Marker, ObjectKind, Scope
 from keepstep.transparent.snapshot.kinds.referents import has_hidden_items, is_autograd_node
 from keepstep.transparent.snapshot.layout import layout_of, rebuild
 from keepstep.transparent.snapshot.modules import per_class, type_name
-from keepstep.transparent.snapshot.pools import Content, Pool, UnpoolableError
+from keepstep.transparent.snapshot.pools import Content, ItemPool, UnpoolableError
 from keepstep.transparent.snapshot.rules import rule_for
 
 _MAX_POOLED_TENSOR_BYTES = 1 << 20
 
 _BOX = containers.Box()
 #: By `Node.kind`.
-KINDS: dict[str, Kind] = {
+KINDS: dict[str, ObjectKind] = {
     "accumulator": accumulators.Accumulators(),
     "array": arrays.Arrays(),
     "box": _BOX,
@@ -53,7 +53,7 @@ KINDS: dict[str, Kind] = {
     "storage": tensors.Storages(),
     "stored": native.Stored(),
     "tensor": tensors.Tensors(),
-    "value": native.Values(),
+    "value": native.PickledValues(),
     "variables": namespaces.Variables(),
     "weak": native.WeakReferences(),
 }
@@ -76,7 +76,7 @@ _BY_TYPE: dict[Any, str] = {
     types.MethodType: "method",
     type(EMPTY): "marker",
     Marker: "marker",
-    Pool: "pool",
+    ItemPool: "pool",
     Scope: "scope",
 }
 
@@ -124,7 +124,7 @@ _IN_ANOTHER_PROCESS = _names(
 
 
 @per_class
-def kind_of(cls: Any) -> Kind:
+def kind_of(cls: Any) -> ObjectKind:
     """Return the kind of the instances of `cls` to which no rule applies."""
     if cls in _BY_TYPE:
         return KINDS[_BY_TYPE[cls]]
@@ -166,7 +166,7 @@ def kind_of(cls: Any) -> Kind:
     return KINDS["reduced"] if layout_of(cls) is None else _BOX
 
 
-def kind_for(obj: object) -> Kind:
+def kind_for(obj: object) -> ObjectKind:
     """Return the kind of `obj`."""
     cls: Any = type(obj)
     rule = rule_for(cls)

@@ -14,27 +14,27 @@ from keepstep.transparent.snapshot.bulk import FULL_CHECKS, LARGE, Column, Track
 from keepstep.transparent.snapshot.image import DIGEST_BYTES
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
-    Capture,
+    CaptureContext,
     Description,
-    Kind,
-    Restore,
+    ObjectKind,
+    RestoreContext,
     Scope,
     Validity,
 )
 from keepstep.transparent.snapshot.kinds.homes import home_of
 from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
-from keepstep.transparent.snapshot.layout import BASES, Layout, layout_of
-from keepstep.transparent.snapshot.nodes import Node, is_inline
-from keepstep.transparent.snapshot.pools import Chunk, Content, Pool, loads, page_data
+from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
+from keepstep.transparent.snapshot.nodes import HeapNode, is_inline
+from keepstep.transparent.snapshot.pools import Content, ItemPool, PickledChunk, loads, page_data
 
 
-def _layout(cls: type) -> Layout:
+def _layout(cls: type) -> InstanceLayout:
     layout = layout_of(cls)
     assert layout is not None
     return layout
 
 
-def describe_columns(tracked: Tracked) -> tuple[tuple[bytes | None, ...], list[Pool], tuple[bytes, ...]]:
+def describe_columns(tracked: Tracked) -> tuple[tuple[bytes | None, ...], list[ItemPool], tuple[bytes, ...]]:
     """Return the digests of the columns' orders, their pools, and the pages of those orders."""
     orders = [column.order for column in tracked.columns]
     return (
@@ -44,7 +44,9 @@ def describe_columns(tracked: Tracked) -> tuple[tuple[bytes | None, ...], list[P
     )
 
 
-def restore_columns(orders: Sequence[bytes | None], pools: Sequence[Any], restore: Restore) -> list[Column]:
+def restore_columns(
+    orders: Sequence[bytes | None], pools: Sequence[Any], restore: RestoreContext
+) -> list[Column]:
     """The inverse of `describe_columns`."""
     columns = []
     for digest, pool in zip(orders, restore.values(pools), strict=True):
@@ -54,21 +56,21 @@ def restore_columns(orders: Sequence[bytes | None], pools: Sequence[Any], restor
             page = restore.image.data[digest]
             order = array("I", bytes(page_data(page)))
             columns.append(
-                Column(list(map(pool.items.__getitem__, order)), pool, Chunk(digest, len(page), page))
+                Column(list(map(pool.items.__getitem__, order)), pool, PickledChunk(digest, len(page), page))
             )
     return columns
 
 
-class Box(Kind):
-    """An object that has a `Layout`. `meta` is (base, slot names, `Layout.shape`).
+class Box(ObjectKind):
+    """An object that has a `InstanceLayout`. `meta` is (base, slot names, `InstanceLayout.shape`).
 
     The items of a large one are columns, whose orders follow in `meta`.
     """
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return _layout(type(obj)).length(obj) < LARGE or id(obj) in capture.bulk.exact
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         cls: Any = type(obj)
         if cls is dict and (namespace := describe_namespace(obj, capture)) is not None:
             return namespace
@@ -85,12 +87,12 @@ class Box(Kind):
         children = head + layout.items(obj)
         return Description("box", layout.name, (*meta, layout.shape(obj)), children, Validity.REFERENTS, home)
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         if node.kind == "large" or _layout(BASES[node.meta[0]]).is_immutable:
             return [node.children[0], *node.children[2 + len(node.meta[1]) :]]
         return node.children[:1]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         layout = _layout(restore.value(node.children[0]) or BASES[node.meta[0]])
         items = _items(node, restore)[0] if layout.is_immutable else []
         reusable = existing is not None and type(existing) is layout.cls
@@ -100,7 +102,7 @@ class Box(Kind):
             reusable = existing.maxlen == node.meta[2]
         return existing if reusable else layout.create(items, node.meta[2])
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         items, columns = _items(node, restore)
         layout = _layout(type(obj))
         layout.fill(obj, restore.values(node.children[: 2 + len(node.meta[1])]), items)
@@ -114,7 +116,7 @@ class Box(Kind):
             restore.bulk.exact.add(id(obj))
 
 
-def _own_items(obj: Any, layout: Layout, items: list[Any]) -> list[Any]:
+def _own_items(obj: Any, layout: InstanceLayout, items: list[Any]) -> list[Any]:
     """A frozenset got its items when it was created, and inline ones are new objects each time."""
     if layout.base is set:
         return items
@@ -122,7 +124,7 @@ def _own_items(obj: Any, layout: Layout, items: list[Any]) -> list[Any]:
     return [own.get(item, item) if is_inline(item) else item for item in items]
 
 
-def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
+def _track(obj: Any, layout: InstanceLayout, capture: CaptureContext) -> Tracked | None:
     tracked = capture.bulk.tracked.get(id(obj))
     version = cpython.dict_version(obj) if layout.is_mapping and layout.base is not OrderedDict else 0
     if tracked is not None:
@@ -143,7 +145,7 @@ def _track(obj: Any, layout: Layout, capture: Capture) -> Tracked | None:
     return tracked
 
 
-def _items(node: Node, restore: Restore) -> tuple[list[Any], list[Column]]:
+def _items(node: HeapNode, restore: RestoreContext) -> tuple[list[Any], list[Column]]:
     children = node.children[2 + len(node.meta[1]) :]
     if node.kind == "box":
         return restore.values(children), []
@@ -153,10 +155,10 @@ def _items(node: Node, restore: Restore) -> tuple[list[Any], list[Column]]:
     return list(chain.from_iterable(zip(columns[0].items, columns[1].items, strict=True))), columns
 
 
-class Pooled(Kind):
-    """A `Pool`. A replacement uses its own if that has the same digest. Its children are the detached items."""
+class Pooled(ObjectKind):
+    """A `ItemPool`. A replacement uses its own if that has the same digest. Its children are the detached items."""
 
-    def describe(self, obj: Pool, capture: Capture) -> Description:
+    def describe(self, obj: ItemPool, capture: CaptureContext) -> Description:
         pages = obj.pages
         meta = (obj.digest, obj.content.value, obj.step, tuple(page[1 : 1 + DIGEST_BYTES] for page in pages))
         detached = [obj.items[position] for position in obj.detached_positions()]
@@ -164,15 +166,15 @@ class Pooled(Kind):
             "pool", "data", (*meta, *obj.detached), detached, Validity.PINNED, pages=pages, native=not pages
         )
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         if node.meta[3]:
             return ""
         return "this data is too large for a snapshot, and the script's start-up has not built the same"
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Pool:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> ItemPool:
         _, content, step, digests, *detached = node.meta
         if existing is not None and set(detached).issuperset(existing.detached):
             if restore.image.header.number >= node.born + FULL_CHECKS:
@@ -182,25 +184,27 @@ class Pooled(Kind):
             raise ValueError(self.obstacle(node))
         pages = [restore.image.data[digest] for digest in digests]
         items = [item for page in pages for item in loads(page_data(page))]
-        pool = Pool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
-        pool.chunks = [Chunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)]
+        pool = ItemPool(Content(content), items, step, restore.bulk.reducer if content == "records" else None)
+        pool.chunks = [
+            PickledChunk(digest, len(page), page) for digest, page in zip(digests, pages, strict=True)
+        ]
         pool.rebase()
         pool.checks = FULL_CHECKS
         return pool.detach(detached) if detached else pool
 
-    def fill(self, obj: Pool, node: Node, restore: Restore) -> None:
+    def fill(self, obj: ItemPool, node: HeapNode, restore: RestoreContext) -> None:
         obj.put_detached(restore.values(node.children))
 
 
-class Single(Kind):
+class Single(ObjectKind):
     """A long text or a native object that is the only item of a pool. `meta` is whether it keeps changing."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         if is_inline(obj):
             return Description("plain", "", obj, validity=Validity.PINNED)
         return describe_single(obj, Content.FROZEN, capture)
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         pool = restore.value(node.children[0])
         restore.bulk.tracked[id(pool.items[0])] = Tracked([Column(pool.items, pool)])
         if node.meta:
@@ -208,34 +212,34 @@ class Single(Kind):
         return pool.items[0]
 
 
-def describe_single(obj: object, content: Content, capture: Capture) -> Description:
+def describe_single(obj: object, content: Content, capture: CaptureContext) -> Description:
     """Describe an object by its pickle."""
     validity = Validity.PINNED if content is Content.FROZEN else Validity.CAPTURE
     pool = capture.bulk.single(obj, content)
     return Description("single", type(obj).__name__, id(obj) in capture.bulk.exact, [pool], validity)
 
 
-class Markers(Kind):
+class Markers(ObjectKind):
     """EMPTY and UNREAD."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         return Description("marker", "empty" if obj is EMPTY else "unread", validity=Validity.PINNED)
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         return EMPTY if node.name == "empty" else UNREAD
 
 
-class Scopes(Kind):
+class Scopes(ObjectKind):
     """A `Scope`."""
 
-    def describe(self, obj: Scope, capture: Capture) -> Description:
+    def describe(self, obj: Scope, capture: CaptureContext) -> Description:
         return Description("scope", obj.name, tuple(obj.values), list(obj.values.values()))
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Scope:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Scope:
         return Scope(node.name, {})
 
-    def fill(self, obj: Scope, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Scope, node: HeapNode, restore: RestoreContext) -> None:
         obj.values.update(zip(node.meta, restore.values(node.children), strict=True))

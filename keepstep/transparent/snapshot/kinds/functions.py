@@ -9,16 +9,16 @@ from typing import Any
 from keepstep.transparent import cpython
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds.base import (
-    Capture,
+    CaptureContext,
     Description,
-    Kind,
-    Restore,
+    ObjectKind,
+    RestoreContext,
     Validity,
     by_name,
     process_local,
 )
 from keepstep.transparent.snapshot.modules import find, load, module_of
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 from keepstep.transparent.snapshot.pages import pack, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError
 
@@ -26,17 +26,17 @@ from keepstep.transparent.snapshot.rules import UncopyableError
 _PROCESS_LOCAL_CODE = ("keepstep.", "torch._dynamo.", "torch._inductor.", "torch._functorch.")
 
 
-def _module(namespace: dict[str, Any], capture: Capture) -> str | None:
+def _module(namespace: dict[str, Any], capture: CaptureContext) -> str | None:
     return "__main__" if namespace is capture.script_globals else module_of(namespace)
 
 
-class Functions(Kind):
+class Functions(ObjectKind):
     """A Python function. That of a library is only named, unless it was made at run time."""
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return True
 
-    def describe(self, obj: FunctionType, capture: Capture) -> Description:
+    def describe(self, obj: FunctionType, capture: CaptureContext) -> Description:
         module, code = _module(obj.__globals__, capture), obj.__code__
         location = (obj.__module__, obj.__qualname__)
         found = find(*location) is obj
@@ -63,10 +63,10 @@ class Functions(Kind):
         name = f"{module}.{code.co_qualname}:{code.co_firstlineno}"
         return Description("function", name, meta, parts, Validity.REFERENTS)
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[:2]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> FunctionType:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> FunctionType:
         module, name, qualname, declared_module = node.meta
         code, closure = restore.values(node.children[:2])
         if code is None and existing is None:
@@ -77,7 +77,7 @@ class Functions(Kind):
         function.__qualname__, function.__module__ = qualname, declared_module
         return function
 
-    def fill(self, obj: FunctionType, node: Node, restore: Restore) -> None:
+    def fill(self, obj: FunctionType, node: HeapNode, restore: RestoreContext) -> None:
         for name, value in zip(
             ("__defaults__", "__kwdefaults__", "__dict__"), restore.values(node.children[2:]), strict=True
         ):
@@ -85,63 +85,63 @@ class Functions(Kind):
                 setattr(obj, name, value)
 
 
-class Code(Kind):
+class Code(ObjectKind):
     """A code object."""
 
     always_matched = True
 
-    def describe(self, obj: CodeType, capture: Capture) -> Description:
+    def describe(self, obj: CodeType, capture: CaptureContext) -> Description:
         return Description(
             "code", f"{obj.co_qualname}:{obj.co_firstlineno}", pack(obj), validity=Validity.PINNED
         )
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> CodeType:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> CodeType:
         code = unpack(node.meta)
         return existing if existing == code else code
 
 
-class Cells(Kind):
+class Cells(ObjectKind):
     """A variable that a closure shares."""
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return True
 
-    def describe(self, obj: CellType, capture: Capture) -> Description:
+    def describe(self, obj: CellType, capture: CaptureContext) -> Description:
         try:
             contents = obj.cell_contents
         except ValueError:
             contents = EMPTY
         return Description("cell", "cell", None, [contents], Validity.REFERENTS)
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> CellType:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> CellType:
         return CellType() if existing is None else existing
 
-    def fill(self, obj: CellType, node: Node, restore: Restore) -> None:
+    def fill(self, obj: CellType, node: HeapNode, restore: RestoreContext) -> None:
         obj.cell_contents = restore.value(node.children[0])
         if obj.cell_contents is EMPTY:
             del obj.cell_contents
 
 
-class Methods(Kind):
+class Methods(ObjectKind):
     """A bound method."""
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return True
 
-    def describe(self, obj: MethodType, capture: Capture) -> Description:
+    def describe(self, obj: MethodType, capture: CaptureContext) -> Description:
         return Description("method", "method", None, [obj.__func__, obj.__self__], Validity.REFERENTS)
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> MethodType:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> MethodType:
         return MethodType(*restore.values(node.children))
 
 
-class Generators(Kind):
+class Generators(ObjectKind):
     """A generator. A running one is on the stack, and a replacement's own stands at the same place."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         if cpython.generator_is_finished(obj):
             return Description("generator", "finished")
         code = obj.gi_code
@@ -153,16 +153,16 @@ class Generators(Kind):
             raise UncopyableError("the code of this generator is in no module", "Define it in a module.")
         return Description("generator", code.co_qualname, (module, where), [code, *values])
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[:1]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         if node.meta is None:
             finished = (item for item in "")
             finished.close()
             return finished
         return cpython.blank_generator(restore.value(node.children[0]), restore.globals_of(node.meta[0]))
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         if node.meta is not None:
             cpython.write_generator(obj, node.meta[1], restore.values(node.children[1:]))

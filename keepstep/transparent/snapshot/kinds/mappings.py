@@ -13,14 +13,20 @@ from pathlib import Path
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, process_local, reduced
+from keepstep.transparent.snapshot.kinds.base import (
+    CaptureContext,
+    Description,
+    ObjectKind,
+    process_local,
+    reduced,
+)
 from keepstep.transparent.snapshot.modules import type_name
 from keepstep.transparent.snapshot.rules import UncopyableError
 
 _FIX = "Use a NumPy array or numpy.memmap instead."
 
 
-def is_from_setup(obj: object, capture: Capture) -> bool:
+def is_from_setup(obj: object, capture: CaptureContext) -> bool:
     """Return whether the first capture has seen `obj`, which must be weakly referenceable."""
     if capture.bulk.in_setup:
         capture.setup_mappings[id(obj)] = obj
@@ -59,13 +65,13 @@ def _view(exporter: Any, offset: int, size: int, item_format: Any, shape: Any, r
     return view.toreadonly() if readonly else view
 
 
-class Mappings(Kind):
+class Mappings(ObjectKind):
     """A read-only map of a file, or a contiguous memory view."""
 
     def __init__(self) -> None:
         self._files: weakref.WeakKeyDictionary[Any, tuple[str, int] | None] = weakref.WeakKeyDictionary()
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         cls = type(obj)
         try:
             view = memoryview(obj)

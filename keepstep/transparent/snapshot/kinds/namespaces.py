@@ -14,10 +14,10 @@ from typing import Any
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.snapshot.kinds.base import (
     UNREAD,
-    Capture,
+    CaptureContext,
     Description,
-    Kind,
-    Restore,
+    ObjectKind,
+    RestoreContext,
     Validity,
     by_name,
     process_local,
@@ -31,7 +31,7 @@ from keepstep.transparent.snapshot.modules import (
     module_of,
     namespace_of,
 )
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 
 _CLASS = "class "
 # The interpreter's own names, and the globals that torch.compile adds to the modules of compiled functions.
@@ -78,7 +78,7 @@ def _class_descriptors(namespace: Any) -> dict[str, Any]:
     }
 
 
-def describe_namespace(namespace: dict[Any, Any], capture: Capture) -> Description | None:
+def describe_namespace(namespace: dict[Any, Any], capture: CaptureContext) -> Description | None:
     """Describe a dict if it holds the variables of a module or of one of the user's classes."""
     validity, held = Validity.REFERENTS, None
     if namespace is capture.script_globals:
@@ -95,16 +95,16 @@ def describe_namespace(namespace: dict[Any, Any], capture: Capture) -> Descripti
     return Description("variables", name, tuple(variables), list(variables.values()), validity, held=held)
 
 
-class Variables(Kind):
+class Variables(ObjectKind):
     """The variables of a module, which are restored in place, or of a class, which `Classes` takes from a dict."""
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> dict[str, Any]:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> dict[str, Any]:
         return {} if node.name.startswith(_CLASS) else restore.globals_of(node.name)
 
-    def fill(self, obj: dict[str, Any], node: Node, restore: Restore) -> None:
+    def fill(self, obj: dict[str, Any], node: HeapNode, restore: RestoreContext) -> None:
         for name in _module_variables(obj).keys() - set(node.meta):
             del obj[name]
         for name, child in (node.held or {}).items():
@@ -117,10 +117,10 @@ class Variables(Kind):
                 obj[sys.intern(name)] = value
 
 
-class Named(Kind):
+class Named(ObjectKind):
     """A module, or anything else that can be imported. A qualified name of None means the module's globals."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         name = module_of(namespace_of(obj))
         if name is not None:
             return by_name(name, "")
@@ -130,15 +130,15 @@ class Named(Kind):
         parent, _, attribute = name.rpartition(".")
         return by_name(parent, attribute) if find(parent, attribute) is obj else process_local(obj, name)
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         module, qualname = node.meta
         return restore.globals_of(module) if qualname is None else load(module, qualname)
 
 
-class StandIns(Kind):
+class StandIns(ObjectKind):
     """The sandbox's replacement for a built-in function or class. It is recorded under the original's name."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         module, qualname = obj.__module__, obj.__qualname__
         if obj == find(module, qualname):
             return by_name(module, qualname)
@@ -147,12 +147,12 @@ class StandIns(Kind):
         return process_local(original, original.__name__)
 
 
-class Classes(Kind):
+class Classes(ObjectKind):
     """A class. It is never built, so a replacement must have run its definition."""
 
     always_matched = True
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         module, qualname = class_location(obj)
         name, found = f"{module}.{qualname}", find(module, qualname) is obj
         if module not in sys.modules:  # a package may import the module that a class names only on demand
@@ -171,10 +171,10 @@ class Classes(Kind):
             "class", name, (module, qualname), children, Validity.PINNED, native=native, held=held
         )
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return ()
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         module, qualname = node.meta
         importable = module not in sys.modules and "<locals>" not in qualname
         return (
@@ -183,12 +183,12 @@ class Classes(Kind):
             else f"class {node.name} is not yet defined"
         )
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         if existing is not None:
             return existing
         return find_class(*node.meta) or load(*node.meta)
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         for variables in restore.values(node.children):
             own = namespace_of(obj)
             for name in _class_variables(own).keys() - variables.keys():

@@ -28,10 +28,10 @@ from typing import Any
 
 from keepstep.transparent import cpython
 from keepstep.transparent.snapshot.kinds.base import (
-    Capture,
+    CaptureContext,
     Description,
-    Kind,
-    Restore,
+    ObjectKind,
+    RestoreContext,
     Validity,
     by_name,
     process_local,
@@ -48,9 +48,9 @@ from keepstep.transparent.snapshot.modules import (
     namespace_of,
     type_name,
 )
-from keepstep.transparent.snapshot.nodes import Node, is_inline
+from keepstep.transparent.snapshot.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.pools import Content, dumps, loads
-from keepstep.transparent.snapshot.rules import KeepOwn, Rule, UncopyableError, rule_for
+from keepstep.transparent.snapshot.rules import KeepOwn, SnapshotRule, UncopyableError, rule_for
 
 _MAX_REDUCED_BYTES = 64 << 10
 _IGNORE_DEPRECATION = ("ignore", None, DeprecationWarning, None, 0)
@@ -177,13 +177,13 @@ def _importable(obj: Any, name: str | None = None) -> Description | None:
     return None
 
 
-class Reduced(Kind):
+class Reduced(ObjectKind):
     """An object that `pickle` could copy. Its parts are captured like any other objects."""
 
-    def watches(self, obj: Any, capture: Capture) -> bool:
+    def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return type(obj) in _DESCRIPTORS
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         name = type_name(type(obj))
         if type(obj) in _DESCRIPTORS:
             return reduced(name, type(obj), *_reduce(obj)[1])._replace(validity=Validity.REFERENTS)
@@ -219,10 +219,10 @@ class Reduced(Kind):
         rest = [state, None if items is None else list(items), None if pairs is None else list(pairs)]
         return Description("reduced", name, None, [*rest, function, *arguments], home=home)
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[3:]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         function, *arguments = restore.values(node.children[3:])
         if (
             existing is not None
@@ -232,11 +232,11 @@ class Reduced(Kind):
             return existing
         return function(*arguments)
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         if not _is_settable(node) and restore.is_first_fill:
             self._set_state(obj, node, restore)
 
-    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+    def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> Callable[[], None] | None:
         if node.name.startswith("numpy.random."):
             return lambda: self._set_state(obj, node, restore)
         if _is_settable(node):
@@ -244,7 +244,7 @@ class Reduced(Kind):
         return None
 
     @staticmethod
-    def _set_state(obj: Any, node: Node, restore: Restore) -> None:
+    def _set_state(obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         state, items, pairs = restore.values(node.children[:3])
         if state is not None and hasattr(type(obj), "__setstate__"):
             _quietly(obj.__setstate__, state)
@@ -259,7 +259,7 @@ class Reduced(Kind):
             obj[key] = value
 
 
-def _is_settable(node: Node) -> bool:
+def _is_settable(node: HeapNode) -> bool:
     return node.name == "iterator" or node.name.startswith(_SETTABLE)
 
 
@@ -269,16 +269,16 @@ def _same_values(ours: Sequence[Any], theirs: Sequence[Any]) -> bool:
     )
 
 
-class Values(Kind):
+class PickledValues(ObjectKind):
     """A small immutable object, such as a dtype or a path. It is stored as its pickle."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         try:
             return Description("value", type_name(type(obj)), dumps(obj), validity=Validity.PINNED)
         except Exception:  # it is constant all the same
             return process_local(obj)
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         value = loads(node.meta)
         if node.name.startswith("numpy.") and type_name(type(value)) != node.name:
             # NumPy pickles `longlong` and its dtype as the other integer type of that size.
@@ -287,20 +287,20 @@ class Values(Kind):
         return value
 
 
-class Pickled(Kind):
+class Pickled(ObjectKind):
     """An object that may be large and is only handled whole, such as an Arrow table or the data of a DataFrame."""
 
     def __init__(self, content: Content) -> None:
         self._content = content
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         return describe_single(obj, self._content, capture)
 
 
-class Members(Kind):
+class Members(ObjectKind):
     """A member of an enumeration."""
 
-    def describe(self, obj: enum.Enum, capture: Capture) -> Description:
+    def describe(self, obj: enum.Enum, capture: CaptureContext) -> Description:
         cls, name = type(obj), namespace_of(obj).get("_name_")
         parts = [getattr, cls, name] if name in cls.__members__ else [cls, namespace_of(obj)["_value_"]]
         value = namespace_of(obj)["_value_"]
@@ -309,42 +309,42 @@ class Members(Kind):
         return reduced(type_name(cls), *parts)._replace(validity=validity, held=held)
 
 
-class Locals(Kind):
+class Locals(ObjectKind):
     """An object that belongs to the process, such as a process group."""
 
     always_matched = True
 
-    def stamp(self, obj: Any, capture: Capture) -> object:
+    def stamp(self, obj: Any, capture: CaptureContext) -> object:
         return plain_fields(obj)
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         home = home_of(obj)
         return process_local(obj) if home is None else by_name(*home)
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         return f"this process has no {node.name} here, and cannot build one"
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         return existing
 
 
-class Problems(Kind):
+class Problems(ObjectKind):
     """An object that cannot be captured. `meta` has the reason and the fix."""
 
     def __init__(self, reason: str = "", fix: str = _UNREADABLE_FIX) -> None:
         self._reason, self._fix = reason, fix
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         raise UncopyableError(f"this {type_name(type(obj))} {self._reason}", self._fix)
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         return node.meta[0]
 
 
-class WeakReferences(Kind):
+class WeakReferences(ObjectKind):
     """A weak reference or proxy."""
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         cls: Any = type(obj)
         is_proxy = cls in weakref.ProxyTypes
         callback = next(iter(gc.get_referents(obj)), None) if is_proxy else _CALLBACK.__get__(obj)
@@ -353,7 +353,7 @@ class WeakReferences(Kind):
             "weak", "proxy" if is_proxy else "ref", None, [cpython.referent(obj), callback, *subclass]
         )
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         target, callback, *subclass = restore.values(node.children)
         build: Any = (
             functools.partial(weakref.ref.__new__, *subclass) if subclass else getattr(weakref, node.name)
@@ -361,12 +361,12 @@ class WeakReferences(Kind):
         return build(set(), None) if target is None else build(target, callback)
 
 
-class Ruled(Kind):
-    """An object that has a `Rule`."""
+class Ruled(ObjectKind):
+    """An object that has a `SnapshotRule`."""
 
     always_matched = True
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         rule = _rule(type(obj))
         if isinstance(rule, KeepOwn):
             return process_local(obj)
@@ -386,14 +386,14 @@ class Ruled(Kind):
             omission=omission,
         )
 
-    def obstacle(self, node: Node) -> str:
+    def obstacle(self, node: HeapNode) -> str:
         return Locals().obstacle(node) if node.meta else ""
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         cls, state = restore.values(node.children)
         return _rule(cls).create(cls, state, existing)
 
-    def finish(self, obj: Any, node: Node, restore: Restore) -> Callable[[], None] | None:
+    def finish(self, obj: Any, node: HeapNode, restore: RestoreContext) -> Callable[[], None] | None:
         cls, state = restore.values(node.children)
         rule = _rule(cls)
         if rule.restores_last:
@@ -402,17 +402,17 @@ class Ruled(Kind):
         return None
 
 
-def _rule(cls: type) -> Rule:
+def _rule(cls: type) -> SnapshotRule:
     rule = rule_for(cls)
     if rule is None:
         raise LookupError(f"no rule is registered for {type_name(cls)}")
     return rule
 
 
-class Stored(Kind):
+class Stored(ObjectKind):
     """An object that the `StorageStore` has named. `meta` also has `requires_grad` if it is a tensor."""
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         name, requires_grad = node.meta
         obj: Any = restore.storages.resolve(name)
         if requires_grad is not None and obj.requires_grad != requires_grad:

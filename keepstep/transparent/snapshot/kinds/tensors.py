@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot.kinds.base import Capture, Description, Kind, Restore
+from keepstep.transparent.snapshot.kinds.base import CaptureContext, Description, ObjectKind, RestoreContext
 from keepstep.transparent.snapshot.kinds.graphs import (
     TOO_LARGE,
     TOO_LARGE_REASON,
@@ -17,7 +17,7 @@ from keepstep.transparent.snapshot.kinds.graphs import (
     with_lost_graph,
 )
 from keepstep.transparent.snapshot.modules import type_name
-from keepstep.transparent.snapshot.nodes import Node
+from keepstep.transparent.snapshot.nodes import HeapNode
 from keepstep.transparent.snapshot.rules import UncopyableError
 from keepstep.transparent.snapshot.storages import StorageStore
 
@@ -41,13 +41,13 @@ def _gradient(leaf: Any, storages: StorageStore) -> Any:
     return None
 
 
-def _head(tensor: Any, capture: Capture) -> list[Any]:
+def _head(tensor: Any, capture: CaptureContext) -> list[Any]:
     gradient = _gradient(tensor, capture.storages) if tensor.is_leaf else None
     attributes = cpython.instance_dict(tensor) or None
     return [type(tensor), attributes, gradient, tensor._backward_hooks]
 
 
-def _storage(tensor: Any, capture: Capture) -> Any:
+def _storage(tensor: Any, capture: CaptureContext) -> Any:
     storage = tensor.untyped_storage()
     capture.viewers[id(storage)] = tensor
     return storage
@@ -74,7 +74,7 @@ def from_bytes(dtype: str, shape: tuple[int, ...], data: bytes) -> Any:
     return tensor
 
 
-class Tensors(Kind):
+class Tensors(ObjectKind):
     """A tensor. `meta` is (what it is, the digest of its pending graph), with its form first in the former.
 
     Its form is "dense" (a view of a storage), "meta", a sparse layout, "distributed" or "wrapper".
@@ -82,7 +82,7 @@ class Tensors(Kind):
 
     always_matched = True
 
-    def stamp(self, obj: Any, capture: Capture) -> object:
+    def stamp(self, obj: Any, capture: CaptureContext) -> object:
         torch = _torch()
         if (type(obj) is not torch.nn.Parameter and type(obj) is not torch.Tensor) or not obj.is_leaf:
             return None
@@ -95,7 +95,7 @@ class Tensors(Kind):
         flags = (obj.requires_grad, obj.is_conj(), obj.is_neg(), len(gc.get_referents(obj)))
         return *map(id, parts), obj.dtype, obj.storage_offset(), obj.shape, obj.stride(), flags
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
             form, details, parts = self._parts(obj, capture)
             graph, head, omission = None, _head(obj, capture), ""
@@ -109,7 +109,7 @@ class Tensors(Kind):
         return Description("tensor", type_name(type(obj)), meta, head + parts, omission=omission)
 
     @staticmethod
-    def _parts(tensor: Any, capture: Capture) -> tuple[str, Any, list[Any]]:
+    def _parts(tensor: Any, capture: CaptureContext) -> tuple[str, Any, list[Any]]:
         torch, cls = _torch(), type(tensor)
         if cls.__torch_dispatch__ is not torch.Tensor.__torch_dispatch__:
             sizes = tuple(tensor.shape), tensor.stride()
@@ -138,10 +138,10 @@ class Tensors(Kind):
             f"this {type_name(cls)} is not made of dense tensors", "Keep a dense tensor across steps instead."
         )
 
-    def needs(self, node: Node) -> Sequence[Any]:
+    def needs(self, node: HeapNode) -> Sequence[Any]:
         return [node.children[0], *node.children[_HEAD:]]
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         (form, details, requires_grad, is_leaf), graph = node.meta
         cls, parts = restore.value(node.children[0]), restore.values(node.children[_HEAD:])
         torch = _torch()
@@ -162,7 +162,7 @@ class Tensors(Kind):
                 tensor = torch.Tensor._make_subclass(cls, tensor)
         return tensor if is_leaf or not requires_grad else with_lost_graph(tensor)
 
-    def fill(self, obj: Any, node: Node, restore: Restore) -> None:
+    def fill(self, obj: Any, node: HeapNode, restore: RestoreContext) -> None:
         (form, _, requires_grad, is_leaf), _ = node.meta
         attributes, gradient, hooks = restore.values(node.children[1:_HEAD])
         with _torch()._C.DisableTorchFunction():
@@ -233,10 +233,10 @@ def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
     return torch.sparse_compressed_tensor(*parts, shape, layout=_dtype(form), check_invariants=False)
 
 
-class Storages(Kind):
+class Storages(ObjectKind):
     """An untyped storage."""
 
-    def stamp(self, obj: Any, capture: Capture) -> object:
+    def stamp(self, obj: Any, capture: CaptureContext) -> object:
         if not capture.with_storages:
             return None
         viewer = capture.viewers.get(id(obj))
@@ -244,8 +244,8 @@ class Storages(Kind):
             viewer = _torch().empty(0, dtype=_torch().uint8, device=obj.device).set_(obj)
         return capture.storages.describe(obj, viewer)
 
-    def describe(self, obj: Any, capture: Capture) -> Description:
+    def describe(self, obj: Any, capture: CaptureContext) -> Description:
         return Description("storage", "storage", self.stamp(obj, capture))
 
-    def create(self, node: Node, existing: Any, restore: Restore) -> Any:
+    def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         return restore.storages.materialize(node.meta, existing)

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.logs import console as module
-from keepstep.agent.logs.console import Console, parse_streams, readable
+from keepstep.agent.logs.console import WorkerConsole, parse_streams, readable
 from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import UsageError
 
@@ -19,7 +19,7 @@ class Screen:
 
     def __init__(self, run_dir: Path, tee: str = "0", redirects: str = "0") -> None:
         self.lines: list[ConsoleLine] = []
-        self.console = Console(self.lines.append, run_dir, tee, redirects)
+        self.console = WorkerConsole(self.lines.append, run_dir, tee, redirects)
         self._logs = run_dir / "logs"
         self._logs.mkdir()
 
@@ -237,7 +237,7 @@ def test_broken_pipe_does_not_stop_the_console(tmp_path: Path) -> None:
         raise BrokenPipeError
 
     screen = Screen(tmp_path)
-    screen.console = Console(broken, tmp_path, "0", "0")
+    screen.console = WorkerConsole(broken, tmp_path, "0", "0")
     screen.member(0, 0)
     for text in ("one\ntwo\n", "three\n"):
         screen.write(0, text)

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.agent.logs import index, reader
 from keepstep.agent.logs.index import LogIndexer
-from keepstep.agent.logs.reader import Line, Query, read_batch
+from keepstep.agent.logs.reader import LogLine, Query, read_batch
 from keepstep.agent.logs.redact import Redactor
 from keepstep.agent.logs.tails import last_lines
 from keepstep.core.types import Generation
@@ -251,7 +251,7 @@ def test_last_lines_are_bounded_complete_and_redacted(scenario: Scenario) -> Non
 
 
 def test_line_round_trips_through_a_list() -> None:
-    line = Line(5, 1, "stderr", "text", 2, 3, "n", False)
-    assert Line.from_list(line.to_list()) == line
+    line = LogLine(5, 1, "stderr", "text", 2, 3, "n", False)
+    assert LogLine.from_list(line.to_list()) == line
     with pytest.raises((ValueError, TypeError)):
-        Line.from_list(["x"])
+        LogLine.from_list(["x"])

@@ -11,7 +11,7 @@ from typing import Any
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.store import GenerationStore
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.wire.address import parse_address
@@ -38,7 +38,7 @@ class Node:
     def __init__(self, name: str, host: str, folder: Path, tls: TlsFiles | None = None) -> None:
         self.name = name
         self.segments: dict[int, WorkerSegment] = {}
-        self.membership = Membership()
+        self.membership = AnnouncedMembership()
         self.store = GenerationStore()
         config = AgentConfig(
             controller_url="ws://127.0.0.1:1/agent",

@@ -10,7 +10,7 @@ import pytest
 
 from keepstep.agent.peers.backup_store import BackupStore
 from keepstep.agent.peers.rank_state import LocalRecords, RecordMatch
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 from keepstep.wire.backup_frames import RecordSent
@@ -22,7 +22,7 @@ A, B = "a" * 32, "b" * 32
 
 class LocalNode:
     def __init__(self, folder: Path) -> None:
-        self.membership = Membership()
+        self.membership = AnnouncedMembership()
         self.segments: dict[int, WorkerSegment] = {}
         self.backups = BackupStore()
         self.records = LocalRecords(self.membership, self.segments.get, self.backups)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from keepstep.agent.peers.replay_logs import ReplayLogs
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.wire.messages import WHOLE, PeerFetch, PeerReplayLog
 
 
 def test_setup_only_log_is_replaced_by_one_with_the_first_steps() -> None:
     """A local spare began warming up before the rank took its first steps, and now waits for them."""
-    replay_logs = ReplayLogs("a", "token", Membership())
+    replay_logs = ReplayLogs("a", "token", AnnouncedMembership())
     replay_logs.adopt(0, b"setup", whole=False)
     asked = PeerFetch(what="journal", rank=0, lineage=WHOLE)
     assert replay_logs.get(0) == b"setup"
@@ -21,7 +21,7 @@ def test_setup_only_log_is_replaced_by_one_with_the_first_steps() -> None:
 
 
 def test_backup_replaces_an_own_log_from_before_a_full_restart() -> None:
-    replay_logs = ReplayLogs("a", "token", Membership())
+    replay_logs = ReplayLogs("a", "token", AnnouncedMembership())
     replay_logs.keep(0, b"first run", whole=True)
     replay_logs.take(PeerReplayLog(rank=0, fresh_since=4, data=b"second run", whole=True))
     assert (

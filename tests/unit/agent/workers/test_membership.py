@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce, Release, StandBy
 from keepstep.core.types import Generation
 from keepstep.wire.messages import Fenced
@@ -16,7 +16,7 @@ def announce(number: int, *ranks: int, **fields: Any) -> Announce:
 
 
 def test_removed_member_is_fenced() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     membership.accept(announce(1, 0, 2))
     assert membership.announcement_for(0) == membership.newest == membership.announcement_for(9)
@@ -27,7 +27,7 @@ def test_removed_member_is_fenced() -> None:
 
 
 def test_donor_is_not_fenced_until_it_retires() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     membership.accept(announce(1, 0, 5, donors={1: 1}, planned=True))
     assert membership.fenced(1) is None and membership.rank_of(1) == 1
@@ -36,7 +36,7 @@ def test_donor_is_not_fenced_until_it_retires() -> None:
 
 
 def test_claimed_generation_is_trusted_only_if_it_was_missed() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     assert membership.generation_of(0, 0, 0) == 0
     assert membership.generation_of(0, 1, 0) == membership.generation_of(0, 7, 0) == -1
@@ -48,7 +48,7 @@ def test_claimed_generation_is_trusted_only_if_it_was_missed() -> None:
 
 
 def test_only_current_and_former_workers_may_report_for_a_rank() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     membership.accept(announce(1, 0, 5))
     assert membership.may_report_for(5, 1) and membership.may_report_for(1, 1)
@@ -57,13 +57,13 @@ def test_only_current_and_former_workers_may_report_for_a_rank() -> None:
         and not membership.may_report_for(1, 0)
         and not membership.may_report_for(9, 0)
     )
-    after = Membership()
+    after = AnnouncedMembership()
     after.load(membership.to_state())
     assert after.may_report_for(9, 0), "saved state may lag behind the workers"
 
 
 def test_older_announcement_is_ignored_and_a_repeated_one_is_accepted() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     assert membership.accept(announce(4, 0, 1))
     assert not membership.accept(announce(3, 0, 2))
     assert membership.accept(announce(4, 0, 1))
@@ -71,7 +71,7 @@ def test_older_announcement_is_ignored_and_a_repeated_one_is_accepted() -> None:
 
 
 def test_rank_history_is_newest_first_and_reset_by_a_full_restart() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(0, 0, 1))
     membership.accept(announce(1, 0, 2))
     membership.accept(announce(2, 0, 3))
@@ -83,7 +83,7 @@ def test_rank_history_is_newest_first_and_reset_by_a_full_restart() -> None:
 
 
 def test_late_worker_receives_all_missed_messages() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     assert membership.missed_messages(2) == []
     membership.stand_by(StandBy(worker=2, rehearse_rank=1))
     membership.accept(announce(0, 0, 1))
@@ -94,12 +94,12 @@ def test_late_worker_receives_all_missed_messages() -> None:
 
 
 def test_state_round_trips_through_json() -> None:
-    membership = Membership()
+    membership = AnnouncedMembership()
     membership.accept(announce(3, 0, 1, fresh=True))
     membership.stand_by(StandBy(worker=2, rehearse_rank=1))
     membership.accept(announce(4, 0, 2))
     membership.release(0)
-    read = Membership()
+    read = AnnouncedMembership()
     read.load(json.loads(json.dumps(membership.to_state())))
     assert membership.certain and not read.certain  # saved state may be out of date
     read.certain = True

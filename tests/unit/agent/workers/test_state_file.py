@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.agent.workers import cleanup, state_file
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.errors import UsageError
 from keepstep.wire.messages import JobSpec
 
@@ -22,7 +22,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return the segment directory of an agent that has saved its state."""
     monkeypatch.setattr(cleanup, "SHARED_MEMORY", tmp_path)
     folder = cleanup.make_segment_dir("job-1", "node[0]")
-    described = {"workers": [WORKER], "announcements": Membership().to_state(), "peer": ""}
+    described = {"workers": [WORKER], "announcements": AnnouncedMembership().to_state(), "peer": ""}
     state_file.StateFile(
         folder,
         node="node[0]",

@@ -12,8 +12,8 @@ from keepstep.core.accounting.classify import (
     SAME_FAILURES,
     Cause,
     Classification,
+    FailureOutcome,
     FailureRecord,
-    Outcome,
     classify,
 )
 from keepstep.core.accounting.guarantee import Terms, report
@@ -85,7 +85,7 @@ def rolled_back() -> Job:
 def test_rebuilt_rank_is_resolved_without_lost_steps() -> None:
     found = only(killed_and_rebuilt())
     assert (found.outcome, found.counted, found.supported, found.resolved) == (
-        *(Outcome.REPLICA, True, True),
+        *(FailureOutcome.REPLICA, True, True),
         True,
     )
     assert (found.steps_lost, found.steps_recomputed, found.at_most) == (0, 1, False)
@@ -117,7 +117,7 @@ def test_script_exception_counts_but_is_not_supported() -> None:
     job.send(ScriptFailed(worker=1, summary="ValueError: x", traceback="", step=7, published=7))
     job.die(1, 1)
     found = only(job)
-    assert (found.cause, found.confidence, found.outcome) == (Cause.SOFTWARE, "high", Outcome.LOST)
+    assert (found.cause, found.confidence, found.outcome) == (Cause.SOFTWARE, "high", FailureOutcome.LOST)
     assert found.counted and not found.supported and not found.resolved
     assert found.steps_lost == 7 and found.at_most
 
@@ -141,7 +141,7 @@ def same_failure(status: int) -> Job:
 def test_repeated_failure_on_several_slots_blames_the_script_unless_sigkill() -> None:
     segfault, killed = only(same_failure(-11)), only(same_failure(-9))
     assert (segfault.cause, segfault.confidence) == (Cause.SOFTWARE, "high") and not segfault.supported
-    assert killed.supported and killed.outcome is Outcome.LOST and not killed.resolved
+    assert killed.supported and killed.outcome is FailureOutcome.LOST and not killed.resolved
 
 
 def test_crashes_of_restored_workers_alone_stay_supported() -> None:
@@ -152,7 +152,7 @@ def test_crashes_of_restored_workers_alone_stay_supported() -> None:
         transparent_job.wait_for_ranks(job)
         worker, number = job.generation.ranks[1], job.generation.number
         job.send(StateReceived(worker=worker, generation=number, transfer_s=0.0, bytes=1, sources=()))
-    assert only(job).outcome is Outcome.LOST and only(job).supported
+    assert only(job).outcome is FailureOutcome.LOST and only(job).supported
 
 
 def test_repeated_failure_on_one_slot_stays_supported() -> None:
@@ -172,7 +172,7 @@ def test_repeated_failure_on_one_slot_stays_supported() -> None:
 
 def test_rollback_is_unresolved_and_counts_lost_steps() -> None:
     found = only(rolled_back())
-    assert (found.outcome, found.counted, found.supported) == (Outcome.ROLLBACK, True, True)
+    assert (found.outcome, found.counted, found.supported) == (FailureOutcome.ROLLBACK, True, True)
     assert not found.resolved and found.steps_lost == 40 and found.at_most
     assert found.wasted_gpu_s > 3 * found.stalled_s
 
@@ -180,16 +180,16 @@ def test_rollback_is_unresolved_and_counts_lost_steps() -> None:
 @pytest.mark.parametrize(
     ("resolution", "outcome", "resolved"),
     [
-        ("moved", Outcome.MIGRATED, True),
-        ("rebuilt", Outcome.REPLICA, True),
-        ("buddy", Outcome.BUDDY, True),
-        ("degraded", Outcome.DEGRADED, False),
-        ("rollback", Outcome.ROLLBACK, False),
-        ("unresolved", Outcome.LOST, False),
-        ("value from a later version", Outcome.LOST, False),
+        ("moved", FailureOutcome.MIGRATED, True),
+        ("rebuilt", FailureOutcome.REPLICA, True),
+        ("buddy", FailureOutcome.BUDDY, True),
+        ("degraded", FailureOutcome.DEGRADED, False),
+        ("rollback", FailureOutcome.ROLLBACK, False),
+        ("unresolved", FailureOutcome.LOST, False),
+        ("value from a later version", FailureOutcome.LOST, False),
     ],
 )
-def test_resolution_determines_the_outcome(resolution: str, outcome: Outcome, resolved: bool) -> None:
+def test_resolution_determines_the_outcome(resolution: str, outcome: FailureOutcome, resolved: bool) -> None:
     body = {"number": 1, "cause": "death", "resolution": resolution, "total_s": 1.0}
     found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
     assert (found.outcome, found.resolved) == (outcome, resolved)
@@ -228,7 +228,7 @@ def test_stuck_migration_counts_even_if_the_job_is_stopped(stuck_s: float, faile
     job.send(StopRequested(signal="SIGTERM", hard=True))
     job.advance_time(60)
     found = only(job)
-    assert found.counted is failed and found.outcome is Outcome.LOST
+    assert found.counted is failed and found.outcome is FailureOutcome.LOST
 
 
 def test_manual_migration_is_not_a_failure() -> None:
@@ -238,7 +238,7 @@ def test_manual_migration_is_not_a_failure() -> None:
         vote(job, worker)
     job.resume_all(7)
     found = only(job)
-    assert (found.cause, found.outcome, found.counted) == (Cause.OPERATOR, Outcome.MIGRATED, False)
+    assert (found.cause, found.outcome, found.counted) == (Cause.OPERATOR, FailureOutcome.MIGRATED, False)
 
 
 @pytest.mark.parametrize(
@@ -261,7 +261,7 @@ def test_policy_migration_counts_unless_it_is_for_a_straggler(
     lines.append((90, BEGAN_S + 90, "note", {"about": "policy", "reason": why, "signal": signal}))
     lines.append((91, BEGAN_S + 91, "incident_closed", moved))
     found = classify(read_history(lines, BEGAN_S + 92).failures[-1])
-    assert (found.cause, found.outcome, found.counted) == (cause, Outcome.MIGRATED, counted)
+    assert (found.cause, found.outcome, found.counted) == (cause, FailureOutcome.MIGRATED, counted)
 
 
 @pytest.mark.parametrize("dead", [0, 1])
@@ -275,7 +275,7 @@ def test_death_during_migration_becomes_the_incident_cause(dead: int) -> None:
     assert (closed["cause"], closed["resolution"]) == ("death", "rebuilt")
     assert closed["reason"] == closed["victims"][0]["reason"] and closed["evidence"]["moves"]
     found = only(job)
-    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, Outcome.REPLICA, True)
+    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, FailureOutcome.REPLICA, True)
 
 
 def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
@@ -288,7 +288,7 @@ def test_target_death_before_the_switch_counts_as_a_reconnect() -> None:
     [closed] = job.persisted("incident_closed")
     assert (closed["cause"], closed["resolution"]) == ("migration", "same_map")
     found = only(job)
-    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, Outcome.RECONNECTED, True)
+    assert (found.cause, found.outcome, found.counted) == (Cause.SCHEDULER, FailureOutcome.RECONNECTED, True)
 
 
 @pytest.mark.parametrize(("dead", "cause"), [(0, Cause.HOST), (1, Cause.HARDWARE)])
@@ -315,7 +315,7 @@ def test_policy_rebuild_takes_its_cause_from_the_signal() -> None:
     )
     found = only(job)
     assert (found.cause, found.confidence, found.because) == (Cause.HARDWARE, "high", "kernel: xid DBE")
-    assert found.outcome is Outcome.OPEN and not found.counted
+    assert found.outcome is FailureOutcome.OPEN and not found.counted
 
 
 def test_failed_connection_is_a_network_failure() -> None:
@@ -326,7 +326,7 @@ def test_failed_connection_is_a_network_failure() -> None:
         report_plan(job, worker, 5)
     job.resume_all(6)
     found = only(job)
-    assert (found.cause, found.outcome, found.resolved) == (Cause.NETWORK, Outcome.RECONNECTED, True)
+    assert (found.cause, found.outcome, found.resolved) == (Cause.NETWORK, FailureOutcome.RECONNECTED, True)
 
 
 def test_abandoned_ledger_counts_as_a_failure() -> None:
@@ -339,7 +339,7 @@ def test_abandoned_ledger_counts_as_a_failure() -> None:
     job.die(0)
     lines = lines_of(job)
     [failure] = read_history(lines, lines[-1][1] + 2 * SILENT_S).failures
-    assert classify(failure).outcome is Outcome.LOST and failure.number == 1
+    assert classify(failure).outcome is FailureOutcome.LOST and failure.number == 1
 
 
 def corrected(job: Job, **body: Any) -> Classification:
@@ -389,7 +389,10 @@ def test_drain_counts_only_after_a_fault(event: Any, cause: Cause, counted: bool
             vote(job, worker)
     job.resume_all(7)
     found = only(job)
-    assert (found.outcome, found.counted) == (Outcome.REPLICA if dies else Outcome.MIGRATED, counted)
+    assert (found.outcome, found.counted) == (
+        FailureOutcome.REPLICA if dies else FailureOutcome.MIGRATED,
+        counted,
+    )
     assert dies or found.cause is cause
 
 
@@ -474,7 +477,7 @@ def test_migration_in_the_policys_name_does_not_count_without_a_signal() -> None
 def test_observed_failure_is_not_supported() -> None:
     body = {"number": 1, "cause": "death", "resolution": "observed"}
     found = classify(FailureRecord(number=1, time_s=0.0, entries=[1], incident=body, closed=True))
-    assert (found.outcome, found.counted, found.supported) == (Outcome.OBSERVED, True, False)
+    assert (found.outcome, found.counted, found.supported) == (FailureOutcome.OBSERVED, True, False)
 
 
 # ---- reports -------------------------------------------------------------------------------------

@@ -5,30 +5,37 @@ import pytest
 from keepstep.core.actions import KillWorker
 from keepstep.core.events import FingerprintTaken, KeepPerRank, RecoveryInexact, ReplicaChecked
 from keepstep.core.job.protection.self_checks import protection
-from keepstep.core.replicas.comparison import Entry, Kind, ReplicaSet, derive_sets, encode
+from keepstep.core.replicas.comparison import ReplicaEntry, ReplicaKind, ReplicaSet, derive_sets, encode
 from tests.unit.core.harness import of, training
 
 
 def tables(kind, **checksums):
     ranks = range(len(next(iter(checksums.values()))))
-    return {rank: {name: Entry(row[rank], 10, kind) for name, row in checksums.items()} for rank in ranks}
+    return {
+        rank: {name: ReplicaEntry(row[rank], 10, kind) for name, row in checksums.items()} for rank in ranks
+    }
 
 
 def test_trained_tensors_with_equal_names_define_separate_sets():
-    found = derive_sets(tables(Kind.TRAINED, stage=[1, 2, 1, 2], head=[1, 2, 3, 4]), 100)
+    found = derive_sets(tables(ReplicaKind.TRAINED, stage=[1, 2, 1, 2], head=[1, 2, 3, 4]), 100)
     assert found == [ReplicaSet((0, 2), ("head",), ("stage",)), ReplicaSet((1, 3), ("head",), ("stage",))]
 
 
 def test_counters_that_happen_to_be_equal_do_not_split_a_set():
-    assert derive_sets(tables(Kind.UNMANAGED, n=[1, 2, 1, 2]), 100) == [ReplicaSet((0, 1, 2, 3), ("n",))]
+    assert derive_sets(tables(ReplicaKind.UNMANAGED, n=[1, 2, 1, 2]), 100) == [
+        ReplicaSet((0, 1, 2, 3), ("n",))
+    ]
 
 
 def test_large_private_state_leaves_its_rank_without_a_replica():
-    assert [one.ranks for one in derive_sets(tables(Kind.UNMANAGED, ema=[7, 1, 1]), 5)] == [(1, 2), (0,)]
+    assert [one.ranks for one in derive_sets(tables(ReplicaKind.UNMANAGED, ema=[7, 1, 1]), 5)] == [
+        (1, 2),
+        (0,),
+    ]
 
 
 def test_early_corruption_does_not_become_per_rank_state():
-    assert derive_sets(tables(Kind.SYNCHRONIZED, weight=[7, 1, 1]), 100) == [ReplicaSet((0, 1, 2))]
+    assert derive_sets(tables(ReplicaKind.SYNCHRONIZED, weight=[7, 1, 1]), 100) == [ReplicaSet((0, 1, 2))]
 
 
 def job_of(shards, **config):
@@ -38,7 +45,7 @@ def job_of(shards, **config):
     return job
 
 
-def check(job, step, checksums, kind=Kind.SYNCHRONIZED):
+def check(job, step, checksums, kind=ReplicaKind.SYNCHRONIZED):
     actions = []
     for worker, table in zip(job.generation.ranks, tables(kind, weight=checksums).values(), strict=True):
         actions += job.send(ReplicaChecked(worker=worker, step=step, lineage=str(step), table=encode(table)))
@@ -71,7 +78,7 @@ def test_no_worker_is_killed_without_a_majority_or_in_observe_mode(checksums, ob
 
 
 def test_unsynchronized_state_becomes_per_rank_on_every_rank():
-    actions = check(job_of("aaa"), 25, [2, 1, 1], Kind.UNMANAGED)
+    actions = check(job_of("aaa"), 25, [2, 1, 1], ReplicaKind.UNMANAGED)
     assert actions == [KeepPerRank(worker=worker, names=("weight",)) for worker in range(3)]
 
 

@@ -3,11 +3,11 @@
 from dataclasses import replace
 
 from keepstep.core.network.confirmation import EXPIRE_WINDOWS, Confirmation, identity
-from keepstep.core.network.findings import Device, Finding
+from keepstep.core.network.findings import Device, NetworkFinding
 
 
 def finding(symptom="loss", name="spine0"):
-    return Finding(
+    return NetworkFinding(
         component=Device(name, "switch"),
         symptom=symptom,
         value=0.02,

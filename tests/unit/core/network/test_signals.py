@@ -12,7 +12,7 @@ from keepstep.core.accounting.health_warnings import Meaning, meaning_of
 from keepstep.core.actions import Persist, StartWorker
 from keepstep.core.events import AgentJoined, MigrationRequested, NetworkRated, Progressed, WorkerIdle
 from keepstep.core.job.machine import JobConfig, JobMachine
-from keepstep.core.network.findings import Component, Device, Finding, Link, Symptom
+from keepstep.core.network.findings import Component, Device, FabricLink, NetworkFinding, Symptom
 from keepstep.core.network.signals import MAX_DETAIL_CHARS, NetworkSignals, impairments
 from keepstep.core.policy.engine import signal_body
 from keepstep.core.policy.rules import DEFAULT_RULES, Policy
@@ -24,17 +24,19 @@ SWITCHES = {name: (leaf,) for name, leaf in LEAVES.items()}
 WINDOW_S = 2.0
 
 
-def up(host: str) -> Link:
-    return Link(Device(host, "host"), LEAVES[host])
+def up(host: str) -> FabricLink:
+    return FabricLink(Device(host, "host"), LEAVES[host])
 
 
-def down(host: str) -> Link:
-    return Link(LEAVES[host], Device(host, "host"))
+def down(host: str) -> FabricLink:
+    return FabricLink(LEAVES[host], Device(host, "host"))
 
 
-def finding(component: Component, symptom: Symptom = "loss", value: float = 0.02, **more: Any) -> Finding:
+def finding(
+    component: Component, symptom: Symptom = "loss", value: float = 0.02, **more: Any
+) -> NetworkFinding:
     evidence = {"score": 50.0, "flows": 48, "bad_flows": 20, "probes": 2000, "lost": 40}
-    return Finding(
+    return NetworkFinding(
         component=component, symptom=symptom, value=value, **evidence, **{"hosts": (*LEAVES,), **more}
     )
 
@@ -55,7 +57,7 @@ class MonitoredJob(Job):
         for worker in range(2, 2 + spares):
             self.send(WorkerIdle(worker=worker, readiness="hot"))
 
-    def observe(self, *findings: Finding, windows: int = 10) -> None:
+    def observe(self, *findings: NetworkFinding, windows: int = 10) -> None:
         for _ in range(windows):
             self.send(NetworkRated(impaired=impairments(findings, SWITCHES)), WINDOW_S)
             for signal in self.signals.update(findings, self.nodes):
@@ -86,7 +88,7 @@ class MonitoredJob(Job):
         finding(Device("n1", "host"), alternatives=(up("n1"), down("n1"))),
     ],
 )
-def test_a_bad_uplink_drains_its_host_once(found: Finding) -> None:
+def test_a_bad_uplink_drains_its_host_once(found: NetworkFinding) -> None:
     job = MonitoredJob()
     job.observe(found, windows=400)
     assert job.decisions() == [("network-uplink", "drain")]
@@ -109,17 +111,17 @@ def test_brief_losses_do_not_add_up_to_a_drain() -> None:
         (finding(up("n1"), value=0.0005), [("others", "alert")]),
         (finding(up("n1"), alternatives=(down("n0"),)), [("network-fabric", "alert")]),
         (finding(up("n1"), alternatives=(LEAF0,)), [("network-fabric", "alert")]),
-        (finding(Link(Device("n0", "host"), Device("n1", "host"))), [("network-fabric", "alert")]),
+        (finding(FabricLink(Device("n0", "host"), Device("n1", "host"))), [("network-fabric", "alert")]),
     ],
 )
-def test_harmless_or_ambiguous_findings_drain_nothing(found: Finding, decisions: list) -> None:
+def test_harmless_or_ambiguous_findings_drain_nothing(found: NetworkFinding, decisions: list) -> None:
     job = MonitoredJob()
     job.observe(found)
     assert (job.decisions(), job.drained()) == (decisions, [])
 
 
 def test_each_fabric_fault_raises_one_alert_that_lists_the_hosts() -> None:
-    job, link = MonitoredJob(), Link(LEAF0, SPINE)
+    job, link = MonitoredJob(), FabricLink(LEAF0, SPINE)
     job.observe(finding(link, hosts=("s0", "n1", "n0")))
     assert "on leaf0 -> spine, seen by network" in job.log_text() and "affects n0, n1, s0" in job.log_text()
     job.observe(finding(link, hosts=("n1", "s0")))  # now reported on another node
@@ -150,7 +152,7 @@ def test_the_alert_of_a_large_fleet_counts_the_hosts_that_do_not_fit() -> None:
     assert signal.detail.count("host") + int(signal.detail.split()[-2]) == len(hosts)
 
 
-@pytest.mark.parametrize("spare_fault", [up("s0"), Link(SPINE, LEAF1), LEAF1])
+@pytest.mark.parametrize("spare_fault", [up("s0"), FabricLink(SPINE, LEAF1), LEAF1])
 def test_a_drain_waits_for_a_better_place(spare_fault: Component) -> None:
     job = MonitoredJob(["s0"])
     job.observe(finding(up("n1")), finding(spare_fault, value=0.015))
@@ -173,9 +175,9 @@ def test_two_bad_hosts_do_not_count_on_the_same_spare() -> None:
 
 @pytest.mark.parametrize("unit", ["rank", "node"])
 @pytest.mark.parametrize(
-    "found", [finding(down("s0")), finding(Link(LEAF1, SPINE)), finding(up("s0"), "delay")]
+    "found", [finding(down("s0")), finding(FabricLink(LEAF1, SPINE)), finding(up("s0"), "delay")]
 )
-def test_recovery_and_migration_avoid_a_spare_behind_a_bad_link(found: Finding, unit: str) -> None:
+def test_recovery_and_migration_avoid_a_spare_behind_a_bad_link(found: NetworkFinding, unit: str) -> None:
     recovering, migrating = MonitoredJob(replace_unit=unit), MonitoredJob(replace_unit=unit)
     recovering.observe(found)
     assert recovering.replace_rank_1() == "s1"

@@ -2,11 +2,14 @@
 
 import pytest
 
-from keepstep.core.replicas.comparison import Entry, Kind, SourceChoice, choose_sources, compare
+from keepstep.core.replicas.comparison import ReplicaEntry, ReplicaKind, SourceChoice, choose_sources, compare
 
 
 def choose(checksums, slices, lost):
-    tables = {member: {"expert": Entry(value, 64, Kind.TRAINED)} for member, value in checksums.items()}
+    tables = {
+        member: {"expert": ReplicaEntry(value, 64, ReplicaKind.TRAINED)}
+        for member, value in checksums.items()
+    }
     samples = {member: {"expert": value} for member, value in slices.items()}
     return choose_sources(tables, compare(tables), samples, {} if lost is None else {"expert": lost})
 

@@ -8,14 +8,14 @@ from keepstep.core.scheduling.replenishment import (
     FIRST_RETRY_S,
     JOIN_TIMEOUT_S,
     SETTLE_S,
-    Member,
+    JoinedNode,
     NodeRequest,
     ReleaseNode,
     Replenisher,
 )
 
-BUSY, IDLE = Member(usable_slots=8, has_ranks=True), Member(usable_slots=8)
-LOST, DRAINED = Member(usable_slots=8, lost=True), Member(usable_slots=0)
+BUSY, IDLE = JoinedNode(usable_slots=8, has_ranks=True), JoinedNode(usable_slots=8)
+LOST, DRAINED = JoinedNode(usable_slots=8, lost=True), JoinedNode(usable_slots=0)
 WHOLE = {"a": BUSY, "b": BUSY, "c": IDLE}
 SHORT = {"a": BUSY, "b": LOST, "c": BUSY}
 QUEUED, GRANTED = NodeRequest(id="1"), NodeRequest(id="2", node="d")
@@ -26,14 +26,14 @@ class Job:
         self.replenisher, self.now_s = Replenisher("abc", 8, 0.0), 0.0
 
     def after(
-        self, seconds: float, members: Mapping[str, Member], requests: Sequence[NodeRequest] = ()
+        self, seconds: float, members: Mapping[str, JoinedNode], requests: Sequence[NodeRequest] = ()
     ) -> list[str]:
         """Return the ids to release, and "+" for each node to request."""
         self.now_s += seconds
         actions = self.replenisher.step(members, requests, self.now_s)
         return [action.id if isinstance(action, ReleaseNode) else "+" for action in actions]
 
-    def settled(self, members: Mapping[str, Member], requests: Sequence[NodeRequest] = ()) -> list[str]:
+    def settled(self, members: Mapping[str, JoinedNode], requests: Sequence[NodeRequest] = ()) -> list[str]:
         first = self.after(0, members, requests)
         return first + self.after(SETTLE_S, members, [one for one in requests if one.id not in first])
 
@@ -49,7 +49,7 @@ def test_each_missing_node_is_requested_once() -> None:
 
 
 def test_one_quarantined_slot_needs_a_node() -> None:
-    job, members = Job(), {**WHOLE, "a": Member(usable_slots=7, has_ranks=True)}
+    job, members = Job(), {**WHOLE, "a": JoinedNode(usable_slots=7, has_ranks=True)}
     assert job.settled(members) == ["+"]
     assert job.settled({**members, "d": IDLE}, [GRANTED]) == []
 
@@ -76,7 +76,7 @@ def test_surplus_is_released_queued_first_and_never_with_ranks() -> None:
 def test_unusable_replacement_is_exchanged_once_its_ranks_have_left() -> None:
     assert Job().settled({**SHORT, "d": LOST}, [GRANTED]) == ["2", "+"]
     assert Job().settled({**SHORT, "d": DRAINED}, [GRANTED]) == ["2", "+"]
-    assert Job().settled({**SHORT, "d": Member(usable_slots=0, has_ranks=True)}, [GRANTED]) == ["+"]
+    assert Job().settled({**SHORT, "d": JoinedNode(usable_slots=0, has_ranks=True)}, [GRANTED]) == ["+"]
 
 
 def test_requests_that_vanish_are_repeated_ever_more_slowly() -> None:
@@ -86,5 +86,5 @@ def test_requests_that_vanish_are_repeated_ever_more_slowly() -> None:
 
 
 def test_job_never_holds_more_replacements_than_it_had_nodes() -> None:
-    members = dict.fromkeys("abcdef", Member(usable_slots=1))
+    members = dict.fromkeys("abcdef", JoinedNode(usable_slots=1))
     assert Job().settled(members, [NodeRequest(id=name, node=name) for name in "def"]) == []

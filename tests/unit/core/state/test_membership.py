@@ -7,7 +7,13 @@ from random import Random
 import pytest
 
 from keepstep.core.state.membership import Membership, WorkerStage
-from keepstep.core.state.nodes import NODE_RANK_LABEL, SPARE_LABEL, Link, NodeState, PeerDirectory
+from keepstep.core.state.nodes import (
+    NODE_RANK_LABEL,
+    SPARE_LABEL,
+    AgentConnectionState,
+    NodeDirectory,
+    NodeState,
+)
 
 NODES = ("n1", "n2", "n9", "n10", "n11")  # in natural order
 
@@ -68,17 +74,23 @@ def test_membership_indexes_match_a_full_scan(ranks_per_node: int) -> None:
 
 
 def test_peer_directory_matches_a_full_scan_and_leaves_earlier_results_alone() -> None:
-    rng, directory, nodes = Random(1), PeerDirectory(), dict[str, NodeState]()
+    rng, directory, nodes = Random(1), NodeDirectory(), dict[str, NodeState]()
     for _ in range(300):
         announced, expected = directory.peers(), dict(directory.peers())
         node = NodeState(
-            name=rng.choice(NODES), peer=rng.choice(["", "a:1", "b:2"]), link=rng.choice([*Link])
+            name=rng.choice(NODES),
+            peer=rng.choice(["", "a:1", "b:2"]),
+            link=rng.choice([*AgentConnectionState]),
         )
         nodes[node.name] = node
         directory.changed(node)
         known = [nodes[name] for name in NODES if name in nodes and nodes[name].peer]
-        assert directory.peers() == {one.name: one.peer for one in known if one.link is not Link.LOST}
-        assert list(directory.connected_peers) == [one.name for one in known if one.link is Link.CONNECTED]
+        assert directory.peers() == {
+            one.name: one.peer for one in known if one.link is not AgentConnectionState.LOST
+        }
+        assert list(directory.connected_peers) == [
+            one.name for one in known if one.link is AgentConnectionState.CONNECTED
+        ]
         assert announced == expected
 
 

@@ -13,7 +13,7 @@ from keepstep.inputs import host_memory
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.ledger import checkpoints
 from keepstep.model_aware.checkpointing.checkpointer import Checkpointer
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
@@ -61,7 +61,7 @@ class Rank:
             warming_up=False,
             needs_recovery=False,
         )
-        self.recorder = Recorder(self.session.segment, self.protected, 1 << 16, self.session.checks)
+        self.recorder = StateRecorder(self.session.segment, self.protected, 1 << 16, self.session.checks)
         self.checkpointer = Checkpointer(
             self.session, self.recorder, Mock(), Mock(), set_position=Mock(), step_start=Mock()
         )

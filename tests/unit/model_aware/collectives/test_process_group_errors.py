@@ -13,7 +13,7 @@ from keepstep.errors import StepInterrupted, UsageError
 from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.validation.late_backward import reject_late_backward
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 
 
 class ReducingDataset(Dataset):
@@ -46,7 +46,7 @@ def group() -> ElasticGroup:
 def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(
     solo: bool, group: ElasticGroup
 ) -> None:
-    group.registry.set_state(place=Place.STEP, solo=solo)
+    group.registry.set_state(place=ScriptPlace.STEP, solo=solo)
     with pytest.raises(UsageError, match="allreduce in a DataLoader's worker process"):
         next(iter(DataLoader(ReducingDataset(group), num_workers=1, multiprocessing_context="fork")))
 
@@ -63,14 +63,16 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
     group: ElasticGroup,
 ) -> None:
     """Otherwise an asynchronous checkpoint would save placeholder values."""
-    group.registry.set_state(place=Place.STEP, solo=False)
+    group.registry.set_state(place=ScriptPlace.STEP, solo=False)
     group.registry.poison("a peer has died")
     value = torch.ones(1)
     with pytest.raises(StepInterrupted, match="this step is aborted"):
         group.allreduce([value], dist.AllreduceOptions())
     assert value == 1
 
-    group.registry.set_state(place=Place.AFTER_BARRIER)  # code after the barrier runs once, to completion
+    group.registry.set_state(
+        place=ScriptPlace.AFTER_BARRIER
+    )  # code after the barrier runs once, to completion
     group.allreduce([value], dist.AllreduceOptions())
     assert value == 2, "faked as if the other rank were a copy"
     with (
@@ -81,7 +83,7 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
 
 
 def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
-    group.registry.set_state(place=Place.STEP, solo=False)
+    group.registry.set_state(place=ScriptPlace.STEP, solo=False)
     group.shutdown()
     with pytest.raises(UsageError, match=r"ranks \[0, 1\] is not connected\. .*only after the loop"):
         group.allreduce([torch.ones(1)], dist.AllreduceOptions())
@@ -90,7 +92,7 @@ def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
 def test_collective_in_finish_is_rejected_unless_group_has_one_rank() -> None:
     registry = GroupRegistry(2)
     world, alone = (ElasticGroup(registry, "", ranks, 0, len(ranks)) for ranks in ([0, 1], [0]))
-    registry.set_state(place=Place.FINISH)
+    registry.set_state(place=ScriptPlace.FINISH)
     value = torch.full((1,), 3.0)
     with pytest.raises(UsageError, match=r"allreduce inside run.finish\(\): only rank 0 runs"):
         world.allreduce([value], dist.AllreduceOptions())

@@ -12,7 +12,7 @@ import torch
 from keepstep.model_aware.loop import cuda_timing
 from keepstep.model_aware.loop.cuda_timing import DeviceWaitTimer
 from keepstep.model_aware.loop.loop import Loop
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from tests.unit.worker.fake_gpu import Event, Gpu
 
 STEP_S = 0.100  # the step time, set by the slowest rank
@@ -161,7 +161,7 @@ def test_loop_on_gpu_uses_device_timing(monkeypatch: pytest.MonkeyPatch) -> None
     loop = Loop(
         session,
         Mock(),
-        progress=Progress(),
+        progress=LoopProgress(),
         faults=Mock(),
         migration_source=Mock(),
         cursor=None,

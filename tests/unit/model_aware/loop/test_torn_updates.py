@@ -10,7 +10,7 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.loop.torn_updates import UpdateGuard
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 
 
 class Rank:
@@ -20,7 +20,7 @@ class Rank:
         self.misplaced = Mock()
         self.groups = GroupRegistry(2)
         self.groups.on_misplaced = self.misplaced
-        self.groups.set_state(place=Place.AFTER_BARRIER)
+        self.groups.set_state(place=ScriptPlace.AFTER_BARRIER)
         self.session = Mock(groups=self.groups)
         self.session.checks.disabled = False
         self.session.link.welcome.redundancy = redundancy

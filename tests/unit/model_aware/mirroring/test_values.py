@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from keepstep.core.types import Lineage
-from keepstep.model_aware.mirroring.values import GRADIENTS, Values, ValueTracker, predict
+from keepstep.model_aware.mirroring.values import GRADIENTS, RankValues, ValueTracker, predict
 from keepstep.model_aware.state.registry import Protected
 
 
@@ -41,7 +41,7 @@ class Rank:
         before(self)
         self.scaler.scale(self.model(torch.ones(2)).sum() * loss).backward()
         self.scaler.unscale_(self.optimizer)
-        self.at_barrier = Values.from_bytes(self.tracker.at_barrier(Lineage(), final=False).to_bytes())
+        self.at_barrier = RankValues.from_bytes(self.tracker.at_barrier(Lineage(), final=False).to_bytes())
         self.scaler.step(self.optimizer)
         self.scaler.update()
         self.scheduler.step()
@@ -79,7 +79,7 @@ def trained(before: Change, after: Change, **options: bool) -> tuple[Rank, Rank]
     return ranks
 
 
-def predicted(lost: Rank, survivor: Rank) -> tuple[Values, list[str]]:
+def predicted(lost: Rank, survivor: Rank) -> tuple[RankValues, list[str]]:
     return predict(lost.at_barrier, survivor.at_barrier, survivor.at_start)
 
 
@@ -129,5 +129,5 @@ def test_gradients_that_outlive_a_step_are_restored_but_never_predicted() -> Non
     lost, survivor = trained(nothing, nothing, reuses_gradients=True)
     assert predicted(lost, survivor)[1] == [GRADIENTS]
     replacement = Rank(1)
-    replacement.tracker.restore(Values.from_bytes(lost.at_start.to_bytes()))
+    replacement.tracker.restore(RankValues.from_bytes(lost.at_start.to_bytes()))
     assert torch.equal(replacement.model.weight.grad, lost.model.weight.grad)

@@ -21,14 +21,14 @@ from keepstep.core.worker.events import (
     Interrupted,
     VotesCounted,
     WorkerAction,
-    WorkerEvent,
+    WorkerMachineEvent,
 )
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.errors import UsageError
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.store import StoreAborted
 from keepstep.worker.session import recovery_steps
-from keepstep.worker.session.progress import Progress
+from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.session import Session
 
 OLDER, NEWER = (Generation(number=number, ranks=(0, 1)) for number in (4, 5))
@@ -100,7 +100,7 @@ class ReceivingSession(SupersededSession):
         self.todo.clear()
         self.dispatch(VotesCounted(generation=OLDER.number, votes=(held, empty)))
 
-    def dispatch(self, event: WorkerEvent) -> None:
+    def dispatch(self, event: WorkerMachineEvent) -> None:
         self.todo += [action for action in self.machine.step(event) if not isinstance(action, AbortGroups)]
 
     def next_action(self) -> WorkerAction:
@@ -132,7 +132,7 @@ def test_generation_announced_between_copy_and_its_report_is_joined(
             session,
             receive,
             Mock(),
-            progress=Progress(),
+            progress=LoopProgress(),
             faults=Mock(),
             migration_source=Mock(),
             rebuilding=Mock(),

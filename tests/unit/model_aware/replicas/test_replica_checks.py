@@ -7,9 +7,9 @@ from unittest.mock import patch
 import pytest
 import torch
 
-from keepstep.core.replicas.comparison import Kind
+from keepstep.core.replicas.comparison import ReplicaKind
 from keepstep.model_aware.replicas.annex import Annex
-from keepstep.model_aware.replicas.inventory import Inventory
+from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors.checksums import as_bytes, checksums
 
@@ -38,7 +38,7 @@ def test_checksum_depends_on_order_but_not_on_alignment_or_strides():
 def annex_of(log):
     protected = Protected()
     protected.add(log=log)
-    return Annex(protected, Inventory(protected)), protected
+    return Annex(protected, ReplicaInventory(protected)), protected
 
 
 def test_rank_lost_during_the_update_keeps_its_own_values_and_gets_the_shared_ones():
@@ -78,13 +78,13 @@ def test_script_write_to_a_frozen_ddp_parameter_is_not_corruption():
     protected.add(net=net, optimizer=torch.optim.SGD(net.head.parameters()))
     with patch("keepstep.model_aware.replicas.inventory.find_wrappers") as wrappers:
         wrappers.return_value = [SimpleNamespace(module=net, buffers=net.buffers, parameters_to_ignore=())]
-        inventory = Inventory(protected)
+        inventory = ReplicaInventory(protected)
     net.target.weight.data.lerp_(net.head.weight.data, 0.1)
     as_bytes(net.base.weight.data)[0] ^= 1
     table = inventory.table(lambda name: True)
     assert (table["net.base.weight"].kind, table["net.target.weight"].kind) == (
-        Kind.SYNCHRONIZED,
-        Kind.UNMANAGED,
+        ReplicaKind.SYNCHRONIZED,
+        ReplicaKind.UNMANAGED,
     )
 
 

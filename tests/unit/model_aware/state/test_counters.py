@@ -12,16 +12,16 @@ import torch
 from torch import nn
 
 from keepstep.errors import UsageError
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import serialization
 
 
-def recorder_of(folder: Path, protected: Protected) -> Recorder:
+def recorder_of(folder: Path, protected: Protected) -> StateRecorder:
     page = WorkerSegment.create(str(folder / "page"), 0, 1 << 20)
-    return Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
+    return StateRecorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
 
 
 def register(**objects: Any) -> Protected:

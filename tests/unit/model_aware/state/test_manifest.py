@@ -12,7 +12,7 @@ from keepstep.model_aware.state.manifest import (
     OTHER_RANK_STATE,
     PARAMETERS,
     VALUES,
-    Manifest,
+    StateSummary,
 )
 from keepstep.model_aware.state.registry import Protected
 
@@ -33,12 +33,12 @@ def trained(width: int = 4, seed: int = 0) -> Protected:
 OWN = ("model.1.running_mean", "model.1.running_var", "model.1.num_batches_tracked")
 
 
-def by_part(manifest: Manifest) -> dict:
+def by_part(manifest: StateSummary) -> dict:
     return {part.part: part for part in manifest.parts()}
 
 
 def test_parts_list_tensor_names_sizes_and_dtypes() -> None:
-    parts = by_part(Manifest(trained(), OWN, record_bytes=10_000))
+    parts = by_part(StateSummary(trained(), OWN, record_bytes=10_000))
     assert set(parts) == {PARAMETERS, OPTIMIZER, BUFFERS, VALUES, PER_RANK}
     assert parts[PARAMETERS].bytes == 4 * (3 * 4 + 4 + 4 + 4)
     assert parts[PARAMETERS].largest["model.0.weight"] == 48
@@ -52,14 +52,16 @@ def test_parts_list_tensor_names_sizes_and_dtypes() -> None:
 
 
 def test_identity_depends_on_structure_not_content() -> None:
-    one, other, wider = (by_part(Manifest(p, OWN)) for p in (trained(), trained(seed=1), trained(width=5)))
+    one, other, wider = (
+        by_part(StateSummary(p, OWN)) for p in (trained(), trained(seed=1), trained(width=5))
+    )
     assert {n: p.identity for n, p in one.items()} == {n: p.identity for n, p in other.items()}
     assert one[PARAMETERS].identity != wider[PARAMETERS].identity
     assert one[OPTIMIZER].identity != wider[OPTIMIZER].identity
 
 
 def test_digests_identify_the_parts_that_differ() -> None:
-    one, same, other = (Manifest(p, OWN).digests() for p in (trained(), trained(), trained(seed=1)))
+    one, same, other = (StateSummary(p, OWN).digests() for p in (trained(), trained(), trained(seed=1)))
     assert one == same
     assert PER_RANK not in one, "per-rank state is not compared"
     differing = {part for part in one if one[part] != other[part]}
@@ -73,10 +75,10 @@ def test_digests_ignore_set_iteration_order() -> None:
     for kinds in (one, other):
         protected = trained()
         protected.add(log={"kinds": kinds, "all": {frozenset(kinds), "a", 1}})
-        found.append(Manifest(protected, OWN).digests())
+        found.append(StateSummary(protected, OWN).digests())
     assert found[0] == found[1]
     kinds.add(4)
-    assert found[0] != Manifest(protected, OWN).digests()
+    assert found[0] != StateSummary(protected, OWN).digests()
 
 
 def test_digest_samples_both_ends_of_a_large_tensor() -> None:
@@ -88,7 +90,7 @@ def test_digest_samples_both_ends_of_a_large_tensor() -> None:
             with torch.no_grad():
                 model.weight[place] = 1.0
         protected.add(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1))
-        found.append(Manifest(protected, ()).digests()[PARAMETERS])
+        found.append(StateSummary(protected, ()).digests()[PARAMETERS])
     assert len(set(found)) == 3
 
 
@@ -96,6 +98,6 @@ def test_number_of_listed_names_is_limited() -> None:
     protected = Protected()
     model = nn.Sequential(*(nn.Linear(2, 2) for _ in range(40)))
     protected.add(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1))
-    part = by_part(Manifest(protected, ()))[PARAMETERS]
+    part = by_part(StateSummary(protected, ()))[PARAMETERS]
     assert part.tensors == 80
     assert len(part.largest) == 24

@@ -16,7 +16,7 @@ from torch import nn
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
-from keepstep.model_aware.state.recorder import Recorder, decode_record
+from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, chunk_directory, digests_of, read_chunk
 from keepstep.wire.shared_memory import KEPT_RECORDS, WorkerSegment
@@ -35,7 +35,9 @@ class Rank:
         self.protected = Protected()
         self.protected.add_per_rank(**objects)
         self.page = WorkerSegment.create(str(path), 0, LIMIT_BYTES)
-        self.recorder = Recorder(self.page, self.protected, LIMIT_BYTES, Checks(0, self.events.append, print))
+        self.recorder = StateRecorder(
+            self.page, self.protected, LIMIT_BYTES, Checks(0, self.events.append, print)
+        )
 
     def start(self, step: int) -> None:
         self.recorder.write_start(step, f"{step:032x}", None, 0)

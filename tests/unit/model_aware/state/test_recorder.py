@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.errors import UsageError
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import Checks
@@ -18,7 +18,7 @@ def test_rollback_applies_only_to_its_own_step_and_not_after_a_transfer(tmp_path
     protected = Protected()
     protected.add_per_rank(own=own)
     page = WorkerSegment.create(str(tmp_path / "page"), 0, 1 << 20)
-    recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
+    recorder = StateRecorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
 
     recorder.save_snapshot(5)
     own["seen"] = 2
@@ -41,7 +41,7 @@ def test_state_that_outgrew_the_limit_is_rejected_when_the_loop_starts(
     protected = Protected()
     protected.add_per_rank(own=own)
     page = WorkerSegment.create(str(tmp_path / "page"), 0, 1 << 20)
-    recorder = Recorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
+    recorder = StateRecorder(page, protected, 1 << 16, Checks(0, lambda event: None, lambda text: None))
     own["cache"] = bytes(1 << 17)
     with pytest.raises(UsageError, match=r"the limit is 65536.*largest: per rank own"):
         recorder.write_start(0, "a" * 32, None, 0)

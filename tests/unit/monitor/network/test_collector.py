@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.core.network.findings import Device, Link
+from keepstep.core.network.findings import Device, FabricLink
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import EMPTY, decode_summary, encode_summary, to_json
 from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
@@ -93,7 +93,7 @@ def test_lossy_uplink_is_confirmed_in_the_second_window_and_clears(fleet, collec
     fleet.run(collector)
     summary = collector.summary()
     [finding] = summary.findings
-    assert finding.component == Link(Device("h1", "host"), *summary.switches["h1"])
+    assert finding.component == FabricLink(Device("h1", "host"), *summary.switches["h1"])
     assert collector.document("diagnosis")["findings"][0]["component"]["source"] == "h1"
     assert (pairs(collector)["h1", "h0"]["loss"], pairs(collector)["h0", "h1"]["loss"]) == (0.1, 0)
     assert (summary.hosts["h0"].lost, summary.hosts["h1"].lost) == (32, 0)

@@ -8,10 +8,10 @@ import pytest
 from keepstep.errors import WireError
 from keepstep.monitor.network import encoding
 from keepstep.monitor.network.encoding import decode_plan, decode_report, encode_plan, encode_report
-from keepstep.monitor.network.messages import Endpoint, Inbound, Outbound, Plan, Report
+from keepstep.monitor.network.messages import Inbound, Outbound, ProbePlan, ProberEndpoint, Report
 
-PEER = Endpoint("nöde\n", 2**64 - 1, "2001:db8::1", tuple(range(1, 17)))
-PLAN = Plan(collector=7, window=3, window_s=2.0, peers=(PEER,), drift_ppb={"b": -1.5}, retrace=("b",))
+PEER = ProberEndpoint("nöde\n", 2**64 - 1, "2001:db8::1", tuple(range(1, 17)))
+PLAN = ProbePlan(collector=7, window=3, window_s=2.0, peers=(PEER,), drift_ppb={"b": -1.5}, retrace=("b",))
 COUNTS, DELAYS = (3,) * 16, (None, 5) * 8
 INBOUND = Inbound(
     peer="b",

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.tools.cost.analysis import Analysis, analyse, best_spares, yearly
+from keepstep.tools.cost.analysis import CostAnalysis, analyse, best_spares, yearly
 from keepstep.tools.cost.closed_form import goodput
 from keepstep.tools.cost.formulas import (
     daly_interval,
@@ -97,17 +97,17 @@ def test_best_number_of_spares_beats_every_other(unit: int) -> None:
 
 
 @pytest.fixture(scope="module")
-def analysis() -> Analysis:
+def analysis() -> CostAnalysis:
     return analyse(MEDIUM, failures=1000)
 
 
-def test_mttf_for_a_goodput_inverts_the_model(analysis: Analysis) -> None:
+def test_mttf_for_a_goodput_inverts_the_model(analysis: CostAnalysis) -> None:
     for share, mttf_h in analysis.quoted.items():
         rare = replace(MEDIUM, mttf_h=mttf_h)
         assert goodput(strategies(rare)[0], rare) == pytest.approx(share, rel=1e-3)
 
 
-def test_sensitivities_are_sorted_largest_first(analysis: Analysis) -> None:
+def test_sensitivities_are_sorted_largest_first(analysis: CostAnalysis) -> None:
     swings = [sensitivity.swing for sensitivity in analysis.sensitivities]
     assert swings == sorted(swings, reverse=True)
     assert analysis.sensitivities[0].name == "mean time to failure"

@@ -11,7 +11,7 @@ import torch
 from keepstep.transparent.snapshot import page_guards
 from keepstep.transparent.snapshot.kinds.classify import reduce_record
 from keepstep.transparent.snapshot.writes import RecordGuard
-from keepstep.transparent.tensors.slots import Flag, Slots
+from keepstep.transparent.tensors.slots import Slots, StorageFlag
 from tests.unit.transparent.snapshot.running import PYTHONS, assert_restorable, record, restore, write_script
 
 WRITES = """
@@ -136,7 +136,7 @@ def capture(slots, *tensors):
     slots.start_reading()
     slots.finish_reading(())
     slots.end()
-    return [(entry.fingerprint, bool(entry.flags & Flag.ASSUMED)) for entry in entries]
+    return [(entry.fingerprint, bool(entry.flags & StorageFlag.ASSUMED)) for entry in entries]
 
 
 def settled(*tensors):

@@ -10,7 +10,7 @@ from torch import nn
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing.contents import StoredOffering, split
 from keepstep.transparent.checkpointing.models import Models
-from keepstep.transparent.tensors.layout import Layout, Values
+from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 
 
 class Trainer:
@@ -34,7 +34,7 @@ def test_storages_round_trip_and_weights_have_their_names(monkeypatch) -> None:
     monkeypatch.setattr(CommitPoint, "stack", lambda point: [point.caller])
     trainer, models = Trainer(), Models()
     trainer.step(models)
-    layout = Layout(Values({0: trainer.optimizer}))
+    layout = StorageLayout(OptimizerValues({0: trainer.optimizer}))
     pieces = {region.name: region.data.clone() for region in layout.regions}
     found = split(pieces, layout, models.paths({"0.0": trainer.optimizer}))
 

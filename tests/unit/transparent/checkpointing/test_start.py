@@ -13,7 +13,12 @@ import pytest
 
 from keepstep.transparent.checkpointing import header as headers
 from keepstep.transparent.checkpointing import start
-from keepstep.transparent.checkpointing.identity import DESPITE_VARIABLE, Observer, ScriptIdentity, explain
+from keepstep.transparent.checkpointing.identity import (
+    DESPITE_VARIABLE,
+    IdentityObserver,
+    ScriptIdentity,
+    explain,
+)
 from keepstep.transparent.checkpointing.signing import KEY_FILE, SECRET_VARIABLE, UntrustedError, signing_key
 from keepstep.transparent.launch import Invocation
 
@@ -41,13 +46,15 @@ def module(**variables: str) -> types.ModuleType:
     return made
 
 
-def observe(folder: Path, script: str = "train.py", arguments: tuple[str, ...] = ARGUMENTS) -> Observer:
-    observer = Observer(Invocation((sys.executable, "-u", script, *arguments), {}, str(folder)))
+def observe(
+    folder: Path, script: str = "train.py", arguments: tuple[str, ...] = ARGUMENTS
+) -> IdentityObserver:
+    observer = IdentityObserver(Invocation((sys.executable, "-u", script, *arguments), {}, str(folder)))
     observer.note_modules(lambda one: one in (sys.modules["users_train"], sys.modules["users_layers"]))
     return observer
 
 
-def changes(observer: Observer, saved: ScriptIdentity) -> list[str]:
+def changes(observer: IdentityObserver, saved: ScriptIdentity) -> list[str]:
     return [change.text for change in observer.changes(saved)]
 
 
@@ -108,7 +115,7 @@ def test_pauses_are_the_times_since_the_save_at_which_no_job_ran(
 def test_header_needs_the_key_of_its_directory(project: Path, tmp_path: Path) -> None:
     key = signing_key(project, create=True)
     assert key == signing_key(project, create=True) != signing_key(tmp_path, create=True)
-    header = headers.Header(
+    header = headers.CheckpointHeader(
         rank=0,
         step=5,
         lineage="",

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from keepstep.transparent.collectives import results as module
-from keepstep.transparent.collectives.results import Results
+from keepstep.transparent.collectives.results import WarmupResultCache
 
 KIB = 1 << 10
 
@@ -16,7 +16,7 @@ def small_allowance(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "ALLOWANCE_BYTES", 16 * KIB)
 
 
-def receive(results: Results, output: torch.Tensor):
+def receive(results: WarmupResultCache, output: torch.Tensor):
     """Record `output` as the issuer does, and return its key."""
     key = results.key("broadcast", output.nbytes)
     if results.reserve(key, output.nbytes, [output]):
@@ -25,7 +25,7 @@ def receive(results: Results, output: torch.Tensor):
 
 
 def test_results_of_a_new_call_site_may_exceed_the_allowance() -> None:
-    live, warm_up = Results(lambda: 1024 * KIB), Results(lambda: 0)
+    live, warm_up = WarmupResultCache(lambda: 1024 * KIB), WarmupResultCache(lambda: 0)
     outputs = [torch.randn(32 * KIB), *(torch.tensor([number]) for number in range(20))]
     keys = [receive(live, output) for output in outputs]
     data, problem = live.serialize()
@@ -35,13 +35,13 @@ def test_results_of_a_new_call_site_may_exceed_the_allowance() -> None:
 
 
 def test_result_above_the_limit_is_a_problem_that_names_its_line() -> None:
-    results = Results(lambda: 64 * KIB)
+    results = WarmupResultCache(lambda: 64 * KIB)
     receive(results, torch.zeros(32 * KIB))
     assert "test_results.py:" in str(results.serialize()[1])
 
 
 def test_call_site_of_the_previous_segment_only_has_the_allowance() -> None:
-    results, problems = Results(lambda: 1024 * KIB), []
+    results, problems = WarmupResultCache(lambda: 1024 * KIB), []
     for _ in range(2):
         receive(results, torch.zeros(32 * KIB))
         problems.append(results.serialize()[1])
@@ -51,13 +51,13 @@ def test_call_site_of_the_previous_segment_only_has_the_allowance() -> None:
 
 @pytest.mark.parametrize("limit_bytes", [0, 1024 * KIB])
 def test_parameters_that_the_script_broadcasts_are_not_kept(limit_bytes: int) -> None:
-    results, parameter = Results(lambda: limit_bytes), torch.nn.Parameter(torch.zeros(32 * KIB))
+    results, parameter = WarmupResultCache(lambda: limit_bytes), torch.nn.Parameter(torch.zeros(32 * KIB))
     receive(results, parameter.data)
     assert results.serialize() == (b"", None)
 
 
 def test_gradients_that_the_script_reduces_are_not_kept() -> None:
-    results, parameter = Results(lambda: 0), torch.nn.Parameter(torch.zeros(32 * KIB))
+    results, parameter = WarmupResultCache(lambda: 0), torch.nn.Parameter(torch.zeros(32 * KIB))
     parameter.sum().backward()
     receive(results, parameter.grad.clone())
     assert results.serialize() == (b"", None)

@@ -14,7 +14,7 @@ import torch
 from keepstep.core.actions import StartDrill
 from keepstep.inputs.host_memory import HostMemory
 from keepstep.transparent.drill import case, launcher, outcome, room, source
-from keepstep.worker.transfer import Manifest, StateServer, TensorSpec
+from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
 
 MIB = 1 << 20
 TOKEN = "token"
@@ -90,7 +90,7 @@ def test_an_error_of_the_script_counts_unless_resources_were_lacking(error, resu
 
 def tensors_offer():
     spec = TensorSpec("weights", "uint8", (MIB,), MIB)
-    return Manifest(tensors=(spec,), values=b"", step=3, lineage=str(time.time_ns())), [
+    return TransferManifest(tensors=(spec,), values=b"", step=3, lineage=str(time.time_ns())), [
         memoryview(bytearray(MIB))
     ]
 

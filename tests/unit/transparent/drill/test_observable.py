@@ -30,7 +30,7 @@ class Slots:
             data = memory.view_of(storage)
             content = (data.numpy().tobytes(),) if self._inline else None
             fingerprint = "" if self._inline else memory.fingerprints([data])[0]
-            self._rows[storage.data_ptr()] = pages.Row(
+            self._rows[storage.data_ptr()] = pages.StorageRow(
                 next(self._numbers), len(data), 0, fingerprint, content
             )
         return "slot", self._rows[storage.data_ptr()].slot, storage.nbytes(), "cpu"

@@ -5,7 +5,7 @@ import pickle
 import pytest
 import torch
 
-from keepstep.transparent.drill.tape import Player, Recorder
+from keepstep.transparent.drill.tape import CollectiveRecorder, Player
 
 
 class DivergedError(Exception):
@@ -18,7 +18,7 @@ def diverged(reason):
 
 @pytest.fixture
 def player():
-    recorder, result = Recorder(1 << 20), torch.arange(6.0).view(2, 3).t().bfloat16()
+    recorder, result = CollectiveRecorder(1 << 20), torch.arange(6.0).view(2, 3).t().bfloat16()
     recorder.issued("world", "allreduce", [torch.ones(3)])([result])
     recorder.issued("pair", "barrier", [])([])
     result.zero_()
@@ -58,7 +58,7 @@ def test_missing_call_diverges(player):
 
 
 def test_recording_is_dropped_at_its_limit():
-    recorder = Recorder(20)
+    recorder = CollectiveRecorder(20)
     for _ in range(3):
         recorder.issued("world", "allreduce", [])([torch.ones(4)])
     assert "more than the 1 MiB" in recorder.failure
@@ -67,7 +67,7 @@ def test_recording_is_dropped_at_its_limit():
 
 @pytest.mark.parametrize("result", [torch.eye(3), torch.zeros(3, 3)])
 def test_sparse_result_may_have_other_entries_than_the_input(result):
-    recorder, tensor = Recorder(1 << 20), torch.ones(3, 3).to_sparse(1)
+    recorder, tensor = CollectiveRecorder(1 << 20), torch.ones(3, 3).to_sparse(1)
     recorder.issued("world", "allreduce", [tensor])([result.to_sparse(1)])
     Player(recorder.calls, diverged).answer("world", "allreduce", [tensor], [tensor])
     assert tensor.to_dense().equal(result)
@@ -86,7 +86,7 @@ def test_pickles_are_compared_without_padding_and_addresses(op, value, rest, is_
     def sent(scores, rest):
         return [torch.frombuffer(bytearray(pickle.dumps({"scores": scores}) + rest), dtype=torch.uint8)]
 
-    recorder, first, second = Recorder(1 << 20), torch.ones(3), torch.full((3,), value)
+    recorder, first, second = CollectiveRecorder(1 << 20), torch.ones(3), torch.full((3,), value)
     recorder.issued("world", op, sent(first, b"rest"))([])
     player = Player(recorder.calls, diverged)
     player.answer("world", op, sent(second, rest), [])

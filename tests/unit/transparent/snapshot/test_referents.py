@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from keepstep.transparent import cpython
-from keepstep.transparent.snapshot import Heap, Rule, decode, register_rule
+from keepstep.transparent.snapshot import Heap, SnapshotRule, decode, register_rule
 from keepstep.transparent.snapshot.kinds import graphs, referents
 from tests.unit.transparent.snapshot.driver import InlineStorages
 from tests.unit.transparent.snapshot.running import PYTHONS, SCRIPTS, assert_restorable, record, write_script
@@ -60,7 +60,7 @@ class Stream:
         self.position, self.buffered = 0, []
 
 
-class StreamRule(Rule):
+class StreamRule(SnapshotRule):
     def capture(self, obj):
         return obj.position
 

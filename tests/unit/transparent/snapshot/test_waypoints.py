@@ -5,17 +5,17 @@ from types import SimpleNamespace
 
 from keepstep.transparent.capture import MAX_WAYPOINTS, Captured, RouteTracker
 from keepstep.transparent.problems import Problem
-from keepstep.transparent.records import Record, Route, SavedState
+from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute
 
 
 def state(step):
-    return SavedState(step=step, site="loop", heap=(), tensors=(), groups=b"")
+    return CommitState(step=step, site="loop", heap=(), tensors=(), groups=b"")
 
 
 def run(counts):
     """Return the record and the problems of each step, given the process-local objects in each."""
     routes = RouteTracker(SimpleNamespace(take_results=bytes))
-    routes.resume(Record(state(0), Route(sites=("loop",))))
+    routes.resume(CommitRecord(state(0), WarmupRoute(sites=("loop",))))
     return [
         routes.record(Captured(state(step), Counter(native), ())) for step, native in enumerate(counts, 1)
     ]
@@ -35,7 +35,7 @@ def test_objects_beyond_the_last_waypoint_are_a_problem_while_they_exist():
 
 def test_an_object_that_is_made_after_an_uncapturable_step_is_a_problem_while_it_exists():
     routes = RouteTracker(SimpleNamespace(take_results=bytes))
-    routes.resume(Record(state(0), Route(sites=("loop",))))
+    routes.resume(CommitRecord(state(0), WarmupRoute(sites=("loop",))))
     routes.record(Captured(state(1), Counter(), (Problem("thread", "it runs", "Join it."),)))
 
     for step in (2, 3):

@@ -12,7 +12,7 @@ from pathlib import Path
 from keepstep.agent.config import AgentConfig
 from keepstep.agent.peers.service import PeerService
 from keepstep.agent.store import GenerationStore
-from keepstep.agent.workers.membership import Membership
+from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.core.actions import Announce
 from keepstep.core.types import Generation
 
@@ -27,7 +27,7 @@ async def serve(node: str, host: str, token: str, port: int) -> None:
         advertise=host,
         peer_port=port,
     )
-    known = Membership()
+    known = AnnouncedMembership()
     known.accept(Announce(generation=Generation(number=0, ranks=(0, 1), fresh=True), reason="test"))
     peers = PeerService(config, known, GenerationStore(), lambda worker: None, lambda: 0)
     await peers.open()

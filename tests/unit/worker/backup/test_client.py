@@ -31,7 +31,7 @@ from keepstep.worker.backup.chunks import ChunkFiles
 from keepstep.worker.backup.client import BackupClient
 from keepstep.worker.groups.store import AgentStore, StoreAborted
 from keepstep.worker.process.agent_client import Identity
-from keepstep.worker.process.peer_client import PeerDirectory, Route
+from keepstep.worker.process.peer_client import PeerDirectory, PeerRoute
 from keepstep.worker.session.fetch import download
 from tests.support.certificates import Authority
 from tests.support.waiting import wait_until
@@ -387,7 +387,7 @@ def test_abort_ends_a_connection_attempt_to_an_unresponsive_store(rank: Rank) ->
         store, outcome = AgentStore("g0/"), []
 
         def connect() -> None:
-            route = Route("b", format_address(*full.getsockname()))
+            route = PeerRoute("b", format_address(*full.getsockname()))
             try:
                 store.connect(lambda own: rank.directory.dial(route, "store", own, 60.0))
             except StoreAborted as error:
@@ -423,7 +423,7 @@ def test_listener_without_the_token_receives_no_data(rank: Rank) -> None:
         thread.start()
         with pytest.raises(WireError, match="token"):
             rank.directory.dial(
-                Route("b", format_address(*listener.getsockname())), "keep", lambda sock: None
+                PeerRoute("b", format_address(*listener.getsockname())), "keep", lambda sock: None
             )
         thread.join(WAIT_S)
     assert len(received) == 1 and TOKEN.encode() not in received[0]

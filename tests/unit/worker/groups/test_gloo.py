@@ -26,7 +26,7 @@ from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.worker.groups import gloo
 from keepstep.worker.groups.gloo import GlooFabric
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.process.error_classifier import shorten_error
 from tests.prefork.commands import WITH_TORCH
 from tests.unit.worker.groups.slow_broadcast import tensor_of
@@ -42,7 +42,7 @@ def elastic(fabric: GlooFabric, store: dist.Store, rank: int, size: int) -> Elas
     registry.members.append(group)
     registry.follow(fabric)
     group.connected(fabric.connect(store, rank, size, 60.0), 0)
-    registry.set_state(place=Place.STEP)
+    registry.set_state(place=ScriptPlace.STEP)
     return group
 
 
@@ -176,11 +176,15 @@ def test_peer_exit_outside_a_step_is_not_a_failure() -> None:
     registry = GroupRegistry(2)
     fabric = GlooFabric("127.0.0.1")
     registry.follow(fabric)
-    for place, is_settled in ((Place.OUTSIDE, False), (Place.AFTER_BARRIER, False), (Place.CLOSING, True)):
+    for place, is_settled in (
+        (ScriptPlace.OUTSIDE, False),
+        (ScriptPlace.AFTER_BARRIER, False),
+        (ScriptPlace.CLOSING, True),
+    ):
         registry.set_state(place=place)
         assert fabric.on_hangup("10.0.0.2") is is_settled
         assert not registry.poisoned
-    registry.set_state(place=Place.STEP)
+    registry.set_state(place=ScriptPlace.STEP)
     assert fabric.on_hangup("10.0.0.2") and registry.poisoned
 
 

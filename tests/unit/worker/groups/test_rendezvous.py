@@ -18,7 +18,7 @@ from keepstep.model_aware.collectives.process_group import ElasticGroup
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.recovery import recovery
 from keepstep.worker.groups.gloo import GlooFabric, fold, unfold
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from tests.unit.worker.store_server import StoreServer
 
 # One write and one gather for the members, the same for gloo, and one lookup of the measured workload.
@@ -68,7 +68,7 @@ class Ranks:
     def connect(self, rank: int) -> None:
         recovery.rendezvous(self.sessions[rank], self.generation)
         recovery.connect_group(self.sessions[rank], self.groups[rank])
-        self.groups[rank].registry.set_state(place=Place.STEP)
+        self.groups[rank].registry.set_state(place=ScriptPlace.STEP)
 
     def close(self) -> None:
         for session in self.sessions:

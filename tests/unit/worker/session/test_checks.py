@@ -11,7 +11,7 @@ import pytest
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
 from keepstep.errors import UsageError
-from keepstep.model_aware.state.recorder import Recorder
+from keepstep.model_aware.state.recorder import StateRecorder
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.worker.session.checks import SUCCESSES_TO_PASS, Checks
@@ -28,7 +28,7 @@ class Rank:
         protected = Protected()
         protected.add_per_rank(own=self.own)
         self.segment = WorkerSegment.create(str(folder / "page"), 7, 1 << 20)
-        self.recorder = Recorder(
+        self.recorder = StateRecorder(
             self.segment, protected, limit, Checks(7, self.events.append, lambda text: None)
         )
 

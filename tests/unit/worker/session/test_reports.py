@@ -14,13 +14,13 @@ import torch
 
 from keepstep.client.step_reports import HEADER_FIELDS, read_reports
 from keepstep.errors import UsageError
-from keepstep.worker.session.reports import Reports
+from keepstep.worker.session.reports import ReportWriter
 
 
 def test_line_after_partial_write_starts_on_a_new_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reports, write = Reports(str(tmp_path), 0), os.write
+    reports, write = ReportWriter(str(tmp_path), 0), os.write
     room = 0
 
     def on_a_full_disk(descriptor: int, data: bytes) -> int:
@@ -43,7 +43,7 @@ def test_line_after_partial_write_starts_on_a_new_line(
 
 @pytest.mark.parametrize("name", [*HEADER_FIELDS, "final", "fingerprint", "resumed"])
 def test_reserved_name_is_rejected(name: str, tmp_path: Path) -> None:
-    reports = Reports(str(tmp_path), 0)
+    reports = ReportWriter(str(tmp_path), 0)
     with pytest.raises(UsageError, match=rf"run\.report\({name}=.*Choose another name"):
         reports.add({"loss": 1.0, name: 1})
     assert not reports.waiting
@@ -62,11 +62,11 @@ def test_reserved_name_is_rejected(name: str, tmp_path: Path) -> None:
 )
 def test_non_number_is_rejected_when_reported(value: Any, called: str, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=rf"run\.report\(loss=\.\.\.\) takes a number, not {called}\. "):
-        Reports(str(tmp_path), 0).add({"loss": value})
+        ReportWriter(str(tmp_path), 0).add({"loss": value})
 
 
 def test_all_numeric_types_are_reported(tmp_path: Path) -> None:
-    reports = Reports(str(tmp_path), 0)
+    reports = ReportWriter(str(tmp_path), 0)
     reports.add(
         {
             "a": 1,

@@ -11,7 +11,7 @@ import torch
 from keepstep.errors import WireError
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.tensors.checksum import BLOCK_BYTES, checksum
-from keepstep.worker.transfer.manifest import Manifest, TensorSpec
+from keepstep.worker.transfer.manifest import TensorSpec, TransferManifest
 from keepstep.worker.transfer.staging import ReceiveBuffers, outgoing
 
 
@@ -119,13 +119,13 @@ def test_checksum_detects_swapped_data() -> None:
     assert checksum(memoryview(data)) != before
 
 
-def manifest() -> Manifest:
+def manifest() -> TransferManifest:
     specs = (TensorSpec("w", "float32", (2, 3), 24), TensorSpec("é", "bfloat16", (), 2))
-    return Manifest(tensors=specs, values=b"\x00values", step=3, lineage="ab" * 16)
+    return TransferManifest(tensors=specs, values=b"\x00values", step=3, lineage="ab" * 16)
 
 
 def test_manifest_round_trips_through_json() -> None:
-    again = Manifest.from_json(manifest().to_json())
+    again = TransferManifest.from_json(manifest().to_json())
     assert again == manifest() and again.identity() == manifest().identity()
     assert again.state_bytes == 26
 
@@ -148,4 +148,4 @@ def test_manifest_round_trips_through_json() -> None:
 )
 def test_malformed_manifest_is_rejected(text: bytes) -> None:
     with pytest.raises(WireError, match="manifest is malformed"):
-        Manifest.from_json(text)
+        TransferManifest.from_json(text)

@@ -23,7 +23,7 @@ from keepstep.model_aware.collectives import process_group
 from keepstep.model_aware.collectives.registry import GroupRegistry
 from keepstep.model_aware.parallel.rerank import Reranker
 from keepstep.model_aware.state.registry import Protected
-from keepstep.worker.groups.status import Place
+from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.tensors import fingerprint, wrappers
 from keepstep.worker.tensors.shard import _sharded_dims, _spec_of, describe, shard_identity
 from tests.support.work import lines_run
@@ -190,7 +190,7 @@ def test_pipeline_stages_differ_by_their_names(of_all_ranks):
 def elastic_world(rank):
     """Yield the process group registry of a spare that builds the model without peers."""
     registry = GroupRegistry(WORLD)
-    registry.set_state(place=Place.SETUP, solo=True)
+    registry.set_state(place=ScriptPlace.SETUP, solo=True)
     process_group.register(registry, devices=["cpu"])
     with world(rank, process_group.BACKEND_NAME):
         yield registry

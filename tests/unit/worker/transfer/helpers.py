@@ -23,10 +23,10 @@ from keepstep.wire.listener import ThreadedListener
 from keepstep.wire.messages import PROTOCOL_VERSION, PeerHello
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.transfer import (
-    Manifest,
     Received,
     StateServer,
     TensorSpec,
+    TransferManifest,
     receive,
 )
 from keepstep.worker.transfer.client import CONNECT_TIMEOUT_S
@@ -43,12 +43,12 @@ def make_state(seed: int = 0) -> list[torch.Tensor]:
     return [torch.randint(0, 256, (size,), dtype=torch.uint8, generator=generator) for size in SIZES]
 
 
-def manifest_of(state: Sequence[torch.Tensor], values: bytes = b"values") -> Manifest:
+def manifest_of(state: Sequence[torch.Tensor], values: bytes = b"values") -> TransferManifest:
     specs = [
         TensorSpec(f"t{index}", "uint8", tuple(tensor.shape), tensor.nbytes)
         for index, tensor in enumerate(state)
     ]
-    return Manifest(tensors=tuple(specs), values=values, step=7, lineage="ab" * 16)
+    return TransferManifest(tensors=tuple(specs), values=values, step=7, lineage="ab" * 16)
 
 
 def offer(server: StateServer, key: str = KEY) -> None:

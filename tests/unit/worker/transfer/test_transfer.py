@@ -12,10 +12,10 @@ import torch
 
 from keepstep.worker.tensors.buffers import view
 from keepstep.worker.transfer import (
-    Manifest,
     TensorSpec,
     TransferCancelledError,
     TransferError,
+    TransferManifest,
     fetch_manifest,
     receive,
 )
@@ -99,7 +99,9 @@ def test_manifest_and_stream_requests_wait_for_a_late_offer() -> None:
 
 def test_empty_state_completes_immediately() -> None:
     with serving() as server:
-        nothing = Manifest(tensors=(TensorSpec("e", "uint8", (0,), 0),), values=b"", step=0, lineage="")
+        nothing = TransferManifest(
+            tensors=(TensorSpec("e", "uint8", (0,), 0),), values=b"", step=0, lineage=""
+        )
         empty = [view(torch.empty(0))]
         server.offer("empty", nothing, empty)
         assert receive([server.address], TOKEN, "empty", nothing, empty, 5.0, threading.Event()).bytes == 0

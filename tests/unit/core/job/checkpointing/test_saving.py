@@ -14,7 +14,7 @@ from keepstep.core.actions import (
     SaveCheckpoint,
 )
 from keepstep.core.checkpoints import barrier
-from keepstep.core.checkpoints.barrier import Request
+from keepstep.core.checkpoints.barrier import BarrierRequest
 from keepstep.core.checkpoints.types import TrainingProgress
 from keepstep.core.events import AgentJoined, FingerprintTaken, WorkerFinished
 from keepstep.core.job.machine import JobMachine
@@ -28,11 +28,11 @@ def requests(job, seconds):
 
 @pytest.mark.parametrize("generation", [0, 7])
 def test_barrier_prefers_a_planned_switch_and_then_a_stop(generation):
-    for ranks in product(product((0, generation + 1), Request), repeat=3):
+    for ranks in product(product((0, generation + 1), BarrierRequest), repeat=3):
         reduced = max(barrier.encode(generation, *rank) for rank in ranks)
         planned, request = (max(column) for column in zip(*ranks, strict=True))
         assert reduced == 0 or reduced > generation
-        assert barrier.decode(generation, reduced) == (planned, Request.NONE if planned else request)
+        assert barrier.decode(generation, reduced) == (planned, BarrierRequest.NONE if planned else request)
 
 
 def test_one_save_runs_at_a_time_and_commits_once_all_ranks_have_written():

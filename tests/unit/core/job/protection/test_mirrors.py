@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from keepstep.core.accounting.classify import FailureRecord, Outcome, classify
+from keepstep.core.accounting.classify import FailureOutcome, FailureRecord, classify
 from keepstep.core.actions import Announce, EndJob, KillWorker, Persist, SetProtected, StartWorker
 from keepstep.core.detection.hangs import STOPPED
 from keepstep.core.events import (
@@ -284,7 +284,7 @@ def test_a_rebuild_is_recorded_and_counts_as_resolved() -> None:
     (incident,) = job.persisted("incident_closed")
     assert incident["rebuilt_from_mirrors"] == {"0": "b"} and incident["members"][0]["replayed"] == 4
     found = classify(FailureRecord(number=1, time_s=0.0, entries=[], incident=incident, closed=True))
-    assert found.outcome is Outcome.MIRROR and found.resolved
+    assert found.outcome is FailureOutcome.MIRROR and found.resolved
 
 
 @pytest.mark.parametrize("mirror_node", ["b", "c"])

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.core.network.findings import Device, Link
+from keepstep.core.network.findings import Device, FabricLink
 from keepstep.monitor.network.diagnosis.localiser import BLOCK_WINDOWS, Localiser
 from keepstep.monitor.network.diagnosis.table import FORGET_WINDOWS, FlowTable
 from tests.support.simulated_flows import Fault, SimulatedFabric, device, link
@@ -212,11 +212,11 @@ def test_dead_cable_in_a_bundle_is_not_blamed_on_hosts(seed):
 
     def bundled(flow):
         ends = [[spines if "spine" in end.name else end for end in (h.source, h.target)] for h in flow.path]
-        return flow._replace(path=tuple(Link(*pair) for pair in ends))
+        return flow._replace(path=tuple(FabricLink(*pair) for pair in ends))
 
     monitor = Monitor(16, 4, 4, quiet=0, seed=seed)
     monitor.step({}, bundled)
-    assert monitor.ever({TRUNK: Fault(loss=1)}, 3, bundled) == {(Link(device("leaf1"), spines), "loss")}
+    assert monitor.ever({TRUNK: Fault(loss=1)}, 3, bundled) == {(FabricLink(device("leaf1"), spines), "loss")}
 
 
 def test_finding_expires_after_its_host_has_left():

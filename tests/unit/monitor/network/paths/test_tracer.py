@@ -6,14 +6,14 @@ import struct
 
 import pytest
 
-from keepstep.monitor.network.messages import Endpoint
+from keepstep.monitor.network.messages import ProberEndpoint
 from keepstep.monitor.network.paths import kernel
 from keepstep.monitor.network.paths.tracer import MAX_PACKETS_PER_S, MIN_RECHECK_INTERVAL_S, Tracer
 
 FLOWS = 8
 OLD = ("10.0.0.1", "10.1.0.1", "10.2.0.1")
 NEW = ("10.0.0.1", "10.1.0.2", "10.2.0.2")
-A, B = (Endpoint(host, n, f"10.9.0.{n}", tuple(range(FLOWS))) for n, host in enumerate("ab"))
+A, B = (ProberEndpoint(host, n, f"10.9.0.{n}", tuple(range(FLOWS))) for n, host in enumerate("ab"))
 
 
 def ttl_of(ttl):
@@ -168,7 +168,7 @@ def test_unchanged_path_stays_published_while_it_is_checked(network):
 
 def test_restarted_and_removed_peers_lose_their_paths(network):
     network.run(1)
-    network.a.set_peers([Endpoint("b", 7, B.address, B.ports)])
+    network.a.set_peers([ProberEndpoint("b", 7, B.address, B.ports)])
     assert network.run(1) == set()
     network.a.set_peers([])
     network.requests.clear()
@@ -181,7 +181,7 @@ def test_packet_rate_is_bounded_and_low_when_nothing_changes(network):
     network.requests.clear()
     network.run(10)
     assert len(network.requests) <= 10 * 20
-    network.a.set_peers(Endpoint(f"p{n}", n, f"10.8.0.{n}", B.ports) for n in range(16))
+    network.a.set_peers(ProberEndpoint(f"p{n}", n, f"10.8.0.{n}", B.ports) for n in range(16))
     network.requests.clear()
     network.run(1)
     assert len(network.requests) <= MAX_PACKETS_PER_S

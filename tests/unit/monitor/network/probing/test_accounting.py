@@ -20,7 +20,7 @@ def measure(world, window=1):
 
 
 def probe(key=KEY, *, window=0, source=1, target=2, pair=10**6, collector=1):
-    return packets.Signer(key).pack_pair((collector, window, source, target, pair, 0))[0]
+    return packets.ProbeSigner(key).pack_pair((collector, window, source, target, pair, 0))[0]
 
 
 def test_every_probe_is_counted_and_timed_across_a_clock_offset():

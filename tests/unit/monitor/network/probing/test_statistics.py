@@ -4,7 +4,7 @@ import random
 from itertools import pairwise
 
 from keepstep.monitor.network.encoding import MAX_ENVELOPE_POINTS
-from keepstep.monitor.network.messages import Endpoint
+from keepstep.monitor.network.messages import ProberEndpoint
 from keepstep.monitor.network.probing.statistics import Arrivals, lower_envelope, summarise
 
 START_NS = 1_800_000_000 * 10**9
@@ -14,7 +14,7 @@ def inbound_of(transits_ns, drift_ppb=None):
     """Summarise one probe every 10 ms."""
     sent = {pair: (START_NS + pair * 10**7,) * 2 for pair in range(len(transits_ns))}
     probes = {(pair, False): (0, sent[pair][0] + transit) for pair, transit in enumerate(transits_ns)}
-    return summarise(Endpoint("a", 1, "192.0.2.1", ()), Arrivals(0.0, probes), sent, drift_ppb)
+    return summarise(ProberEndpoint("a", 1, "192.0.2.1", ()), Arrivals(0.0, probes), sent, drift_ppb)
 
 
 def test_the_envelope_is_the_lower_convex_hull():

@@ -18,7 +18,7 @@ from keepstep.transparent.snapshot import Heap, decode
 from keepstep.transparent.snapshot.kinds.referents import unaccounted
 from keepstep.transparent.snapshot.nodes import is_inline
 from keepstep.transparent.snapshot.rules import rule_for
-from keepstep.transparent.snapshot.walker import Walker
+from keepstep.transparent.snapshot.walker import HeapWalker
 from tests.unit.transparent.snapshot import specimens
 from tests.unit.transparent.snapshot.driver import InlineStorages
 
@@ -29,7 +29,7 @@ os.chdir(folder)
 names = vars(specimens)
 if "NUMPY" in lists:
     exec("import numpy as np, torch, torch.nn.attention", names)
-unlisted, described, bound_types, completed = set(), set(), set(), Walker._completed
+unlisted, described, bound_types, completed = set(), set(), set(), HeapWalker._completed
 
 
 def strictly_completed(walker, obj, description):
@@ -43,7 +43,7 @@ def strictly_completed(walker, obj, description):
     return description
 
 
-Walker._completed = strictly_completed
+HeapWalker._completed = strictly_completed
 
 
 def bound_methods(obj):
