@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -13,12 +13,13 @@ from typing import Any
 from keepstep.client.job import Job, controller_of, get_json, incidents_of_run, replicas_of
 from keepstep.client.ledgers import read_all
 from keepstep.client.network import MonitorOffError, network_document
+from keepstep.client.views.health import format_reading
 from keepstep.client.views.status import summary_lines
 from keepstep.core.accounting.guarantee import Terms, report
+from keepstep.core.events import SEVERITIES
 from keepstep.dashboard.feed import Feed, UnavailableError
 from keepstep.dashboard.figures import figures
 from keepstep.dashboard.follower import JobFollower, JobStatus
-from keepstep.dashboard.health import health_document
 from keepstep.dashboard.network import network_panels
 from keepstep.dashboard.protection import protection_document
 from keepstep.dashboard.stats import RunStats
@@ -32,6 +33,36 @@ PATIENT_S = 8.0
 FINAL_S = 120.0  # the page asks only once after the job's end
 # Queries that grow with the job block the controller. This keeps each below 2% of its time.
 HEAVY_BACKOFF = 50.0
+MAX_READINGS = 8
+
+
+def health_document(report: Mapping[str, Any]) -> dict[str, Any]:
+    """Summarize a response of the controller's `/api/health`, whose readings are sorted by severity."""
+    nodes = {name: _node(node, report["now_s"]) for name, node in report["nodes"].items()}
+    return {"dry_run": report["dry_run"], "nodes": nodes}
+
+
+def _node(node: Mapping[str, Any], now_s: float) -> dict[str, Any]:
+    readings = [one for one in node["readings"] if one["kind"] != "source"]
+    slots = {
+        slot: {"severity": severity, "verdict": found["verdict"]}
+        for slot, found in node["slots"].items()
+        if (severity := _worst(one for one in readings if one["slot"] == int(slot))) != "info"
+        or found["verdict"]
+    }
+    shown = [
+        {
+            "text": format_reading(one),
+            "age_s": max(0.0, now_s - one["seen_s"]),
+            **{key: one[key] for key in ("severity", "slot", "source")},
+        }
+        for one in readings[:MAX_READINGS]
+    ]
+    return {"severity": _worst(readings), "verdict": node["verdict"], "slots": slots, "readings": shown}
+
+
+def _worst(readings: Iterable[Mapping[str, Any]]) -> str:
+    return str(max((one["severity"] for one in readings), key=SEVERITIES.index, default="info"))
 
 
 class Documents:

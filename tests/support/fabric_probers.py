@@ -10,10 +10,10 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from keepstep.monitor.network.encoding import decode_report, encode_plan
-from keepstep.monitor.network.mesh import choose_peers
 from keepstep.monitor.network.messages import ProbePlan, Report
 from keepstep.monitor.network.probing import child
 from keepstep.monitor.network.probing.process import ProberProcess
+from keepstep.monitor.network.roster import choose_peers
 from tests.support import skewed_prober
 from tests.support.fabric import Fabric
 from tests.support.skewed_prober import Skew

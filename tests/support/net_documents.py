@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 from typing import Any
 
-from keepstep.monitor.network.mesh import choose_peers
+from keepstep.monitor.network.roster import choose_peers
 
 
 def link(source: str, target: str) -> dict[str, str]:

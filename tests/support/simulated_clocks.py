@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from keepstep.core.network.clocks import ClockEstimate
-from keepstep.monitor.network.mesh import choose_peers
 from keepstep.monitor.network.messages import Inbound, ProberEndpoint, Report
+from keepstep.monitor.network.roster import choose_peers
 
 EPOCH_NS = 1_800_000_000 * 10**9
 WINDOW_NS = 2 * 10**9

@@ -10,8 +10,8 @@ import numpy as np
 
 from keepstep.core.network.findings import Component, Device, FabricLink, Path
 from keepstep.monitor.network.diagnosis.flows import FlowWindow
-from keepstep.monitor.network.mesh import choose_peers
 from keepstep.monitor.network.messages import FLOWS_PER_PAIR
+from keepstep.monitor.network.roster import choose_peers
 
 HOP_NS = 3_000
 JITTER_NS = 1_000

@@ -16,12 +16,33 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from keepstep.agent.workers import pidfd, procfs
 from keepstep.agent.workers.forkserver import ForkServer
-from keepstep.agent.workers.signals import group_members, signal_children
 
 # A process that survives SIGKILL for this long is stuck in the kernel.
 KILL_DEADLINE_S = 10.0
 STOPPED_CHECK_S = 0.1
 EXIT_POLL_S = 0.05
+LOADER_WORKER_NAME = b"pt_data_worker\n"
+
+
+def group_members(leader: int) -> list[int]:
+    """Return the running processes of a group, excluding its leader."""
+    return [
+        pid
+        for pid in procfs.pids()
+        if pid != leader and (found := procfs.stat(pid)) and found.group == leader and found.state not in "ZX"
+    ]
+
+
+def signal_children(leader: int, number: int, *, wrapper: bool) -> None:
+    """Signal the group, except processes whose death would prevent the script from saving a checkpoint.
+
+    Those are DataLoader workers and a Python script's helpers that have no handler. With `wrapper`, the leader is
+    some other program and the script itself may be any of the children.
+    """
+    for pid in group_members(leader):
+        if procfs.read(pid, "comm") != LOADER_WORKER_NAME and (wrapper or procfs.catches(pid, number)):
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.kill(pid, number)
 
 
 class Process:

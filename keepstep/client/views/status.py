@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from keepstep.client.views.checkpoints import checkpoint_lines
 from keepstep.client.views.incident import format_outcome, span
 from keepstep.core.text import counted, name_ranks
 from keepstep.ledger.incidents import PHASES, phase_label
@@ -26,6 +25,34 @@ _STATE_STYLES = {
     "starting": "dim",
     "finished": "cyan",
 }
+
+
+def checkpoint_lines(status: Mapping[str, Any]) -> list[str]:
+    """Describe the newest checkpoint, lost steps and problems. Empty if the job saves no checkpoints."""
+    found = status.get("checkpoints")
+    if not found:
+        return []
+    newest = found["newest"]
+    parts = [
+        "none yet" if newest is None else f"step {newest['step']} is the newest",
+        f"{found['saved']} saved" + (f", {found['failed']} failed" if found["failed"] else ""),
+    ]
+    if found["saving"] is not None:
+        parts.append(f"saving step {found['saving']}")
+    if found["interval_steps"]:
+        parts.append(f"every {counted(found['interval_steps'], 'step')}")
+    elif found["interval_s"]:
+        parts.append(f"every {found['interval_s']:.0f} s")
+    lines = [f"checkpoints in {found['directory']}: {'; '.join(parts)}"]
+    history = [f"resumed at step {found['resumed']['step']}"] if found["resumed"] else []
+    history += [counted(found["rollbacks"], "rollback")] if found["rollbacks"] else []
+    if history:
+        lines.append(f"{', '.join(history)}: {counted(found['steps_lost'], 'step')} lost")
+    if found["obstacle"]:
+        lines.append(f"no checkpoints are saved: {found['obstacle']}")
+    elif found["last_error"]:
+        lines.append(f"the last save failed: {found['last_error']}")
+    return lines
 
 
 def draw_table(status: Mapping[str, Any] | None) -> RenderableType:

@@ -31,6 +31,7 @@ from keepstep.core.replicas.table import ReplicaTable
 from keepstep.core.state.backfill import BackfillQueue
 from keepstep.core.state.checkpoints import NOTE as CHECKPOINT_NOTE
 from keepstep.core.state.checkpoints import CheckpointState
+from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.incident import Incident, Victim
 from keepstep.core.state.job_config import JobConfig
 from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SETUP_STEPS
@@ -39,12 +40,62 @@ from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.mirrors import Mirrors
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeState
 from keepstep.core.state.preemptions import Preemptions
-from keepstep.core.state.rank_index import RankIndex
-from keepstep.core.state.restarts import Restarts
 from keepstep.core.state.spares import BandwidthResults, SpareTest
 from keepstep.core.state.verification import Verification
 from keepstep.core.types import Generation
 from keepstep.exit_codes import EXIT_UNPROTECTED
+
+# An hour keeps restart overhead small, and the step count shows that the time was spent training.
+HEALTHY_S = 3600.0
+HEALTHY_STEPS = 100
+
+
+@dataclass(slots=True, kw_only=True)
+class Restarts:
+    """Restart counts: `total` over the job's lifetime, and `counted` toward `max_restarts`.
+
+    `last_s` and `last_step` are the time and the published steps at the most recent restart.
+    """
+
+    total: int = 0
+    counted: int = 0
+    last_s: float = 0.0
+    last_step: int = 0
+    last_recovery: int | None = None  # the generation that the newest counted workers were started for
+
+    def forget(self, step: int, now_s: float) -> None:
+        """Reset the count after a long period of healthy training."""
+        if now_s >= self.last_s + HEALTHY_S and step >= self.last_step + HEALTHY_STEPS:
+            self.counted = 0
+
+    def note(self, step: int, now_s: float) -> None:
+        """Count a restart that happened with `step` steps published."""
+        self.total, self.counted = self.total + 1, self.counted + 1
+        self.last_s, self.last_step = now_s, step
+
+
+@dataclass(slots=True)
+class RankIndex:
+    """Tracks the most recently queried rank assignment. It relies on workers never changing nodes."""
+
+    _ranks: tuple[int | None, ...] = ()
+    _nodes: list[str] = field(default_factory=list)  # by rank; "" if unknown
+    _rank_index: Counter[str] = field(default_factory=Counter)
+
+    def nodes_of(self, ranks: tuple[int, ...], workers: Mapping[int, Worker]) -> set[str]:
+        """Return the nodes of the workers in `ranks`."""
+        if len(ranks) != len(self._ranks):  # the world size differs
+            self._ranks, self._nodes = (None,) * len(ranks), [""] * len(ranks)
+            self._rank_index = Counter({"": len(ranks)})
+        for rank in changed_ranks(self._ranks, ranks):
+            worker = workers.get(ranks[rank])
+            self._rank_index[self._nodes[rank]] -= 1
+            if not self._rank_index[self._nodes[rank]]:
+                del self._rank_index[self._nodes[rank]]
+            self._nodes[rank] = "" if worker is None else worker.node
+            self._rank_index[self._nodes[rank]] += 1
+        self._ranks = ranks
+        return self._rank_index.keys() - {""}
 
 
 @dataclass(slots=True, kw_only=True)

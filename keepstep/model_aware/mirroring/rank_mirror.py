@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import json
+import zlib
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
@@ -10,7 +12,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
-from keepstep.model_aware.mirroring.job_facts import JobFacts
+from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.mirroring.values import RankValues, ValueTracker
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
@@ -20,6 +22,28 @@ from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.tensors import serialization, zero
+
+
+class JobFacts:
+    """DDP's bucket layouts, which affect rounding, and the replica sets."""
+
+    def __init__(self, replicas: ReplicaChecker) -> None:
+        self._replicas = replicas
+        self._key: object = None
+        self._packed = b""
+
+    def pack(self) -> bytes:
+        """Called at every step. A layout never changes once it is known."""
+        layouts, sets = ddp.known_layouts(), self._replicas.encoded_sets
+        if (key := (len(layouts), sets)) != self._key:
+            self._key, self._packed = key, zlib.compress(json.dumps([layouts, sets.decode()]).encode())
+        return self._packed
+
+    def restore(self, packed: bytes, annex: bytes) -> None:
+        """Adopt the facts that no survivor has supplied, and those in the `annex` of the rank's state record."""
+        layouts, sets = json.loads(zlib.decompress(packed))
+        ddp.restore_layouts(layouts)
+        self._replicas.after_rebuild(annex, sets.encode())
 
 
 def values_key(lineage: Lineage, at_barrier: RankValues | None = None) -> str:

@@ -21,7 +21,6 @@ from keepstep.model_aware.state import stateful
 from keepstep.model_aware.state.bindings import Bindings, unbind
 from keepstep.model_aware.state.containers import References, restore_references, save_references
 from keepstep.model_aware.state.gradients import GradientSnapshot
-from keepstep.model_aware.state.late_changes import LateChanges
 from keepstep.model_aware.state.registry import Protected
 from keepstep.wire.chunks import CHUNK_BYTES, DIGEST_BYTES, Chunk, pack_index
 from keepstep.wire.shared_memory import WorkerSegment
@@ -57,6 +56,30 @@ INCOMPLETE = (
 
 Body = bytes | tuple[Chunk, ...]  # in chunks if it exceeds the record limit
 Pieces = tuple[Body, dict[str, bytes]]  # the body and the generator states
+
+
+class LateChanges:
+    """Decides which records of a step may lack such changes.
+
+    Args:
+        expected: Assume late changes before seeing one.
+    """
+
+    def __init__(self, *, expected: bool) -> None:
+        self.seen = False
+        self.after_barrier = expected  # the record taken at the barrier may be incomplete
+        self._after_block: bool | None = None  # None until a late change has been located
+
+    @property
+    def after_block(self) -> bool:
+        """Whether the record taken at the end of ``with step`` may be incomplete."""
+        return self._after_block is not False
+
+    def note(self, *, in_block: bool | None) -> None:
+        """Note a late change. ``in_block`` is None if no record was taken at the end of the block."""
+        self.seen = self.after_barrier = True
+        if in_block is not None:
+            self._after_block = self._after_block or not in_block
 
 
 def _head(pieces: Pieces, flags: int, annex: bytes) -> bytes:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import sys
+import tempfile
 import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 import torch
 import torch._dynamo
@@ -23,18 +25,20 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.observable import VALUES, observable_differences
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
-from keepstep.transparent.drill.session import DrillSession
 from keepstep.transparent.drill.tape import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitState, RecordCodec
+from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.wire.messages import Welcome
+from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
 from keepstep.worker.process import priority
-from keepstep.worker.process.agent_client import Identity
+from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.session.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
 
@@ -48,6 +52,30 @@ NOT_IN_SNAPSHOT = (
     "The cause is something that no snapshot holds, such as a kernel that is not deterministic, a clock or a "
     "native library's state"
 )
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _NoAgent:
+    welcome: Welcome
+
+    def send(self, message: Any) -> bool:
+        return False
+
+
+class DrillSession(TransparentSession):
+    """A session that warms up for ever. `welcome` is the rank's."""
+
+    def __init__(self, identity: Identity, welcome: Welcome) -> None:
+        self._welcome = welcome
+        with tempfile.TemporaryDirectory(prefix="keepstep-drill-") as directory:  # the mappings outlive it
+            path = os.path.join(directory, os.path.basename(identity.segment_path))
+            WorkerSegment.create(path, identity.worker, record_bytes=1).close()
+            super().__init__(dataclasses.replace(identity, segment_path=path))
+        self.warming_up = True
+        self.groups.set_state(solo=True)
+
+    def _connect_to_agent(self) -> AgentClient:
+        return cast(AgentClient, _NoAgent(self._welcome))
 
 
 class DrillRunner:

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import re
 import sys
 from array import array
 from collections import Counter, deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from types import FrameType, FunctionType
 from typing import Any
 
+from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent import cpython
 from keepstep.transparent.collector import collector_paused
 from keepstep.transparent.cpython import EMPTY
 from keepstep.transparent.problems import InexactRestoreError, Problem, RestoreError
 from keepstep.transparent.snapshot import standard_rules
-from keepstep.transparent.snapshot.assumptions import Assumptions, assumptions_of
 from keepstep.transparent.snapshot.builder import Builder, Matching, adoptions
 from keepstep.transparent.snapshot.comparison import ADOPTED, compare, paths, routes
 from keepstep.transparent.snapshot.image import (
@@ -32,6 +34,7 @@ from keepstep.transparent.snapshot.image import (
 from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.referents import write_held
 from keepstep.transparent.snapshot.modules import UserModules, find, is_user_module, load, namespace_of
+from keepstep.transparent.snapshot.nodes import links
 from keepstep.transparent.snapshot.origins import assign_origins
 from keepstep.transparent.snapshot.pages import HEADER, ORIGINS, pack
 from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
@@ -49,6 +52,46 @@ _MAX_UNSTORED = 16  # a replacement runs one more segment for each
 _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many captures old
 _STEADY_CAPTURES = 3  # that must assume the same data constant before its name is looked up
 _NOT_COVERED = (None, "named", "local", "problem")
+_MAX_SEPARATE_TENSORS = 8
+_INNER_PART = re.compile(r"(?<=\w)(\[|\._|<).*")
+_DATA = (
+    "{names} could not be checked in full at every step, so a recent change on this rank may be lost. "
+    "Keep constant data in tensors or read-only arrays"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Assumptions:
+    """What a restore has taken on trust.
+
+    Attributes:
+        constant: The paths of the variables that were assumed constant, the least certain first.
+        unverified: Why the restore is not known to be exact, or "". A tensor is no such reason, because its version
+            counter shows every write that PyTorch's own checks would see, and nor is a read-only array.
+    """
+
+    constant: tuple[str, ...] = ()
+    unverified: str = ""
+
+
+def assumptions_of(image: Image, is_assumed: Callable[[Any], bool], compiler_reason: str) -> Assumptions:
+    """Return the assumptions of `image`. `is_assumed` gets the description of a storage."""
+    table = image.table
+    storages = {key for key, node in table.items() if node.kind == "storage" and is_assumed(node.meta)}
+    unguarded, guarded = set(image.header.unchecked) & table.keys(), set[int]()
+    for key, node in table.items():
+        if node.kind == "array":
+            form, _, _, is_writeable, details = node.meta
+            if is_assumed(details) if form == "stored" else form == "tensor" and storages & {*links(node)}:
+                (unguarded if is_writeable else guarded).add(key)
+        elif node.kind == "tensor" and not storages.isdisjoint(links(node)):
+            guarded.add(key)
+    found = paths(image.header.root, table.__getitem__, unguarded | guarded)
+    first, second = (sorted({found[key] for key in keys if key in found}) for keys in (unguarded, guarded))
+    if len(second) > _MAX_SEPARATE_TENSORS:  # such as the weights of a frozen model
+        second = sorted({_INNER_PART.sub("", path) for path in second})
+    reasons = [_DATA.format(names=list_names(first)) if first else "", compiler_reason]
+    return Assumptions((*first, *second), "; ".join(filter(None, reasons)))
 
 
 class Heap:

@@ -21,8 +21,7 @@ from keepstep.cli.main import run
 from keepstep.core.accounting import classify
 from keepstep.ledger.store import Ledger
 from keepstep.sim.trace import SAMPLE_FILE, load, sample
-from keepstep.tools.cost.analysis import count, money
-from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.analysis import count, goodput, money
 from keepstep.tools.cost.formulas import erlang_b
 from keepstep.tools.cost.inputs import Inputs
 from keepstep.tools.cost.strategies import migration

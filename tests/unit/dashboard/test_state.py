@@ -12,9 +12,8 @@ from keepstep.controller.health import HealthMonitor
 from keepstep.core.events import SignalSeen
 from keepstep.core.policy.rules import Policy
 from keepstep.dashboard import follower, protection
-from keepstep.dashboard.documents import Documents
+from keepstep.dashboard.documents import Documents, health_document
 from keepstep.dashboard.follower import JobFollower, JobStatus
-from keepstep.dashboard.health import health_document
 from keepstep.dashboard.protection import protection_document
 from keepstep.ledger.rundir import Address
 from tests.unit.dashboard.runs import recorded_run, running_status

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.agent.peers.backup_store import BackupStore
-from keepstep.agent.peers.chunk_pool import ChunkPool
+from keepstep.agent.peers.backup_store import BackupStore, ChunkPool
 from keepstep.agent.peers.sessions import BackupHandler
 from keepstep.wire.backup_frames import RecordSent, pack_record, unpack_ack
 from keepstep.wire.chunks import PUT, Chunk, pack_index

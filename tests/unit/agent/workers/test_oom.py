@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from keepstep.agent.workers.oom import OomWatch
+from keepstep.agent.workers.pool import OomWatch
 
 
 def test_oom_kill_is_detected_from_the_cgroup_counter(tmp_path: Path) -> None:

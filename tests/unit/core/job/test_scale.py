@@ -10,8 +10,8 @@ from keepstep.core.actions import Probe
 from keepstep.core.events import AgentDisconnected, AgentJoined
 from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import changed_ranks, ranks_of
+from keepstep.core.state.job_state import RankIndex
 from keepstep.core.state.membership import Worker
-from keepstep.core.state.rank_index import RankIndex
 from tests.support.work import WorkCounter, lines_run
 
 

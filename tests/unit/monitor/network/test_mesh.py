@@ -2,7 +2,7 @@
 
 import pytest
 
-from keepstep.monitor.network.mesh import choose_peers
+from keepstep.monitor.network.roster import choose_peers
 
 
 def names(count):

@@ -6,8 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from keepstep.tools.cost.analysis import CostAnalysis, analyse, best_spares, yearly
-from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.analysis import CostAnalysis, analyse, best_spares, goodput, yearly
 from keepstep.tools.cost.formulas import (
     daly_interval,
     erlang_b,

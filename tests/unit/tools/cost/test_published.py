@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from keepstep.sim.rates import CAUSES, FAILURES_PER_RANK_DAY
-from keepstep.tools.cost.analysis import analyse
-from keepstep.tools.cost.closed_form import goodput
+from keepstep.tools.cost.analysis import analyse, goodput
 from keepstep.tools.cost.inputs import YEAR_H, FailureRate, Inputs
 from keepstep.tools.cost.strategies import strategies
 

@@ -7,7 +7,7 @@ import pytest
 
 from keepstep.monitor.network.clocks import queueing
 from keepstep.monitor.network.clocks.tracker import HOLD_WINDOWS, ClockTracker
-from keepstep.monitor.network.mesh import choose_peers
+from keepstep.monitor.network.roster import choose_peers
 from tests.support.simulated_clocks import PATH_DELAY_NS, WINDOW_NS, Fleet
 
 HOUR_NS = 3_600 * 10**9

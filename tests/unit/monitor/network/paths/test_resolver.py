@@ -5,11 +5,11 @@ import random
 import pytest
 
 from keepstep.core.network.findings import Device
-from keepstep.monitor.network.mesh import choose_peers
 from keepstep.monitor.network.messages import REPORT_LAG
 from keepstep.monitor.network.paths import resolver as resolver_module
 from keepstep.monitor.network.paths.resolver import RETENTION_WINDOWS, PathResolver
 from keepstep.monitor.network.paths.topology import read_topology
+from keepstep.monitor.network.roster import choose_peers
 from tests.support.traced_networks import Clos, edited, reports
 
 SLURM = "SwitchName=a Nodes=h[0-1]\nSwitchName=b Nodes=h[2-3]\nSwitchName=top Switches=a,b\n"
