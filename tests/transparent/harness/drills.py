@@ -20,7 +20,7 @@ DRILLS = ("--drill-interval", "3600")
 BACK_TO_BACK = ("--drill-interval", "0.01")
 WAIT_S = 110.0
 STEPS_PER_DRILL = 3
-ASKS_AGAIN_S = 1.5  # a drill that stays connected for this long needs more steps
+ASKS_AGAIN_S = 1.5  # a connected drill that has slept for this long needs more steps
 
 
 def drill_results(run_dir: Path) -> list[dict]:
@@ -55,6 +55,13 @@ def _has_tcp_socket(pid: int) -> bool:
     return False
 
 
+def _is_asleep(pid: int) -> bool:
+    """On a busy machine, a drill has work for many seconds without getting a core."""
+    with contextlib.suppress(psutil.Error):
+        return psutil.Process(pid).status() == psutil.STATUS_SLEEPING
+    return False
+
+
 def hold_for_drill(step):
     """Hold the job until a drill has connected to its rank."""
     return Call(
@@ -79,21 +86,22 @@ class Drills:
 
     def hold(self, run_dir: Path, step: int) -> bool:
         """Block until the job may commit `step`. Returns whether the drills have ended."""
-        began_s = waiting_s = time.monotonic()
+        began_s, asleep_s = time.monotonic(), 0.0
         while step >= self._until_step:
             status = status_of(RunDirectory(run_dir))
             protection, verification = status["protection"], status["verification"]
             if len(drill_results(run_dir)) >= self.count and not verification["drill_pending_ranks"]:
                 return True
             if (drill := waiting_drill(run_dir)) is None:
-                waiting_s = time.monotonic()
+                asleep_s = 0.0
             if drill not in (None, self._served):
                 self._served, self._until_step = drill, step + STEPS_PER_DRILL
-            elif time.monotonic() > waiting_s + ASKS_AGAIN_S:
+            elif asleep_s > ASKS_AGAIN_S:
                 self._until_step = step + 1
             elif not protection["on"] and verification["drill_result"] != "cannot_restore":
                 self._until_step = step + 1  # such as a mirror that is not complete yet
             else:
                 assert time.monotonic() < began_s + WAIT_S, f"no drill has run: {verification}"
                 time.sleep(0.1)
+                asleep_s += 0.1 * (drill is not None and _is_asleep(drill))
         return False
