@@ -40,8 +40,8 @@ def time_snapshots() -> None:
         return call
 
     for owner, name in (
-        (commit.Commits, "_capture"),
-        (commit.Commits, "_save"),
+        (commit.CommitCoordinator, "_capture"),
+        (commit.CommitCoordinator, "_save"),
         (tensors.TensorState, "before_update"),
         (tensors.TensorState, "after_update"),
     ):

@@ -180,7 +180,7 @@ def _init_protected(
     else:
         rank = _warmup_rank(session) if generation is None else rank_in(session, generation)
         session.warming_up = True
-        groups.set_state(solo=True)
+        groups.set_state(warming_up=True)
         groups.replay_log = fetch_replay_log(session, rank)
     set_rank_environment(rank, provisional=generation is None)
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=rank, world_size=session.world_size)

@@ -36,7 +36,7 @@ def connect_new_group(session: Session, group: Any) -> None:
         session.store.gather(arrivals, group.size(), dist.constants.default_pg_timeout.total_seconds())
         connect_group(session, group)
     except (RuntimeError, ProtectionError, TimeoutError) as error:
-        session.groups.poison(f"setup, group of ranks {group.ranks}: {error}")
+        session.groups.abort(f"setup, group of ranks {group.ranks}: {error}")
         if session.groups.place is not ScriptPlace.SETUP:
             raise
         session.await_restart()
@@ -59,7 +59,7 @@ class ModelAwareSession(Session):
         super().__init__(identity)
         self.protected = Protected(self.inexact)
         self.groups.on_setup_failure = self.await_restart
-        self.groups.on_poisoned = EarlyExit(self.groups).set_aborted
+        self.groups.on_aborted = EarlyExit(self.groups).set_aborted
         self.groups.on_unsupported = self.unsupported
         self.groups.on_misplaced = self._on_misplaced_collective
 

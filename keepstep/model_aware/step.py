@@ -1,7 +1,7 @@
 """One iteration of the training loop: the `with step` block and the aside before it.
 
 `with step as batch:` suppresses the interruption of a step, and the loop retries the same batch. An exception
-from user code propagates in a healthy step. It is suppressed in a poisoned step, where forward and backward
+from user code propagates in a healthy step. It is suppressed in an aborted step, where forward and backward
 run on invalid data.
 """
 

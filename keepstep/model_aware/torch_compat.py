@@ -92,7 +92,7 @@ def _use_group() -> None:
     from keepstep.worker.groups.status import ScriptPlace
 
     registry: GroupRegistry[ElasticGroup] = GroupRegistry(1)
-    registry.set_state(place=ScriptPlace.SETUP, solo=True)
+    registry.set_state(place=ScriptPlace.SETUP, warming_up=True)
     register(registry, devices=["cpu"])
     dist.init_process_group(BACKEND_NAME, store=dist.HashStore(), rank=0, world_size=1)
     total = torch.ones(1)

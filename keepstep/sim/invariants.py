@@ -15,7 +15,7 @@ from keepstep.core.worker.phase import WorkerPhase
 
 Content = tuple[int, ...]
 
-_UPDATING = (WorkerPhase.UPDATE, WorkerPhase.ROLL)
+_UPDATING = (WorkerPhase.UPDATE, WorkerPhase.ROLLING_FORWARD)
 
 
 class WorkerState(Protocol):
@@ -107,7 +107,7 @@ class Invariants:
                 raise Violation(
                     f"worker {worker.number} claims step {machine.step_count}, but holds {content}"
                 )
-        if phase is WorkerPhase.RUN or phase is WorkerPhase.GATE:
+        if phase is WorkerPhase.RUN or phase is WorkerPhase.IN_BARRIER:
             generation = machine.generation
             assert generation is not None
             if content is None or not machine.has_state:

@@ -24,7 +24,7 @@ from keepstep.sim import api
 from keepstep.sim.invariants import Content
 
 # Phases in which parameters and optimizer state do not change.
-STABLE_PHASES = WorkerPhase.RUN, WorkerPhase.GATE
+STABLE_PHASES = WorkerPhase.RUN, WorkerPhase.IN_BARRIER
 COPIES_UNTIL_TOO_LARGE = 2
 MIN_POLL_S, MAX_POLL_S = 0.02, 5.0
 
@@ -133,7 +133,7 @@ class VirtualMigrationTarget:
 
     def begin(self, action: Prepare) -> None:
         worker = self._worker
-        if worker.machine.phase is not WorkerPhase.PARKED:
+        if worker.machine.phase is not WorkerPhase.IDLE:
             return
         self._epoch += 1
         self.rank, self._source = action.rank, worker.cluster.workers[action.source]
@@ -153,7 +153,7 @@ class VirtualMigrationTarget:
         epoch = self._epoch
 
         def run() -> None:
-            if self._epoch == epoch and self._worker.machine.phase is WorkerPhase.PARKED:
+            if self._epoch == epoch and self._worker.machine.phase is WorkerPhase.IDLE:
                 callback(*arguments)  # type: ignore[operator]
 
         self._worker.cluster.later(self._worker, delay_s, run)

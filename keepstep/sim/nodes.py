@@ -173,7 +173,7 @@ def _rejoin(cluster: api.ClusterApi) -> None:
 def resend_reports(cluster: api.ClusterApi, node: str) -> None:
     """Resend a node's idle workers and its ranks' reports on their state, as an agent does after its hello."""
     for worker in list(cluster.workers.values()):
-        idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.PARKED
+        idle = worker.alive and worker.readiness and worker.machine.phase is WorkerPhase.IDLE
         if idle and worker.node == node:
             cluster.dispatch(WorkerIdle(worker=worker.number, readiness=worker.readiness))
         for event in worker.resent_reports() if worker.alive and worker.node == node else ():

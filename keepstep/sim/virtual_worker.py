@@ -102,7 +102,7 @@ class VirtualWorker:
         self.cluster.later(self, self.cluster.delay(1.0), lambda: self._report_idle("hot"))
 
     def _report_idle(self, readiness: str) -> None:
-        if self.machine.phase is WorkerPhase.PARKED:
+        if self.machine.phase is WorkerPhase.IDLE:
             self.readiness = readiness
             self.cluster.log(f"w{self.number} is idle, {readiness}")
             self.cluster.report(self, WorkerIdle(worker=self.number, readiness=readiness))
@@ -158,7 +158,7 @@ class VirtualWorker:
         """Handle an announcement. `ahead` marks a planned generation, which is only entered at a commit
         barrier.
         """
-        idle = self.machine.phase is WorkerPhase.PARKED
+        idle = self.machine.phase is WorkerPhase.IDLE
         if ahead and not idle:
             self.handle(PlanAnnounced(generation=generation))
         elif ahead:
@@ -191,7 +191,7 @@ class VirtualWorker:
                 published=published_step(self.cluster, self),
             ),
         )
-        if self.machine.phase is WorkerPhase.TURN:
+        if self.machine.phase is WorkerPhase.ABORTING:
             self._run_to_safe_point()
         self._after(REPEAT_S, self._repeat)
 
@@ -199,13 +199,13 @@ class VirtualWorker:
         """Repeat an unanswered failure report, which may have been lost."""
         if self.machine.phase is WorkerPhase.WAIT:
             self.handle(CollectiveFailed(reason="no response from the controller"))
-        elif self.machine.phase in (WorkerPhase.TURN, WorkerPhase.UPDATE, WorkerPhase.ROLL):
+        elif self.machine.phase in (WorkerPhase.ABORTING, WorkerPhase.UPDATE, WorkerPhase.ROLLING_FORWARD):
             self._after(REPEAT_S, self._repeat)
 
     def _abort_groups(self) -> None:
         if self.communicator is not None:
             self.communicator.leave(self)
-        if self.machine.phase is WorkerPhase.TURN:
+        if self.machine.phase is WorkerPhase.ABORTING:
             self._run_to_safe_point()
 
     def _run_to_safe_point(self) -> None:
@@ -358,7 +358,7 @@ class VirtualWorker:
 
     def _end_block(self) -> None:
         self.torn = False
-        rolled = self.machine.phase is WorkerPhase.ROLL
+        rolled = self.machine.phase is WorkerPhase.ROLLING_FORWARD
         generation = self.machine.generation
         assert generation is not None
         self.handle(BlockEnded())

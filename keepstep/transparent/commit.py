@@ -354,9 +354,13 @@ class CommitCoordinator:
         while True:
             with session.lock:
                 session.lock.wait_for(
-                    lambda: self._recovery.settled or machine.phase is WorkerPhase.ROLL or session.released
+                    lambda: (
+                        self._recovery.settled
+                        or machine.phase is WorkerPhase.ROLLING_FORWARD
+                        or session.released
+                    )
                 )
-                if machine.phase is WorkerPhase.ROLL:
+                if machine.phase is WorkerPhase.ROLLING_FORWARD:
                     return True
                 if session.released:
                     return False
@@ -390,7 +394,7 @@ class CommitCoordinator:
             if (
                 pending is None
                 or machine.generation is not generation
-                or machine.phase is not WorkerPhase.GATE
+                or machine.phase is not WorkerPhase.IN_BARRIER
             ):
                 return False
             session.dispatch(BarrierPassed(pending=session.checkpoints.decode(pending)))

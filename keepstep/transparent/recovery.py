@@ -147,7 +147,7 @@ class RecoveryThread:
         with session.lock:
             if session.is_current(generation):
                 session.machine.shard = session.machine.held_shard = self._tensors.shard()
-                session.groups.set_state(poisoned=False)
+                session.groups.set_state(aborted=False)
                 session.dispatch(Connected(generation=generation.number))
 
     def _vote(self, generation: Generation, vote: Vote) -> None:
@@ -166,7 +166,7 @@ class RecoveryThread:
                 return
             course = recovery_plan.courses[session.worker]
             # The training thread is waiting at the commit barrier, and applies the update.
-            session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLL)
+            session.lock.wait_for(lambda: session.machine.phase is not WorkerPhase.ROLLING_FORWARD)
             if not session.is_current(generation):
                 return
         receives = course in (Course.RECEIVE, Course.REBUILD)

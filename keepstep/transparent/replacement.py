@@ -101,7 +101,7 @@ class Replacement:
             if self._migration is not None:
                 self._migration.await_switch()
             self._recovery.start()
-            session.groups.set_state(poisoned=True)
+            session.groups.set_state(aborted=True)
             session.join()
         self._wait_for(lambda: self._planned is not None)
         assert self._planned is not None

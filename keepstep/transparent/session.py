@@ -67,9 +67,9 @@ class TransparentSession(Session):
         """Pass `event` to the state machine, and start any recovery that it calls for."""
         with self.lock:
             actions = super().dispatch(event)
-            if self.machine.phase is WorkerPhase.TURN:
+            if self.machine.phase is WorkerPhase.ABORTING:
                 super().dispatch(SafePointReached())
-            if self.machine.phase not in (WorkerPhase.GATE, WorkerPhase.UPDATE):
+            if self.machine.phase not in (WorkerPhase.IN_BARRIER, WorkerPhase.UPDATE):
                 self.lock.notify_all()
         return actions
 

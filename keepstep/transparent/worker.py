@@ -96,7 +96,7 @@ class TransparentWorker:
         self._replacement: Replacement | Resumption | None = None
         if stored is not None or not fresh:
             session.warming_up = True
-            session.groups.set_state(solo=True)
+            session.groups.set_state(warming_up=True)
         if stored is not None:
             self._replacement = Resumption(
                 session, script, recovery, stored, self._saver.observer, self._commits.resume
@@ -133,7 +133,7 @@ class TransparentWorker:
         try:
             self._script.collectives.connect(generation)
         except (RuntimeError, OSError) as error:
-            session.groups.poison(f"setup: {error}")
+            session.groups.abort(f"setup: {error}")
             session.await_restart()
         session.dispatch(Connected(generation=generation.number))
 

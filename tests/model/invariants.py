@@ -80,7 +80,7 @@ class Invariants:
                     return f"w{x} claims a state that it holds only in part"
                 if machine.lineage.digest != lineage_of(content).digest or machine.step_count != len(content):
                     return f"w{x} claims step {machine.step_count}, but holds {content}"
-            if x in members and not process.fenced and machine.phase in (P.RUN, P.GATE):
+            if x in members and not process.fenced and machine.phase in (P.RUN, P.IN_BARRIER):
                 assert machine.generation is not None
                 content = process.content
                 if content is None:

@@ -79,7 +79,7 @@ class Model(Controller):
                     f"{name} is interrupted, connects and votes in g{j}",
                     lambda s, j=j: self.interrupt(s, x, j),
                 )
-            elif entry.generation.planned and phase is P.PARKED and x in entry.generation.ranks:
+            elif entry.generation.planned and phase is P.IDLE and x in entry.generation.ranks:
                 plan = PlanAnnounced(generation=entry.generation)
                 yield go(f"{name} connects ahead to g{j}", lambda s, plan=plan: self.take(s, x, plan))
                 source = self.migration_source(state, entry.generation, x)
@@ -102,7 +102,12 @@ class Model(Controller):
             yield go(f"SUSPECT {name}: fenced but alive", lambda s: self.suspect(s, x), True)
         if newest.generation.planned and not newest.announced and state.up:
             base = generation.number == state.known - 1
-            if base and machine._plan is None and phase in (P.RUN, P.GATE) and x in newest.generation.members:
+            if (
+                base
+                and machine._plan is None
+                and phase in (P.RUN, P.IN_BARRIER)
+                and x in newest.generation.members
+            ):
                 plan = PlanAnnounced(generation=newest.generation)
                 if phase is P.RUN or world.fine:
                     yield go(f"{name} receives planned g{state.known}", lambda s: self.take(s, x, plan))
@@ -111,7 +116,7 @@ class Model(Controller):
             plan is not None
             and x in (plan.donors or plan.ranks)
             and machine._due is None
-            and phase in (P.RUN, P.GATE)
+            and phase in (P.RUN, P.IN_BARRIER)
         ):
             due = PlanDue(number=plan.number, step=None)
             yield go(f"{name} learns that g{plan.number} is due", lambda s: self.take(s, x, due))
@@ -120,7 +125,7 @@ class Model(Controller):
                 yield go(f"{name} contributes gradients of step {step}", lambda s: self.send(s, x))
             elif full(1):
                 yield from self.gradient_moves(state, x, go)
-        if phase is P.GATE and full(2):
+        if phase is P.IN_BARRIER and full(2):
             yield go(
                 f"{name} passes the barrier of step {step} in g{generation.number}",
                 lambda s: self.pass_gate(s, x),
@@ -133,7 +138,7 @@ class Model(Controller):
             yield go(f"{name} learns the recovery plan of g{generation.number}", lambda s: self.learn(s, x))
         if phase is P.RECEIVE:
             yield from self.copy_moves(state, x, entry, go)
-        if phase in (P.GATE, P.VOTE, P.RECEIVE) or (phase is P.RUN and process.stage == "sent"):
+        if phase in (P.IN_BARRIER, P.VOTE, P.RECEIVE) or (phase is P.RUN and process.stage == "sent"):
             cause = any(self.has_left(state, y, generation) for y in generation.members)
             if cause and world.fine:
                 yield go(f"{name} sees a failure", lambda s: self.fail(s, x))

@@ -92,7 +92,7 @@ class Workers(Invariants):
             elif process.machine.loud:  # type: ignore[attr-defined]
                 process.late = process.gradients
         self.take(state, x, Interrupted(generation=state.ledger[number].generation))
-        if state.processes[x].machine.phase is P.TURN:
+        if state.processes[x].machine.phase is P.ABORTING:
             self.take(state, x, SafePointReached())
 
     def connect(self, state: State, x: int, generation: Generation) -> None:
@@ -172,7 +172,7 @@ class Workers(Invariants):
             VotesCounted(generation=entry.generation.number, votes=tuple(entry.votes.values())),
         )
         process = state.processes[x]
-        if process.machine.phase is P.ROLL and not self.world.fine:
+        if process.machine.phase is P.ROLLING_FORWARD and not self.world.fine:
             self.finish_update(state, x)
         self.begin(state, x)
         if process.machine.phase is P.DONOR and not process.machine.has_state:
@@ -264,7 +264,7 @@ class Workers(Invariants):
     def fail(self, state: State, x: int, spent: int = 0) -> None:
         state.budget["flaky"] -= spent
         self.take(state, x, CollectiveFailed(reason="closed"))
-        if state.processes[x].machine.phase is P.TURN:
+        if state.processes[x].machine.phase is P.ABORTING:
             self.take(state, x, SafePointReached())
 
     def crash(self, state: State, x: int) -> None:

@@ -12,7 +12,7 @@ from keepstep.core.types import Attempt, Generation, Lineage, Vote
 from keepstep.core.worker.machine import WorkerMachine
 from keepstep.core.worker.phase import WorkerPhase
 
-PLAN_KNOWN = (WorkerPhase.RUN, WorkerPhase.GATE, WorkerPhase.DONOR)
+PLAN_KNOWN = (WorkerPhase.RUN, WorkerPhase.IN_BARRIER, WorkerPhase.DONOR)
 RESUMED = (*PLAN_KNOWN, WorkerPhase.UPDATE)
 Content = tuple[int, ...]  # generations whose gradients were applied, one per step
 

@@ -137,7 +137,7 @@ def test_reproduction_command_uses_the_running_interpreter(
 class DropsGradientsAtAFailedBarrier(WorkerMachine):
     def step(self, event):
         actions = super().step(event)
-        if isinstance(event, CollectiveFailed) and self.phase is WorkerPhase.TURN:
+        if isinstance(event, CollectiveFailed) and self.phase is WorkerPhase.ABORTING:
             self.attempt = None
         return actions
 
@@ -145,7 +145,7 @@ class DropsGradientsAtAFailedBarrier(WorkerMachine):
 class AbortsDuringTheUpdate(WorkerMachine):
     def step(self, event):
         if isinstance(event, Interrupted) and self.masked:
-            self.phase = WorkerPhase.TURN
+            self.phase = WorkerPhase.ABORTING
         return super().step(event)
 
 

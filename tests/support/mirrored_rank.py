@@ -174,7 +174,7 @@ class Rank:
         assert self.mirror.flush(), self.mirror.coverage
         late = self.rebuilt_states()
         assert late.keys() == ({step} if self.options.get("resumes_script") else {step - 1, step})
-        if self.mirror.surprise:
+        if self.mirror.inexact_reason:
             self._early.pop(step)
         for number, state in (*self._early.items(), *late.items()):
             assert state == self.history[number], f"step {number}, as seen in step {step - 1}"

@@ -65,7 +65,7 @@ def _session(rank: int, store: Store) -> Any:
         copying=threading.Event(),
         identity=SimpleNamespace(token="token"),
         link=SimpleNamespace(welcome=welcome, send=sent.append, sent=sent),
-        groups=SimpleNamespace(solo=False, observing=False, collectives=0, faked_collectives=0),
+        groups=SimpleNamespace(warming_up=False, observing=False, collectives=0, faked_collectives=0),
         segment=SimpleNamespace(phase=None, enter=lambda phase: None),
         machine=SimpleNamespace(
             step_count=0, generation=Generation(number=1, ranks=(0, 1)), next_generation=None

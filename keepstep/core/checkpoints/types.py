@@ -24,9 +24,9 @@ class CheckpointSpec:
     keep: int = 3
     timeout_s: float = 600.0
 
-    def name(self, step: int, generation: int, *, rescue: bool = False) -> str:
+    def name(self, step: int, generation: int, *, emergency_save: bool = False) -> str:
         """Return the name of a checkpoint's directory. Every rank derives the same one."""
-        return f"step-{step:09d}-{self.run}-g{generation}{'r' if rescue else ''}"
+        return f"step-{step:09d}-{self.run}-g{generation}{'r' if emergency_save else ''}"
 
 
 @message("StoredCheckpoint")

@@ -49,7 +49,7 @@ def _save_started(state: JobState, event: events.CheckpointStarted, now_s: float
         last_save.stop_requested(state, events.StopRequested(signal=checkpoints.signal), now_s)
     saving.save_started(state, event, now_s)
     save, last = checkpoints.saves.get(event.name), checkpoints.last
-    if stops and last is not None and last.rescue is None and (save is None or save.error):
+    if stops and last is not None and last.emergency_save is None and (save is None or save.error):
         committed = checkpoints.closed.get(event.name)  # other ranks' reports came first
         last.outcome = saving.saved_outcome(event.step) if committed else saving.unsaved_outcome(state)
 

@@ -48,7 +48,7 @@ class ReplicaTable:
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
         self.step = 0
-        self._holdings: dict[tuple[Any, ...], Holding] = {}
+        self._served: dict[tuple[Any, ...], Holding] = {}
         self._of_rank: dict[int, Holding] = {}
         self._digests: dict[int, Mapping[str, str]] = {}
         self._digest_step = -1
@@ -66,7 +66,7 @@ class ReplicaTable:
 
     def largest_bytes(self) -> int:
         """Return the largest state size of any rank, excluding per-rank state, or 0 if none has reported."""
-        return max((sum(p.bytes for p in _shared(h)) for h in self._holdings.values() if h.ranks), default=0)
+        return max((sum(p.bytes for p in _shared(h)) for h in self._served.values() if h.ranks), default=0)
 
     # ---- reports from ranks ----------------------------------------------------------------------
 
@@ -103,11 +103,11 @@ class ReplicaTable:
         older = self._of_rank.get(rank)
         if older is not None:
             older.ranks.discard(rank)
-        holding = self._holdings.get(key)
+        holding = self._served.get(key)
         if holding is None:
-            if len(self._holdings) >= MAX_NAMED_HOLDINGS:
+            if len(self._served) >= MAX_NAMED_HOLDINGS:
                 parts = tuple(_without_names(part) for part in parts)
-            holding = self._holdings[key] = Holding(shard, place, parts)
+            holding = self._served[key] = Holding(shard, place, parts)
         holding.ranks.add(rank)
         self._of_rank[rank] = holding
 
@@ -128,7 +128,7 @@ class ReplicaTable:
     def body(self) -> dict[str, Any]:
         """Return the JSON form that `load` reads."""
         holdings = []
-        for holding in self._holdings.values():
+        for holding in self._served.values():
             if holding.ranks:
                 parts = []
                 for part in holding.parts:
@@ -159,7 +159,7 @@ class ReplicaTable:
     def table(self, holders: Mapping[int, Holder]) -> dict[str, Any]:
         """Return the current table. `holders` maps ranks to the live workers that have their state."""
         by_shard: dict[str, list[Holding]] = {}
-        for holding in self._holdings.values():
+        for holding in self._served.values():
             if holding.ranks:
                 by_shard.setdefault(holding.shard, []).append(holding)
         shards = [self._shard_row(shard, of_it, holders) for shard, of_it in by_shard.items()]
@@ -209,7 +209,7 @@ class ReplicaTable:
     def _part_rows(self, holders: Mapping[int, Holder]) -> list[dict[str, Any]]:
         """Return one row per part, counting the bytes of each identity once."""
         found: dict[str, dict[str, tuple[StatePart, set[int]]]] = {}
-        for holding in self._holdings.values():
+        for holding in self._served.values():
             for part in holding.parts if holding.ranks else ():
                 _, ranks = found.setdefault(part.part, {}).setdefault(part.identity, (part, set()))
                 ranks |= holding.ranks
@@ -248,7 +248,7 @@ class ReplicaTable:
         for rank, holding in self._of_rank.items():
             copies.update((part.part, part.identity) for part in holding.parts if rank in holders)
         found: dict[tuple[str, str], dict[str, Any]] = {}
-        for holding in self._holdings.values():
+        for holding in self._served.values():
             for part in holding.parts if holding.ranks else ():
                 if part.part != PER_RANK and copies[(part.part, part.identity)] > 1:
                     continue
@@ -264,7 +264,7 @@ class ReplicaTable:
 
     def _records(self) -> dict[str, int]:
         """Return the tensor count and size of the largest per-rank state."""
-        own = [part for h in self._holdings.values() if h.ranks for part in h.parts if part.part == PER_RANK]
+        own = [part for h in self._served.values() if h.ranks for part in h.parts if part.part == PER_RANK]
         largest = max(own, key=lambda part: part.bytes, default=None)
         return {"tensors": largest.tensors if largest else 0, "bytes": largest.bytes if largest else 0}
 

@@ -74,7 +74,7 @@ class LastSave:
     reason: str
     signal: str
     until_s: float
-    rescue: EmergencySaveOffers | None = None
+    emergency_save: EmergencySaveOffers | None = None
     outcome: str = ""
 
 

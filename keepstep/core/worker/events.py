@@ -157,7 +157,7 @@ class ReportFailure:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AbortGroups:
-    """Poison the old process groups by closing their connections, so that blocked collectives return."""
+    """Abort the old process groups by closing their connections, so that blocked collectives return."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

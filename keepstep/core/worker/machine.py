@@ -12,13 +12,13 @@ Usage
 - A step is `StepStarted`, forward and backward, `GradientsCompleted` -> `EnterBarrier`, `BarrierPassed` -> Publish +
   ApplyUpdate(roll=False), and `BlockEnded` once the scheduler, RNG and data cursor have advanced. The loop
   ends with the commit barrier of an empty step: `GradientsCompleted`, `BarrierPassed`, exit.
-- On a failure, `CollectiveFailed` -> `ReportFailure`. The process groups are then poisoned and user code continues
+- On a failure, `CollectiveFailed` -> `ReportFailure`. The process groups are then aborted and user code continues
   with invalid results until its thread sends `SafePointReached`. While waiting (WAIT, LOAD) the caller
   repeats `CollectiveFailed` every few seconds, because a controller that crashed may have lost the report.
 - `Interrupted` aborts the groups immediately. `Connect` is returned once the user's thread is at a safe
   point: by the same call if it already is, otherwise by `SafePointReached` or, in a masked phase,
   `BlockEnded`. After an interrupt, `GradientsCompleted` and `BarrierPassed` only count as safe points, because
-  poisoned collectives return invalid results.
+  aborted collectives return invalid results.
 - A recovery is `Connect` -> `Connected` -> CastVote -> `VotesCounted`, followed by one of: RedoStep;
   ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState or RebuildState, then `CopyStarted` and
   `CopyCompleted`; LoadCheckpoint, then `CheckpointLoaded`. After the last three, the worker continues from the
@@ -182,7 +182,7 @@ class WorkerMachine(PlannedSwitch):
         self.checkpoint: Checkpoint | None = None
         self.mirrored: tuple[Lineage, ...] = ()
         self._current = False  # no other worker can have advanced its rank beyond its state
-        self.phase = WorkerPhase.PARKED
+        self.phase = WorkerPhase.IDLE
         self.generation: Generation | None = None
         self.next_generation: Generation | None = None  # announced, not entered yet
         self._awaited_plan = 0  # signaled in the commit barrier, but not received yet
@@ -262,7 +262,7 @@ class WorkerMachine(PlannedSwitch):
 
     def _complete_gradients(self, event: GradientsCompleted) -> list[WorkerAction]:
         self.attempt = self._look_ahead()[0]
-        self.phase = WorkerPhase.GATE
+        self.phase = WorkerPhase.IN_BARRIER
         pending = self._pending()
         return [EnterBarrier(pending=pending) if pending else _ENTER_BARRIER]
 
@@ -310,7 +310,7 @@ class WorkerMachine(PlannedSwitch):
 
     def _fail_in_flight(self, event: CollectiveFailed) -> list[WorkerAction]:
         """Keep state and gradients, because no other worker may hold this shard's gradients."""
-        self.phase = WorkerPhase.TURN
+        self.phase = WorkerPhase.ABORTING
         return [self._failure_report(event)]
 
     def _fail_at_safe_point(self, event: CollectiveFailed) -> list[WorkerAction]:
@@ -349,7 +349,7 @@ class WorkerMachine(PlannedSwitch):
         if self.phase in INTERRUPTIBLE:
             return [AbortGroups(), *self._enter_next()]
         if self.phase not in MASKED:
-            self.phase = WorkerPhase.TURN
+            self.phase = WorkerPhase.ABORTING
         return [AbortGroups()]
 
     def _reach_safe_point(self, event: WorkerMachineEvent) -> list[WorkerAction]:
@@ -421,7 +421,7 @@ class WorkerMachine(PlannedSwitch):
                 self.phase = self._training_phase()
                 return [*self._serve(), *([RedoStep()] if self.phase is WorkerPhase.RUN else [])]
             case Course.ROLL:
-                self.phase = WorkerPhase.ROLL
+                self.phase = WorkerPhase.ROLLING_FORWARD
                 return [ApplyUpdate(roll=True)]
             case Course.RECEIVE if self._is_donor():
                 # Its state is out of date and not needed. A donor does not train, so it needs no copy.
@@ -486,16 +486,16 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.RUN, StepStarted): _M._ignore,
     (_P.RUN, BlockEnded): _M._ignore,  # a block without an update: a micro-batch
     (_P.RUN, GradientsCompleted): _M._complete_gradients,
-    (_P.GATE, BarrierPassed): _M._pass_barrier,
+    (_P.IN_BARRIER, BarrierPassed): _M._pass_barrier,
     (_P.UPDATE, BlockEnded): _M._end_update,
-    (_P.ROLL, BlockEnded): _M._end_roll,
+    (_P.ROLLING_FORWARD, BlockEnded): _M._end_roll,
     # failures
     (_P.RUN, CollectiveFailed): _M._fail_in_flight,
-    (_P.GATE, CollectiveFailed): _M._fail_in_flight,
+    (_P.IN_BARRIER, CollectiveFailed): _M._fail_in_flight,
     (_P.UPDATE, CollectiveFailed): _M._fail_masked,
-    (_P.ROLL, CollectiveFailed): _M._fail_masked,
+    (_P.ROLLING_FORWARD, CollectiveFailed): _M._fail_masked,
     (_P.UPDATE, UpdateTorn): _M._tear_update,
-    (_P.ROLL, UpdateTorn): _M._tear_update,
+    (_P.ROLLING_FORWARD, UpdateTorn): _M._tear_update,
     (_P.CONNECT, CollectiveFailed): _M._fail_at_safe_point,
     (_P.VOTE, CollectiveFailed): _M._fail_at_safe_point,
     (_P.RECEIVE, CollectiveFailed): _M._fail_at_safe_point,
@@ -507,16 +507,16 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (None, Interrupted): _M._interrupt,
     (None, PlanAnnounced): _M._on_plan_announced,
     (None, PlanDue): _M._on_plan_due,
-    (_P.PARKED, StateAdopted): _M._adopt_state,
+    (_P.IDLE, StateAdopted): _M._adopt_state,
     (_P.RUN, StateAdopted): _M._adopt_state,  # a member of a fresh generation has loaded the checkpoint
-    (_P.PARKED, CopyStarted): _M._drop_adopted,
+    (_P.IDLE, CopyStarted): _M._drop_adopted,
     (None, StateAdopted): _M._ignore,  # superseded by a generation announced meanwhile
-    # in a poisoned step, any event only means that the thread has reached a safe point
-    (_P.TURN, SafePointReached): _M._reach_safe_point,
-    (_P.TURN, StepStarted): _M._reach_safe_point,
-    (_P.TURN, GradientsCompleted): _M._reach_safe_point,
-    (_P.TURN, BarrierPassed): _M._reach_safe_point,
-    (_P.TURN, BlockEnded): _M._reach_safe_point,
+    # in an aborted step, any event only means that the thread has reached a safe point
+    (_P.ABORTING, SafePointReached): _M._reach_safe_point,
+    (_P.ABORTING, StepStarted): _M._reach_safe_point,
+    (_P.ABORTING, GradientsCompleted): _M._reach_safe_point,
+    (_P.ABORTING, BarrierPassed): _M._reach_safe_point,
+    (_P.ABORTING, BlockEnded): _M._reach_safe_point,
     (None, SafePointReached): _M._ignore,
     # vote and recovery plan; results for a superseded generation are ignored
     (_P.CONNECT, Connected): _M._connect,

@@ -8,12 +8,12 @@ import enum
 class WorkerPhase(enum.StrEnum):
     """A worker's current phase in the recovery protocol."""
 
-    PARKED = "parked"  # an idle spare, with no generation yet
+    IDLE = "parked"  # an idle spare, with no generation yet
     RUN = "run"  # between steps, forward or backward
-    GATE = "gate"  # waiting in the commit barrier
+    IN_BARRIER = "gate"  # waiting in the commit barrier
     UPDATE = "update"  # masked: from the commit barrier to the end of the block
-    ROLL = "roll"  # masked: applying its own gradients as part of a recovery
-    TURN = "turn"  # poisoned; the user's thread has not reached a safe point yet
+    ROLLING_FORWARD = "roll"  # masked: applying its own gradients as part of a recovery
+    ABORTING = "turn"  # aborted; the user's thread has not reached a safe point yet
     WAIT = "wait"  # waiting at a safe point for a newer generation
     CONNECT = "connect"  # waiting for all members of its generation
     VOTE = "vote"  # waiting for the other members' votes
@@ -23,11 +23,11 @@ class WorkerPhase(enum.StrEnum):
     LEFT = "left"  # fenced or no longer needed; final
 
 
-MASKED = frozenset({WorkerPhase.UPDATE, WorkerPhase.ROLL})
+MASKED = frozenset({WorkerPhase.UPDATE, WorkerPhase.ROLLING_FORWARD})
 # In these phases the user's thread is inside Keepstep, so an interrupt takes effect immediately.
 INTERRUPTIBLE = frozenset(
     {
-        WorkerPhase.PARKED,
+        WorkerPhase.IDLE,
         WorkerPhase.WAIT,
         WorkerPhase.CONNECT,
         WorkerPhase.VOTE,

@@ -14,13 +14,13 @@ from keepstep.checkpoint.pieces import KeyPath, Piece, locate, stage
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.optimizer_state import state_name, state_tensors
-from keepstep.model_aware.checkpointing.outline import Outline, TensorOutline
 from keepstep.model_aware.checkpointing.saved_state import (
     RECORD_BLOB,
     VALUES_BLOB,
     SavedRankState,
     StateTensor,
 )
+from keepstep.model_aware.checkpointing.state_layout import StateLayout, TensorLayout
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.session import ModelAwareSession
 from keepstep.model_aware.state.gradients import SUFFIX
@@ -98,15 +98,16 @@ class StateCapture:
             inexact=[UNPROTECTED] if self._session.checks.disabled else [],
         )
 
-    def outline(self) -> Outline:
+    def state_layout(self) -> StateLayout:
         """Return the structure of the state."""
         protected, state = self._protected, self.state(None, 0)
         paths = self._module_paths() | self._first_paths
         names = {id(parameter): name for name, parameter in protected.parameters().items()}
-        return Outline(
+        return StateLayout(
             shard=self._session.machine.shard,
             tensors={
-                name: _outline(one, paths.get(name, [])) for name, one in model_tensors(protected).items()
+                name: _state_layout(one, paths.get(name, []))
+                for name, one in model_tensors(protected).items()
             },
             parameter_groups={
                 owner: [[names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
@@ -154,9 +155,9 @@ class StateCapture:
         )
 
 
-def _outline(tensor: Tensor, paths: list[KeyPath]) -> TensorOutline:
+def _state_layout(tensor: Tensor, paths: list[KeyPath]) -> TensorLayout:
     local = local_part(tensor)
-    return TensorOutline(
+    return TensorLayout(
         dtype=str(local.dtype),
         shape=tuple(local.shape),
         strides=torch.empty_like(local, device="meta").stride(),  # dense, also for an expanded tensor

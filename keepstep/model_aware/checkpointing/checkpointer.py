@@ -14,7 +14,7 @@ from keepstep.checkpoint.reader import PartReader
 from keepstep.checkpoint.writer import CheckpointPart
 from keepstep.errors import UsageError, WireError
 from keepstep.model_aware.checkpointing.capture import StateCapture
-from keepstep.model_aware.checkpointing.rescue import ModelAwareEmergencySaver
+from keepstep.model_aware.checkpointing.emergency_save import ModelAwareEmergencySaver
 from keepstep.model_aware.checkpointing.resume import load_part
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
 from keepstep.model_aware.recovery.state_sync import SetPosition
@@ -52,7 +52,7 @@ class Checkpointer:
         if self._control.enabled:
             self._capture = StateCapture(session, recorder)
             self._first_step = steps_needed()  # before it, DDP has not chosen its buckets
-            self._control.rescuer = ModelAwareEmergencySaver(
+            self._control.emergency_saver = ModelAwareEmergencySaver(
                 session, self._capture, replicas, mirror, step_start, self._first_step
             )
 
@@ -80,12 +80,12 @@ class Checkpointer:
 
     # ---- saving ---------------------------------------------------------------------------------
 
-    def add_outline(self) -> None:
+    def add_state_layout(self) -> None:
         """Describe the rank's state in its replay log, before that is sent for the last time."""
         replay_log = self._session.groups.replay_log
         if self._control.enabled and replay_log is not None:
             try:
-                replay_log.outline = self._capture.outline().to_bytes()
+                replay_log.state_layout = self._capture.state_layout().to_bytes()
             except Exception as error:  # training continues
                 self._session.log(f"warning: no other rank can save this one: {describe_error(error)}")
 

@@ -16,8 +16,8 @@ from keepstep.errors import KeepstepError
 from keepstep.model_aware.checkpointing.capture import StateCapture
 from keepstep.model_aware.checkpointing.mirrored_part import ScratchRank, mirrored_values
 from keepstep.model_aware.checkpointing.optimizer_state import state_name
-from keepstep.model_aware.checkpointing.outline import Outline
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState
+from keepstep.model_aware.checkpointing.state_layout import StateLayout
 from keepstep.model_aware.collectives import ddp
 from keepstep.model_aware.collectives.replay_log import ReplayLog
 from keepstep.model_aware.mirroring.rank_mirror import ModelAwareMirror
@@ -32,7 +32,7 @@ from keepstep.worker.session.fetch import fetch_record
 
 
 class ModelAwareEmergencySaver:
-    """The `Rescuer` of a model-aware worker.
+    """The `EmergencySaver` of a model-aware worker.
 
     Args:
         step_start: Rewinds the rank to the start of its step. Returns its data cursor and final barrier count.
@@ -79,7 +79,10 @@ class ModelAwareEmergencySaver:
         self._mirror.flush()
         usable, common = current is not None, self._finished_steps(own)
         for rank in missing:
-            if session.directory.mirror_node(rank) and self._outline_of(rank).shard != session.machine.shard:
+            if (
+                session.directory.mirror_node(rank)
+                and self._state_layout_of(rank).shard != session.machine.shard
+            ):
                 common &= self._finished_steps(rank)
                 usable = usable and self._reaches_exactly(rank)
         earlier = (one for one in common if current is None or one.step < current.step)
@@ -123,23 +126,28 @@ class ModelAwareEmergencySaver:
         session, capture = self._session, self._capture
         record = fetch_record(session, rank, lineage.digest).data
         if not (session.machine.has_state and session.machine.lineage == lineage):
-            return self._from_mirror(rank, lineage, self._outline_of(rank), record, None)
+            return self._from_mirror(rank, lineage, self._state_layout_of(rank), record, None)
         state = capture.state(*self._step_start())
         if rank == session.rank:
             return state, capture.pieces(capture.tensors(), state.state_tensors, copy=False), record
-        outline = self._outline_of(rank)
-        if outline.shard == session.machine.shard:
+        state_layout = self._state_layout_of(rank)
+        if state_layout.shard == session.machine.shard:
             return *self._as_replica(state, rank), record
-        return self._from_mirror(rank, lineage, outline, record, self._mirror.values)
+        return self._from_mirror(rank, lineage, state_layout, record, self._mirror.values)
 
-    def _outline_of(self, rank: int) -> Outline:
+    def _state_layout_of(self, rank: int) -> StateLayout:
         data = self._session.link.fetch("journal", rank, lineage=WHOLE).data
-        if data is None or not (outline := ReplayLog.from_bytes(data).outline):
-            raise CheckpointError("no node has the outline of its state")
-        return Outline.from_bytes(outline)
+        if data is None or not (state_layout := ReplayLog.from_bytes(data).state_layout):
+            raise CheckpointError("no node has the layout of its state")
+        return StateLayout.from_bytes(state_layout)
 
     def _from_mirror(
-        self, rank: int, lineage: Lineage, outline: Outline, record: bytes | None, own: ValueTracker | None
+        self,
+        rank: int,
+        lineage: Lineage,
+        state_layout: StateLayout,
+        record: bytes | None,
+        own: ValueTracker | None,
     ) -> tuple[SavedRankState, list[Piece], bytes]:
         """Rebuild a rank. `own` are this worker's values, if it is at `lineage` itself."""
         with self._mirrors_of(rank) as readers:
@@ -150,8 +158,8 @@ class ModelAwareEmergencySaver:
             record = values.record if values.record and values.at_start else record or values.record
             if not record:
                 raise CheckpointError(f"its per-rank state of step {lineage.step} is lost")
-            scratch = ScratchRank(reader, lineage, outline, self._session.protected.optimizers.values())
-        inexact += filter(None, [scratch.inexact, "" if values.at_start else self._mirror.surprise])
+            scratch = ScratchRank(reader, lineage, state_layout, self._session.protected.optimizers.values())
+        inexact += filter(None, [scratch.inexact, "" if values.at_start else self._mirror.inexact_reason])
         return *scratch.part(values, record, inexact, ddp.known_layouts()), record
 
     def _as_replica(self, state: SavedRankState, rank: int) -> tuple[SavedRankState, list[Piece]]:

@@ -15,8 +15,8 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.types import Lineage
 from keepstep.model_aware.checkpointing.capture import state_path
 from keepstep.model_aware.checkpointing.optimizer_state import state_name
-from keepstep.model_aware.checkpointing.outline import Outline
 from keepstep.model_aware.checkpointing.saved_state import SavedRankState, StateTensor
+from keepstep.model_aware.checkpointing.state_layout import StateLayout
 from keepstep.model_aware.mirroring.rebuilding import UNCERTAIN
 from keepstep.model_aware.mirroring.values import MODES, RankValues, ValueTracker, leftover_gradients, predict
 from keepstep.model_aware.state.gradients import SUFFIX
@@ -65,11 +65,15 @@ class ScratchRank:
     """
 
     def __init__(
-        self, reader: MirrorReader, lineage: Lineage, outline: Outline, own_optimizers: Iterable[Optimizer]
+        self,
+        reader: MirrorReader,
+        lineage: Lineage,
+        state_layout: StateLayout,
+        own_optimizers: Iterable[Optimizer],
     ) -> None:
-        self._outline = outline
+        self._state_layout = state_layout
         by_class = {type(one).__name__: one for one in own_optimizers}
-        classes = {owner: kind for owner, kind in outline.optimizers.items() if kind != _ZERO}
+        classes = {owner: kind for owner, kind in state_layout.optimizers.items() if kind != _ZERO}
         if missing := sorted(set(classes.values()) - by_class.keys()):
             raise CheckpointError(
                 f"this rank has no {missing[0]} with which to replay the other rank's updates"
@@ -80,20 +84,22 @@ class ScratchRank:
         self._optimizers = shard.optimizers
         self._tensors = {name: one for name, one in shard.tensors.items() if id(one) not in shard.names}
         for owner, optimizer in shard.optimizers.items():  # a mirror knows parameters only by their position
-            for names, group in zip(outline.parameter_groups[owner], optimizer.param_groups, strict=True):
+            for names, group in zip(
+                state_layout.parameter_groups[owner], optimizer.param_groups, strict=True
+            ):
                 self._tensors.update(zip(names, group["params"], strict=True))
 
     def part(
         self, values: RankValues, record: bytes, inexact: list[str], buckets: dict[str, list[list[int]]]
     ) -> tuple[SavedRankState, list[Piece]]:
         """Return what the rank itself would have saved."""
-        outline = self._outline
+        state_layout = self._state_layout
         pieces = [self._piece(name, tensor) for name, tensor in self._tensors.items()]
         pieces += [self._piece(name, tensor) for name, tensor in decode_record(record)["buffers"].items()]
         described, plain = self._optimizer_state(pieces)
         left = leftover_gradients(values)
         for name in values.gradients or ():
-            like = outline.tensors[name.removesuffix(SUFFIX)]
+            like = state_layout.tensors[name.removesuffix(SUFFIX)]
             gradient = torch.empty_strided(
                 like.shape, like.strides, dtype=dtype_named(like.dtype), device="cpu"
             )
@@ -105,24 +111,25 @@ class ScratchRank:
         state = SavedRankState(
             values={
                 "groups": {
-                    owner: list(objects[f"{owner}.param_groups"].values()) for owner in outline.optimizers
+                    owner: list(objects[f"{owner}.param_groups"].values())
+                    for owner in state_layout.optimizers
                 },
-                "others": {name: objects[name] for name in outline.registered if name in objects},
+                "others": {name: objects[name] for name in state_layout.registered if name in objects},
                 "state": plain,
             },
             modes=objects[MODES],
-            optimizers=outline.optimizers,
-            registered=outline.registered,
+            optimizers=state_layout.optimizers,
+            registered=state_layout.registered,
             state_tensors=described,
             gradients=values.gradients,
-            buckets=buckets | outline.buckets,
-            omitted=outline.omitted,
+            buckets=buckets | state_layout.buckets,
+            omitted=state_layout.omitted,
             inexact=inexact,
         )
         return state, pieces
 
     def _piece(self, name: str, tensor: Tensor) -> Piece:
-        like = self._outline.tensors.get(name)
+        like = self._state_layout.tensors.get(name)
         if like is None:
             return Piece(name, tensor)
         return Piece(
@@ -131,19 +138,21 @@ class ScratchRank:
 
     def _optimizer_state(self, pieces: list[Piece]) -> tuple[list[StateTensor], dict[str, dict[str, Any]]]:
         """Append the state tensors to `pieces`. Returns their descriptions and the optimizers' other state."""
-        outline = self._outline
-        known = {one[:3]: one[4] for one in outline.state_tensors}
+        state_layout = self._state_layout
+        known = {one[:3]: one[4] for one in state_layout.state_tensors}
         described: list[StateTensor] = []
         plain: dict[str, dict[str, Any]] = {}
         for owner, optimizer in self._optimizers.items():
-            for name in (name for group in outline.parameter_groups[owner] for name in group):
-                like = outline.tensors[name]
+            for name in (name for group in state_layout.parameter_groups[owner] for name in group):
+                like = state_layout.tensors[name]
                 for key, value in optimizer.state.get(self._tensors[name], {}).items():
                     if not isinstance(value, Tensor):
                         plain.setdefault(f"{owner}/{name}", {})[key] = value
                         continue
                     usual = like.distribution if value.shape == like.shape and key != "step" else None
-                    distribution = known.get((owner, name, key), usual)  # it may be newer than the outline
+                    distribution = known.get(
+                        (owner, name, key), usual
+                    )  # it may be newer than the state layout
                     described.append((owner, name, key, value.is_cpu or like.on_host, distribution))
                     position = like.position if distribution == like.distribution else None
                     paths = (state_path(owner, name, key, like.paths),)

@@ -1,6 +1,6 @@
 """The structure of a rank's state without its values, so that another rank can save it after its death.
 
-The other rank may hold shards of other sizes, or another pipeline stage. The outline is part of the rank's replay
+The other rank may hold shards of other sizes, or another pipeline stage. The state layout is part of the rank's replay
 log, and is backed up with it.
 """
 
@@ -16,7 +16,7 @@ from keepstep.worker.tensors import serialization
 
 
 @dataclass(frozen=True, slots=True)
-class TensorOutline:
+class TensorLayout:
     """A parameter, buffer or registered tensor. `shape` and `strides` are those of the rank's shard."""
 
     dtype: str
@@ -29,7 +29,7 @@ class TensorOutline:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outline:
+class StateLayout:
     """The names and shapes of one rank's state.
 
     Attributes:
@@ -41,7 +41,7 @@ class Outline:
     """
 
     shard: str
-    tensors: dict[str, TensorOutline]
+    tensors: dict[str, TensorLayout]
     parameter_groups: dict[str, list[list[str]]]
     omitted: list[str]
     optimizers: dict[str, str]
@@ -53,11 +53,11 @@ class Outline:
         return serialization.to_bytes(dataclasses.asdict(self))
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Outline:
+    def from_bytes(cls, data: bytes) -> StateLayout:
         """Raises WireError for malformed data."""
         content = serialization.from_bytes(data)
         content["tensors"] = {
-            name: TensorOutline(**one | {"position": one["position"] and ShardPosition(**one["position"])})
+            name: TensorLayout(**one | {"position": one["position"] and ShardPosition(**one["position"])})
             for name, one in content["tensors"].items()
         }
         return cls(**content)

@@ -83,7 +83,7 @@ class BucketGroup(dist.ProcessGroup):
             part.copy_(torch.tensor(self.layout[len(parts)]))
         else:
             self._elastic.collective("broadcast", (tensors, options), {}).wait()
-            if self._elastic.registry.poisoned:
+            if self._elastic.registry.aborted:
                 raise StepInterrupted("the job is recovering; DDP keeps its current buckets")
         parts.append(part.tolist())
         if len(parts) == _LAYOUT_PARTS:

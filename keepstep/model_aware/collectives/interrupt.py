@@ -28,7 +28,7 @@ _CALL = nn.Module._call_impl.__code__
 class StepStatus(Protocol):
     """Whether the current step has failed, as the registry of process groups reports it."""
 
-    poisoned: bool
+    aborted: bool
 
     @property
     def in_aborted_step(self) -> bool: ...
@@ -68,7 +68,7 @@ def install_backward_hooks(parameters: Iterable[Tensor], groups: StepStatus) -> 
     """
 
     def arrived(_: Tensor) -> None:
-        if groups.poisoned:
+        if groups.aborted:
             interrupt_if_aborted(groups)
 
     trained = [

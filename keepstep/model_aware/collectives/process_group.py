@@ -1,7 +1,7 @@
 """Elastic process groups: a permanent outer group around an inner group that lasts one generation.
 
 The script, DDP, FSDP2, DeviceMesh and DTensor hold an `ElasticGroup`, which forwards collectives to its inner
-group. A failure poisons all groups (`GroupRegistry.poison`). The failed collective returns placeholder
+group. A failure aborts all groups (`GroupRegistry.abort`). The failed collective returns placeholder
 values, and the next one on the main thread interrupts the step. Other collectives return at once without
 communicating. Voting and state are handled by the session.
 """
@@ -50,7 +50,7 @@ from keepstep.worker.groups.work import BatchWork, DoneWork, outputs_of
 from keepstep.worker.process import error_classifier
 
 _BACKENDS = frozenset({BACKEND_NAME, "gloo", "nccl"})
-MAX_POISONED_COLLECTIVES = 100_000
+MAX_ABORTED_COLLECTIVES = 100_000
 _MAIN = threading.main_thread().ident
 
 
@@ -142,7 +142,7 @@ class ElasticGroup(ForwardingGroup):
         if timeout is not None:
             limit_s = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
             deadline_s = time.monotonic() + limit_s
-            while not (work.is_completed() or self.registry.poisoned):
+            while not (work.is_completed() or self.registry.aborted):
                 if time.monotonic() > deadline_s:
                     raise RuntimeError(f"monitored_barrier: not all ranks arrived within {limit_s:g} s")
                 time.sleep(0.005)
@@ -157,7 +157,7 @@ class ElasticGroup(ForwardingGroup):
     # ---- collective dispatch --------------------------------------------------------------------
 
     def collective(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
-        """Run collective `name` on the inner group, or fake it locally. In a step, a lost peer poisons the
+        """Run collective `name` on the inner group, or fake it locally. In a step, a lost peer aborts the
         groups.
         """
         if self._batches and (batch := self._batches.get(threading.get_ident())):
@@ -168,7 +168,7 @@ class ElasticGroup(ForwardingGroup):
         if (
             threading.get_ident() != _MAIN
             and _is_background_thread()
-            and not (registry.solo or registry.poisoned)
+            and not (registry.warming_up or registry.aborted)
         ):
             return self._in_background(name, arguments, options)
         if not (registry.open or self._admit(name)) or self.inner is None:
@@ -191,17 +191,17 @@ class ElasticGroup(ForwardingGroup):
     def _admit(self, name: str) -> bool:
         """Return whether a collective may run outside a step or an aside. Raises UsageError."""
         registry = self.registry
-        if registry.forked or registry.solo:
+        if registry.forked or registry.warming_up:
             return False
         if registry.place is ScriptPlace.AFTER_BREAK:
             all_ranks = self.size() == registry.world_size and CODES.get(name, 0) < FIRST_P2P_CODE
             if all_ranks and threading.get_ident() == _MAIN:
                 registry.close_loop()
-        elif registry.place in (ScriptPlace.AFTER_BARRIER, ScriptPlace.OUTSIDE) and not registry.poisoned:
+        elif registry.place in (ScriptPlace.AFTER_BARRIER, ScriptPlace.OUTSIDE) and not registry.aborted:
             registry.on_misplaced(name, MISPLACED_MESSAGES[registry.place].format(name=name))
         else:
             return False
-        return not registry.poisoned
+        return not registry.aborted
 
     def _in_background(self, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Run a collective for a thread that the script started, such as an asynchronous checkpoint.
@@ -241,14 +241,14 @@ class ElasticGroup(ForwardingGroup):
         registry = self.registry
         if registry.forked:
             raise UsageError(IN_LOADER_WORKER.format(name=name))
-        if registry.solo:
+        if registry.warming_up:
             outputs = outputs_of(name, arguments)
             if registry.replay_log is None or not registry.replay_log.replay(self.key, name, outputs):
                 fake_collectives.fill_outputs(name, self.size(), self.getRank(), arguments)
             return DoneWork(result_of(arguments))
-        if registry.poisoned:
+        if registry.aborted:
             interrupt_if_aborted(registry)
-            self._fake_poisoned(name, arguments)
+            self._fake_aborted(name, arguments)
             return DoneWork(result_of(arguments))
         if registry.place is ScriptPlace.FINISH and self.size() == 1:
             fake_collectives.fill_outputs(name, 1, 0, arguments)  # no other rank is involved
@@ -261,30 +261,30 @@ class ElasticGroup(ForwardingGroup):
         )
 
     def collective_failed(self, name: str, arguments: tuple[Any, ...], error: Exception) -> None:
-        """Poison the groups, notify the session and fill the outputs with placeholder values.
+        """Abort the groups, notify the session and fill the outputs with placeholder values.
 
         The error is raised instead if the job is only observed, or if the arguments were invalid, which no
         recovery would fix.
         """
-        if error_classifier.is_invalid_argument(error) and not self.registry.poisoned:
+        if error_classifier.is_invalid_argument(error) and not self.registry.aborted:
             raise error
-        self.registry.poison(f"{name} on ranks {self.ranks}: {_first_line(error)}")
+        self.registry.abort(f"{name} on ranks {self.ranks}: {_first_line(error)}")
         if self.registry.observing:
             raise error
-        self._fake_poisoned(name, arguments)
+        self._fake_aborted(name, arguments)
 
-    def _fake_poisoned(self, name: str, arguments: tuple[Any, ...]) -> None:
+    def _fake_aborted(self, name: str, arguments: tuple[Any, ...]) -> None:
         registry = self.registry
-        registry.poisoned_collectives += 1
+        registry.aborted_collectives += 1
         if _is_background_thread():
             raise ConnectionError(RECOVERING.format(name=name))
         if registry.place is ScriptPlace.SETUP:
             registry.on_setup_failure()  # setup is never recovered: all ranks restart
         if registry.place is not ScriptPlace.STEP and registry.place is not ScriptPlace.AFTER_BARRIER:
             raise StepInterrupted(f"{name} was interrupted by a recovery ({registry.place.value})")
-        if registry.poisoned_collectives > MAX_POISONED_COLLECTIVES:
+        if registry.aborted_collectives > MAX_ABORTED_COLLECTIVES:
             raise StepInterrupted(
-                f"{MAX_POISONED_COLLECTIVES} collectives in one poisoned step: the script is probably looping on "
+                f"{MAX_ABORTED_COLLECTIVES} collectives in one aborted step: the script is probably looping on "
                 "a reduced flag"
             )
         if arguments:  # released once a stream has waited for the result
@@ -349,7 +349,7 @@ def register(registry: GroupRegistry[ElasticGroup], *, devices: list[str]) -> No
     c10d_compat.install(ElasticGroup)
 
     def setup_log() -> ReplayLog | None:
-        return registry.replay_log if registry.solo and registry.place is ScriptPlace.SETUP else None
+        return registry.replay_log if registry.warming_up and registry.place is ScriptPlace.SETUP else None
 
     patch_broadcast_object_list(setup_log)
 

@@ -1,6 +1,6 @@
 """The registry of a process's elastic groups and their pending collectives.
 
-`keepstep.model_aware.collectives.process_group` defines how a poisoned group behaves.
+`keepstep.model_aware.collectives.process_group` defines how an aborted group behaves.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class GroupRegistry(GroupStatus, Generic[Group]):
     @property
     def in_aborted_step(self) -> bool:
         """Whether the training thread is in an aborted block, before its commit barrier."""
-        return self.poisoned and not self.solo and self.place is ScriptPlace.STEP
+        return self.aborted and not self.warming_up and self.place is ScriptPlace.STEP
 
     @property
     def in_step(self) -> bool:
@@ -80,7 +80,7 @@ class GroupRegistry(GroupStatus, Generic[Group]):
         self.members.append(group)
         if self.flight_recorder is not None:
             group.flight_recorder = self.flight_recorder.add_group()
-        if self.connect_new is not None and not self.solo:
+        if self.connect_new is not None and not self.warming_up:
             self.connect_new(group)
 
     def ordinal(self, ranks: list[int]) -> int:
@@ -93,17 +93,17 @@ class GroupRegistry(GroupStatus, Generic[Group]):
         while queue and queue[0].is_completed():
             failure = queue.popleft().failure()
             if failure is not None:
-                self.poison(failure)
+                self.abort(failure)
         queue.append(operation)
 
     def finish_outstanding(self) -> bool:
-        """Wait for all running collectives. Return False if the groups are poisoned."""
+        """Wait for all running collectives. Return False if the groups are aborted."""
         if self.outstanding:
             began_ns = time.monotonic_ns()
             while self.outstanding:
                 self.outstanding.popleft().wait()
             self.waits.end(began_ns)
-        return not self.poisoned
+        return not self.aborted
 
     def find_failure(self) -> str | None:
         """Return the error of a failed collective in this step, if any. DDP may raise before Keepstep sees

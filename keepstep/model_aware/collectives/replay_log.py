@@ -95,7 +95,7 @@ class ReplayLog:
         self.replayed: deque[LogEntry] = deque(maxlen=2)
         self.groups: list[str] = []  # keys of the rank's groups, in creation order
         self.parameters = ""  # digest of the parameter names
-        self.outline = b""  # of the rank's state, if the job saves checkpoints
+        self.state_layout = b""  # of the rank's state, if the job saves checkpoints
         self.setup_over = False
         self.whole = False  # whether the log includes the first steps
         self.fetch_whole: Callable[[], ReplayLog] | None = None  # blocks until the rank has run those steps
@@ -168,7 +168,9 @@ class ReplayLog:
             raise UsageError(TOO_LARGE.format(found=self._bytes / (1 << 20), packed="", limit=limit))
         entries = {key: list(kept) for key, kept in self._entries.items()}
         own = {"groups": self.groups, "parameters": self.parameters, "whole": self.whole}
-        data = zlib.compress(serialization.to_bytes({**own, "outline": self.outline, "entries": entries}), 1)
+        data = zlib.compress(
+            serialization.to_bytes({**own, "outline": self.state_layout, "entries": entries}), 1
+        )
         if len(data) > MAX_LOG_BYTES:
             raise UsageError(
                 TOO_LARGE.format(found=len(data) / (1 << 20), packed=" when compressed", limit=limit)
@@ -188,7 +190,7 @@ class ReplayLog:
             raise WireError(f"cannot decompress the replay log: {error}") from None
         content = serialization.from_bytes(plain)
         replay_log.groups, replay_log.parameters = content["groups"], content["parameters"]
-        replay_log.whole, replay_log.outline = content["whole"], content["outline"]
+        replay_log.whole, replay_log.state_layout = content["whole"], content["outline"]
         replay_log._entries = {key: deque(kept) for key, kept in content["entries"].items()}
         return replay_log
 

@@ -1,4 +1,4 @@
-"""Work handles for collectives. In a step, a failure poisons the groups instead of raising.
+"""Work handles for collectives. In a step, a failure aborts the groups instead of raising.
 
 gloo never completes an operation whose connection ended in the middle of a message (see
 `keepstep.worker.groups.gloo`). So `wait_for_completion` polls, and `Operation.free` releases waiters in
@@ -119,7 +119,7 @@ class Operation:
         self.awaited_in_cpp = awaited_in_cpp
 
     def wait(self) -> None:
-        """Wait for completion. In a step, a failure poisons the groups instead of raising."""
+        """Wait for completion. In a step, a failure aborts the groups instead of raising."""
         work, group = self.work, self._group
         if work is None:
             return
@@ -206,7 +206,7 @@ class Operation:
                 pass
 
     def free(self) -> None:
-        """Unblock a waiter in C++ after the fabric has quiesced. The step is already poisoned."""
+        """Unblock a waiter in C++ after the fabric has quiesced. The step is already aborted."""
         work = self.work
         if work is not None and self.awaited_in_cpp and not work.is_completed():
             work.get_future().set_result(result_of(self._arguments))
@@ -243,7 +243,7 @@ class BackgroundWork(Work):
 
 
 class GuardedWork(Work):
-    """The script's handle of a running collective. In a step, `wait()` poisons the groups instead of raising."""
+    """The script's handle of a running collective. In a step, `wait()` aborts the groups instead of raising."""
 
     def __init__(self, operation: Operation, waits: WaitTimer, result: Any = None) -> None:
         super().__init__()

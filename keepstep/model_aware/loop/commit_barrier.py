@@ -240,10 +240,10 @@ class CommitBarrier:
             copy = self._prefetch.synchronize(fabric, (one.work for one in groups.outstanding))
 
         try:
-            if not groups.poisoned:
+            if not groups.aborted:
                 groups.waits.on_stream(wait)
         except RuntimeError as error:
-            groups.poison(str(error).partition("\n")[0][:200])
+            groups.abort(str(error).partition("\n")[0][:200])
             if groups.observing:
                 raise
         if not groups.finish_outstanding():
@@ -266,10 +266,10 @@ class CommitBarrier:
         groups = session.groups
         session.segment.enter(Phase.GATE)
         if session.local_barrier is not None:
-            value = session.local_barrier.reduce(pending, lambda: groups.poisoned or session.released)
+            value = session.local_barrier.reduce(pending, lambda: groups.aborted or session.released)
             if self._faults.ordered:
                 self._faults.miss_barrier()
-            return None if groups.poisoned else value
+            return None if groups.aborted else value
         world = groups.members[0]
         if world.inner is None:
             return None
@@ -279,10 +279,10 @@ class CommitBarrier:
             )
             world.wait_for(barrier.contribute(pending))
         except RuntimeError as error:
-            groups.poison(f"commit barrier: {str(error).splitlines()[0][:200]}")
-            if groups.observing and not groups.poisoned:
+            groups.abort(f"commit barrier: {str(error).splitlines()[0][:200]}")
+            if groups.observing and not groups.aborted:
                 raise  # an unprotected job does not recover
             return None
         if self._faults.ordered:
             self._faults.miss_barrier()
-        return None if groups.poisoned else barrier.largest
+        return None if groups.aborted else barrier.largest

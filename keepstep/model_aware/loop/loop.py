@@ -324,7 +324,7 @@ class Loop:
             machine.step_count - session.checkpoints.start_step, self.progress.resumption_due
         ):
             self._described = True
-            self.checkpointer.add_outline()
+            self.checkpointer.add_state_layout()
             describe_state(session, self.recorder)
             if session.directory.mirrors_pending:
                 self.mirror.assignment.await_decision()
@@ -407,7 +407,7 @@ class Loop:
             session.log("the script modifies its batches in place; it gets copies from now on")
         if self.barrier.passed:
             self._commit()
-        elif session.groups.poisoned:
+        elif session.groups.aborted:
             self.progress.rewind_due = True
         else:
             session.groups.waits.end(time.monotonic_ns())  # a micro-batch's backward may have waited, too
@@ -424,7 +424,7 @@ class Loop:
         if not self._guard.end_update() or not isinstance(error, Exception | StepInterrupted | None):
             return False
         session.groups.set_state(place=ScriptPlace.OUTSIDE)
-        session.groups.poison(TORN, report=False)
+        session.groups.abort(TORN, report=False)
         session.dispatch(UpdateTorn(reason=TORN))
         session.dispatch(_BLOCK_ENDED)
         self.recorder.forget()
@@ -443,8 +443,8 @@ class Loop:
             return False
         failure = groups.find_failure() or error_classifier.lost_peer(error)
         if failure is not None:
-            groups.poison(failure)
-        if groups.poisoned:
+            groups.abort(failure)
+        if groups.aborted:
             self.progress.rewind_due = True
             return True
         return False
@@ -540,8 +540,8 @@ class Loop:
             run_always_call_hooks(error)
         if error is None or isinstance(error, StepInterrupted):
             return True
-        if isinstance(error, Exception) and (groups.poisoned or groups.find_failure() is not None):
-            groups.poison(f"aside: {error}")
+        if isinstance(error, Exception) and (groups.aborted or groups.find_failure() is not None):
+            groups.abort(f"aside: {error}")
             return True
         return False
 

@@ -32,7 +32,7 @@ class UpdateGuard:
 
     def begin_update(self) -> None:
         """Call once the commit barrier is passed."""
-        self._communicated, self._faked = False, self._session.groups.poisoned_collectives
+        self._communicated, self._faked = False, self._session.groups.aborted_collectives
 
     def end_update(self) -> bool:
         """Return whether a failure has torn the update. Call at the end of a block that passed the barrier."""
@@ -40,9 +40,9 @@ class UpdateGuard:
         used_stale_copy = self.zero.end_block()
         if self._communicated:
             self._await_collectives()
-        if not groups.poisoned:
+        if not groups.aborted:
             return used_stale_copy
-        return used_stale_copy or self._communicated or groups.poisoned_collectives > self._faked
+        return used_stale_copy or self._communicated or groups.aborted_collectives > self._faked
 
     def check_mirrored(self) -> None:
         """Turn protection off if the optimizer communicates and the rank gets no mirror. Call between steps."""
@@ -80,11 +80,11 @@ class UpdateGuard:
     def _await_collectives(self) -> None:
         """A failure of a GPU collective only shows once the device has been waited for."""
         groups, fabric = self._session.groups, self._session.fabric
-        if isinstance(fabric, NcclFabric) and not groups.poisoned:
+        if isinstance(fabric, NcclFabric) and not groups.aborted:
             try:
                 fabric.synchronize(one.work for one in groups.outstanding)
             except RuntimeError as error:
-                groups.poison(str(error).partition("\n")[0][:200])
+                groups.abort(str(error).partition("\n")[0][:200])
                 if groups.observing:
                     raise
         groups.finish_outstanding()

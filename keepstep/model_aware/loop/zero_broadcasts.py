@@ -65,24 +65,24 @@ class ZeroBroadcasts:
         if session.groups.place is not ScriptPlace.AFTER_BARRIER:
             broadcast()
             return
-        rolling = session.machine.phase is WorkerPhase.ROLL  # the other ranks are past this update
+        rolling = session.machine.phase is WorkerPhase.ROLLING_FORWARD  # the other ranks are past this update
         if not rolling:
             with contextlib.suppress(StepInterrupted):
                 self._run(broadcast)
                 self._confirm()
-        if (rolling or session.groups.poisoned) and self._watch is None:
+        if (rolling or session.groups.aborted) and self._watch is None:
             self._watch = _UseWatch(zero.copied_parameters(self._optimizers))
             self._watch.__enter__()
 
     def _run(self, broadcast: Callable[[], None]) -> None:
         groups = self._session.groups
-        place, faked = groups.place, groups.poisoned_collectives
+        place, faked = groups.place, groups.aborted_collectives
         groups.set_state(place=ScriptPlace.ASIDE)
         try:
             broadcast()
         finally:
             groups.set_state(place=place)
-            groups.poisoned_collectives = faked  # these do not tear the update
+            groups.aborted_collectives = faked  # these do not tear the update
 
 
 class _UseWatch(TorchDispatchMode):

@@ -39,11 +39,11 @@ class JobFacts:
             self._key, self._packed = key, zlib.compress(json.dumps([layouts, sets.decode()]).encode())
         return self._packed
 
-    def restore(self, packed: bytes, annex: bytes) -> None:
-        """Adopt the facts that no survivor has supplied, and those in the `annex` of the rank's state record."""
+    def restore(self, packed: bytes, extras: bytes) -> None:
+        """Adopt the facts that no survivor has supplied, and those in the `extras` of the rank's state record."""
         layouts, sets = json.loads(zlib.decompress(packed))
         ddp.restore_layouts(layouts)
-        self._replicas.after_rebuild(annex, sets.encode())
+        self._replicas.after_rebuild(extras, sets.encode())
 
 
 def values_key(lineage: Lineage, at_barrier: RankValues | None = None) -> str:
@@ -72,7 +72,7 @@ class ModelAwareMirror:
         self._weights = self._collect_weights()
         self._flushing = False
         self.assignment = MirrorAssignment(
-            session, self.shard, cancelled=lambda: session.groups.poisoned and not self._flushing
+            session, self.shard, cancelled=lambda: session.groups.aborted and not self._flushing
         )
         self._mirror = self.assignment.mirror
         self._begun: Lineage | None = None  # the lineage at which the values were captured
@@ -108,9 +108,9 @@ class ModelAwareMirror:
         return self.active and self._mirror.has_full_snapshots
 
     @property
-    def surprise(self) -> str:
+    def inexact_reason(self) -> str:
         """Why the last update differed from the one that was logged, or ""."""
-        return self._mirror.surprise if self.active else ""
+        return self._mirror.inexact_reason if self.active else ""
 
     # ---- steps ----------------------------------------------------------------------------------
 

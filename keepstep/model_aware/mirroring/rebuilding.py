@@ -70,9 +70,9 @@ class ModelAwareRebuilder:
             return
         if plan.courses[session.worker] is not Course.REBUILD:
             self._lookup.close()
-        keeps, surprise = plan.courses[session.worker] is Course.KEEP, self._mirror.surprise
-        if keeps and surprise and Course.REBUILD in plan.courses.values():
-            session.protected.inexact.mark(surprise, once=True)
+        keeps, inexact_reason = plan.courses[session.worker] is Course.KEEP, self._mirror.inexact_reason
+        if keeps and inexact_reason and Course.REBUILD in plan.courses.values():
+            session.protected.inexact.mark(inexact_reason, once=True)
 
     def rebuild(self, action: RebuildState) -> TransferResult:
         """Restore the rank at the plan's step. Raises ProtectionError and the errors of agents."""

@@ -1,4 +1,4 @@
-"""Make DDP and FSDP2 wrappers reusable after a step that was poisoned or ended with an exception.
+"""Make DDP and FSDP2 wrappers reusable after a step that was aborted or ended with an exception.
 
 Without a reset, DDP's reducer still waits for the gradients of the interrupted backward and raises in the
 next forward, and FSDP2 silently computes wrong losses. Call `reset` on **all** ranks, including a

@@ -126,7 +126,7 @@ class Promotion:
         set_rank_environment(rank)
         session.learn_shard()
         session.groups.replay_log = None
-        session.groups.set_state(solo=False, place=ScriptPlace.OUTSIDE, poisoned=True)
+        session.groups.set_state(warming_up=False, place=ScriptPlace.OUTSIDE, aborted=True)
         session.warming_up = False
         session.join()
         return True

@@ -138,7 +138,7 @@ class Recovery:
             self._migration_source.offer_checksums()
         elif self._migration_source.active:
             self._migration_source.end()
-        session.groups.set_state(poisoned=True)
+        session.groups.set_state(aborted=True)
         if session.fabric is not None:
             session.fabric.abort()
             session.fabric.wait_aborted()
@@ -169,7 +169,7 @@ class Recovery:
         self._connect_s = time.monotonic() - started_s
         with session.lock:
             if session.is_current(generation):
-                session.groups.set_state(poisoned=False)
+                session.groups.set_state(aborted=False)
                 session.dispatch(Connected(generation=generation.number))
 
     def _vote(self, generation: Generation, vote: Vote) -> None:

@@ -92,7 +92,7 @@ class StateExchange:
             )  # targets connect and wait for the offer
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
-            session.groups.poison(f"offering state: {error}")
+            session.groups.abort(f"offering state: {error}")
             return
         manifest, buffers = build_manifest(
             session,
@@ -119,7 +119,7 @@ class StateExchange:
         try:
             device_transfer.serve(session, self._faults, self._targets, manifest, buffers)
         except (ProtectionError, TransferError, TimeoutError) as error:
-            session.groups.poison(f"sending state: {error}")
+            session.groups.abort(f"sending state: {error}")
         finally:
             assert self._server is not None and self._offered is not None
             self._server.withdraw(self._offered)
@@ -175,7 +175,7 @@ class StateExchange:
             action.sources[:MAX_SOURCES],
             lineage.step,
             limit_s,
-            lambda: self._fetch_annex(lineage.digest),
+            lambda: self._fetch_extras(lineage.digest),
         )
         addresses = {worker: store.get_within(f"serve/{worker}", limit_s).decode() for worker in sources}
         if not addresses:
@@ -199,7 +199,7 @@ class StateExchange:
         store.set(f"copied/{session.worker}", b"1")
         return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 
-    def _fetch_annex(self, lineage: str) -> bytes:
+    def _fetch_extras(self, lineage: str) -> bytes:
         assert self._session.rank is not None
         data = fetch_record(self._session, self._session.rank, lineage).data
         return b"" if data is None else decode_record(data)["annex"]

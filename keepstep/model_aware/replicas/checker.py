@@ -20,7 +20,7 @@ from keepstep.core.replicas.comparison import (
 )
 from keepstep.core.text import numbers
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.replicas.annex import Annex
+from keepstep.model_aware.replicas.extras import ReplicatedExtras
 from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.replicas.sets import ReplicaSets
 from keepstep.worker.session.state_report import ROUNDS
@@ -47,12 +47,14 @@ class ReplicaChecker:
         self._recorder = recorder
         self._protected = session.protected
         self._inventory = ReplicaInventory(session.protected)
-        self._annex = Annex(session.protected, self._inventory)
+        self._extras = ReplicatedExtras(session.protected, self._inventory)
         self._sets = ReplicaSets()
         self._knows_set = self._lacks_sets = False
         self._period = session.link.welcome.replica_check_steps
-        self._in_annex: set[str] = set()  # objects that differ and are small enough for the annex
-        self._bases: dict[int, bytes] = {}  # step count -> the annex from before that update
+        self._in_extras: set[str] = (
+            set()
+        )  # objects that differ and are small enough for the replicated extras
+        self._bases: dict[int, bytes] = {}  # step count -> the replicated extras from before that update
         self._unverified: set[str] = set()  # names in which the sources of a copy differed
         self._failed = False
         self.excluded: frozenset[str] = frozenset()  # per-rank from the start: never copied from a replica
@@ -73,13 +75,13 @@ class ReplicaChecker:
         try:
             check()
         except Exception as error:
-            self._failed, self._recorder.annex = True, b""
+            self._failed, self._recorder.extras = True, b""
             self._warn(f"replicas are no longer compared ({type(error).__name__}: {error})")
 
     def _at_barrier(self) -> None:
         step = self._session.machine.step_count
         self._bases.pop(step - 1, None)
-        self._recorder.annex = self._bases[step + 1] = self._annex.at_barrier()
+        self._recorder.extras = self._bases[step + 1] = self._extras.at_barrier()
 
     def _at_boundary(self) -> None:
         session = self._session
@@ -88,7 +90,7 @@ class ReplicaChecker:
         if not self._knows_set:
             self._find_set(step - session.checkpoints.start_step)
         elif self._period and step % (interval := max(1, self._period // ROUNDS)) == 0:
-            gathered = self._annex.gather_samples()
+            gathered = self._extras.gather_samples()
             rounds = min(ROUNDS, self._period)
             share = step // interval % rounds
             table = encode(self._table(lambda name: zlib.crc32(name.encode()) % rounds == share))
@@ -97,9 +99,9 @@ class ReplicaChecker:
         pending = self._protected.diverged.pending
         while pending:
             self._keep_per_rank([pending.popleft() for _ in range(len(pending))])
-        self._recorder.annex = self._annex.at_boundary(gathered)
-        if self._in_annex and (grown := {name for name in self._in_annex if not self._annex.track(name)}):
-            self._in_annex -= grown
+        self._recorder.extras = self._extras.at_boundary(gathered)
+        if self._in_extras and (grown := {name for name in self._in_extras if not self._extras.track(name)}):
+            self._in_extras -= grown
             self._promote(grown)
 
     def _table(self, selected: Callable[[str], bool] = lambda name: True) -> dict[str, ReplicaEntry]:
@@ -185,8 +187,8 @@ class ReplicaChecker:
         if not (new := set(names) - known):
             return
         known |= new
-        self._in_annex.update(filter(self._annex.track, new))
-        if self._promote(new - self._in_annex) and self._session.rank == 0:
+        self._in_extras.update(filter(self._extras.track, new))
+        if self._promote(new - self._in_extras) and self._session.rank == 0:
             self._session.log(
                 f"state that differs between ranks is backed up per rank: {list_names(sorted(new))}"
             )
@@ -224,7 +226,7 @@ class ReplicaChecker:
         """Fill in the slices of the tensors that a copy provides. The others come from the lost rank's record."""
         recorded = self.excluded.union(self._recorder.recorded_buffers, self._protected.diverged.names)
         for found, snapshot in zip(slices, (None, self.source_data()["base"]), strict=True):
-            found.update(item for item in self._annex.slices(snapshot).items() if item[0] not in recorded)
+            found.update(item for item in self._extras.slices(snapshot).items() if item[0] not in recorded)
 
     def source_data(self) -> dict[str, Any]:
         """Return what `after_copy` needs to know about this worker as the source."""
@@ -237,12 +239,12 @@ class ReplicaChecker:
         sources: Sequence[int],
         step: int,
         timeout_s: float,
-        fetch_annex: Callable[[], bytes],
+        fetch_extras: Callable[[], bytes],
     ) -> list[int]:
         """Compare the sources of a copy and return those to copy from.
 
         Args:
-            fetch_annex: Returns the lost rank's last annex, or b"". It is only called if the sources differ.
+            fetch_extras: Returns the lost rank's last replicated extras, or b"". It is only called if the sources differ.
         """
         self._unverified = set()
         if len(sources) < 2:
@@ -252,10 +254,10 @@ class ReplicaChecker:
         slices = {source: store.get_within(f"slices/{source}", timeout_s) for source in sources}
         if len(set(encoded.values())) == len(set(slices.values())) == 1:
             return list(sources)
-        tables, annex = decode_all(encoded), fetch_annex()
-        result, moment = compare(tables), int(self._annex.precedes_update(annex))
+        tables, extras = decode_all(encoded), fetch_extras()
+        result, moment = compare(tables), int(self._extras.precedes_update(extras))
         samples = {source: json.loads(data)[moment] for source, data in slices.items()}
-        choice = choose_sources(tables, result, samples, self._annex.slices(annex))
+        choice = choose_sources(tables, result, samples, self._extras.slices(extras))
         self._unverified = set(choice.unverified)
         if result.corrupted:
             self._warn(f"the replicas to copy from differ in {list_names(result.corrupted)}", once=True)
@@ -274,22 +276,22 @@ class ReplicaChecker:
         """Call after the state was loaded from a checkpoint."""
         self._inventory.watch_frozen()
 
-    def after_rebuild(self, annex: bytes, encoded_sets: bytes) -> None:
+    def after_rebuild(self, extras: bytes, encoded_sets: bytes) -> None:
         """Call after the rank's own state was restored from its mirror, which needs no correction."""
         if self._lacks_sets:
             self._sets.encoded = encoded_sets
             self._inherit_set()
-        self._annex.inherit(annex)
+        self._extras.inherit(extras)
         self._inventory.watch_frozen()
         self._bases = {}
 
-    def after_copy(self, step: int, annex: bytes, source: dict[str, Any]) -> None:
-        """Correct the copy with the lost rank's annex, after its record is loaded."""
+    def after_copy(self, step: int, extras: bytes, source: dict[str, Any]) -> None:
+        """Correct the copy with the lost rank's replicated extras, after its record is loaded."""
         restored = {*self._protected.diverged.names, *self._recorder.recorded_buffers}
-        differed = self._annex.apply(annex, source["base"], restored)
+        differed = self._extras.apply(extras, source["base"], restored)
         self._inventory.watch_frozen()
         self._bases = {step: source["base"]}
-        unverified = self._unverified.union(source["diverged"]) - restored - self._annex.covered(annex)
+        unverified = self._unverified.union(source["diverged"]) - restored - self._extras.covered(extras)
         if lost := sorted(unverified.union(name for name, exact in differed.items() if not exact)):
             self._warn(
                 f"{list_names(lost)} differs between ranks and could not be restored exactly: {FIX}",

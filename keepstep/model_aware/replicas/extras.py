@@ -113,7 +113,7 @@ def _to_host(joined: Tensor) -> Segment:
     return host_bytes(joined) if joined.is_cpu else device_bytes([joined])[0]
 
 
-class Annex:
+class ReplicatedExtras:
     """Takes the snapshots of one rank and applies one to its replacement."""
 
     def __init__(self, protected: Protected, inventory: ReplicaInventory) -> None:

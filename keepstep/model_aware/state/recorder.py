@@ -28,10 +28,10 @@ from keepstep.worker.backup.chunks import ChunkFiles, split
 from keepstep.worker.session.checks import Checks
 from keepstep.worker.tensors import rng, serialization
 
-# Payload layout: this header, the annex, the body (serialized values), then the name, length and state of
+# Payload layout: this header, the replicated extras, the body (serialized values), then the name, length and state of
 # each random generator. Generator states are stored raw, because they make up most of a record and two
 # records are written per step.
-_HEAD = struct.Struct("<4sBIQI")  # magic, flags, annex length, body length, number of generators
+_HEAD = struct.Struct("<4sBIQI")  # magic, flags, replicated extras length, body length, number of generators
 _PART = struct.Struct("<8sI")
 # Up to this step an oversized record raises UsageError. Later it suspends protection and training continues.
 STRICT_STEPS = 3
@@ -82,10 +82,10 @@ class LateChanges:
             self._after_block = self._after_block or not in_block
 
 
-def _head(pieces: Pieces, flags: int, annex: bytes) -> bytes:
+def _head(pieces: Pieces, flags: int, extras: bytes) -> bytes:
     rest, generators = pieces
     length = len(rest) if isinstance(rest, bytes) else sum(len(chunk.data) for chunk in rest)
-    return _HEAD.pack(_MAGIC, flags, len(annex), length, len(generators))
+    return _HEAD.pack(_MAGIC, flags, len(extras), length, len(generators))
 
 
 def _tail(generators: Mapping[str, bytes]) -> list[bytes]:
@@ -95,30 +95,30 @@ def _tail(generators: Mapping[str, bytes]) -> list[bytes]:
     return parts
 
 
-def encode_record(pieces: Pieces, flags: int = 0, annex: bytes = b"") -> bytes:
+def encode_record(pieces: Pieces, flags: int = 0, extras: bytes = b"") -> bytes:
     """Return the self-contained payload of a record."""
     rest, generators = pieces
     body = [rest] if isinstance(rest, bytes) else [chunk.data for chunk in rest]
-    return b"".join((_head(pieces, flags, annex), annex, *body, *_tail(generators)))
+    return b"".join((_head(pieces, flags, extras), extras, *body, *_tail(generators)))
 
 
-def _chunked(pieces: Pieces, flags: int, annex: bytes) -> tuple[Chunk, ...]:
+def _chunked(pieces: Pieces, flags: int, extras: bytes) -> tuple[Chunk, ...]:
     """Return the same bytes as `encode_record`, in chunks."""
     rest, generators = pieces
     body = split([rest]) if isinstance(rest, bytes) else rest
-    return (*split([_head(pieces, flags, annex), annex]), *body, *split(_tail(generators)))
+    return (*split([_head(pieces, flags, extras), extras]), *body, *split(_tail(generators)))
 
 
 def decode_record(payload: bytes) -> dict[str, Any]:
-    """Decode a self-contained payload: cursor, closed, buffers, per_rank, assigned, rng, annex, flags.
+    """Decode a self-contained payload: cursor, closed, buffers, per_rank, assigned, rng, replicated extras, flags.
 
     Raises WireError when it is malformed.
     """
     try:
-        magic, flags, annex_length, length, count = _HEAD.unpack_from(payload)
+        magic, flags, extras_length, length, count = _HEAD.unpack_from(payload)
         if magic != _MAGIC:
             raise WireError("the state record is not from this version of Keepstep")
-        begin = _HEAD.size + annex_length
+        begin = _HEAD.size + extras_length
         at = begin + length
         record: dict[str, Any] = serialization.from_bytes(memoryview(payload)[begin:at])
         record["flags"], record["annex"] = flags, payload[_HEAD.size : begin]
@@ -187,7 +187,7 @@ class StateRecorder:
         self._written: Pieces = (b"", {})
         self._payload = b""  # of the pieces written last
         self._written_key: tuple[int, str] | None = None
-        self._flags, self._annex = 0, b""  # in the payload
+        self._flags, self._extras = 0, b""  # in the payload
         self._chunks: tuple[Chunk, ...] = ()  # those that the payload lists
         self._files = ChunkFiles(page)
         self._bindings = Bindings()
@@ -209,7 +209,7 @@ class StateRecorder:
         self._trained_count = len(protected.parameters())
         self.gradients = GradientSnapshot()
         self.first_step = 0  # or that of the checkpoint which this worker has loaded
-        self.annex = b""  # opaque bytes that every record carries; changing them is not a late change
+        self.extras = b""  # opaque bytes that every record carries; changing them is not a late change
         self.on_record: Callable[[str, int, str, bytes], None] | None = None  # sends a record to the backup
         self.start_rng: dict[str, Any] = {}  # at the start of the current step
 
@@ -235,7 +235,7 @@ class StateRecorder:
 
     def whole_record(self) -> bytes:
         """Return the newest record in self-contained form."""
-        return encode_record(self._written, self._flags, self._annex)
+        return encode_record(self._written, self._flags, self._extras)
 
     def record_of(self, step: int, lineage: str, max_bytes: int) -> bytes:
         """Return the newest record if it is for this step, self-contained and small, and otherwise no bytes."""
@@ -311,23 +311,23 @@ class StateRecorder:
         if pieces != self._written:
             if barrier_key == key and self._barrier_entries == len(self._protected.per_rank):
                 self._late.note(in_block=False if self._block_recorded else None)
-        elif self._written_key == key and not self._flags & _INCOMPLETE and self._annex == self.annex:
+        elif self._written_key == key and not self._flags & _INCOMPLETE and self._extras == self.extras:
             return  # identical to the barrier record
         self._write("start", step, lineage, pieces, incomplete=False)
 
     def _encode(self, pieces: Pieces, flags: int) -> None:
-        self._written, self._flags, self._annex, self._written_key = pieces, flags, self.annex, None
+        self._written, self._flags, self._extras, self._written_key = pieces, flags, self.extras, None
         if isinstance(pieces[0], bytes):
-            self._payload, self._chunks = encode_record(pieces, flags, self.annex), ()
+            self._payload, self._chunks = encode_record(pieces, flags, self.extras), ()
             if len(self._payload) <= self._record_bytes:
                 return
-        self._chunks = _chunked(pieces, flags, self.annex)
+        self._chunks = _chunked(pieces, flags, self.extras)
         self._payload = pack_index(self._chunks)
 
     def _write(self, kind: str, step: int, lineage: str, pieces: Pieces, *, incomplete: bool) -> None:
         flags = _INCOMPLETE * incomplete | _LATE * self._late.after_barrier
         same = pieces[0] is self._written[0] and pieces[1] is self._written[1]
-        if not same or flags != self._flags or self.annex is not self._annex:
+        if not same or flags != self._flags or self.extras is not self._extras:
             self._encode(pieces, flags)
         payload, size_bytes = self._payload, self.written_bytes
         if len(payload) > self._record_bytes or size_bytes > MAX_STATE_BYTES:

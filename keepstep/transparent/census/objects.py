@@ -132,9 +132,11 @@ def is_stateless(function: types.FunctionType) -> bool:
 
 def function_state(function: types.FunctionType) -> list[object]:
     """Return the parts of `function` that can hold state."""
-    home = dict.get(function.__globals__, "__name__")
+    owning_global = dict.get(function.__globals__, "__name__")
     attributes = function.__dict__
-    if type(home) is str and exemptions.is_exempt_module(home):  # such as a decorator's wrapper
+    if type(owning_global) is str and exemptions.is_exempt_module(
+        owning_global
+    ):  # such as a decorator's wrapper
         return [attributes.get("__wrapped__")]
     return [attributes, function.__closure__, function.__defaults__, function.__kwdefaults__]
 

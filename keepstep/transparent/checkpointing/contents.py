@@ -17,16 +17,16 @@ from torch.nn import Parameter
 from keepstep.checkpoint.manifest import DamagedError
 from keepstep.transparent.checkpointing.models import Path
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors.holdings import GRADIENT, HELD
 from keepstep.transparent.tensors.layout import StorageLayout, has_storage, local_of
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.served_state import GRADIENT, HELD
 from keepstep.worker.tensors.checksums import as_bytes
 from keepstep.worker.transfer import TensorSpec, TransferManifest
 
 
 @dataclass(slots=True)
 class PartContents:
-    """The arguments of `keepstep.checkpoint.pieces.stage`, and what `StoredOffering` needs to invert them.
+    """The arguments of `keepstep.checkpoint.pieces.stage`, and what `StoredTensors` needs to invert them.
 
     Attributes:
         cuts: For each piece, the names of the stored tensors whose bytes make it up, and their sizes.
@@ -118,7 +118,7 @@ def _cut(contents: PartContents, name: str, piece: Tensor, inside: list[_Named])
     add_bytes_until(piece.numel())
 
 
-class StoredOffering:
+class StoredTensors:
     """A `PieceSource` that reads a checkpoint. `read` yields all stored tensors, verified."""
 
     def __init__(

@@ -17,7 +17,7 @@ from keepstep.transparent.checkpointing.identity import ScriptIdentity
 from keepstep.transparent.checkpointing.signing import UntrustedError, signing_key
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.tensors import pages
-from keepstep.transparent.tensors.holdings import HELD, Offering
+from keepstep.transparent.tensors.served_state import HELD, ServedTensors
 from keepstep.transparent.tensors.slots import StorageFlag
 
 
@@ -66,15 +66,15 @@ def record_codec(key: bytes, rank: int) -> RecordCodec:
     return RecordCodec(key.hex(), "checkpoint", rank)
 
 
-def completes(offering: Offering, record: CommitRecord) -> bool:
-    """Return whether `offering` is the result of the update that follows `record`, on that rank or a replica."""
-    own, theirs = pages.decode(record.state.tensors).header["digests"], offering.values["digests"]
+def completes(served_tensors: ServedTensors, record: CommitRecord) -> bool:
+    """Return whether `served_tensors` is the result of the update that follows `record`, on that rank or a replica."""
+    own, theirs = pages.decode(record.state.tensors).header["digests"], served_tensors.values["digests"]
     return all(theirs.get(name) == value for name, value in own.items() if name != "waiting")
 
 
-def missing_from(offering: Offering, record: CommitRecord) -> str:
-    """Return why a restore of `record` would find `offering` incomplete, or an empty string."""
-    values, pieces = offering.values, offering.pieces
+def missing_from(served_tensors: ServedTensors, record: CommitRecord) -> str:
+    """Return why a restore of `record` would find `served_tensors` incomplete, or an empty string."""
+    values, pieces = served_tensors.values, served_tensors.pieces
     if lost := [name for name in values["regions"] if name not in pieces] + values["overwritten"]:
         return f"the script has overwritten {list_names(lost)} since the last update"
     if kind := next((one for _, one in values["optimizers"] if isinstance(one, str)), ""):

@@ -15,7 +15,7 @@ from keepstep.errors import KeepstepError
 from keepstep.transparent import launch, loaders, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.checkpointing import identity
-from keepstep.transparent.checkpointing.contents import StoredOffering
+from keepstep.transparent.checkpointing.contents import StoredTensors
 from keepstep.transparent.checkpointing.mirror_copy import MIRROR, stored_mirror
 from keepstep.transparent.checkpointing.parts import record_codec
 from keepstep.transparent.checkpointing.start import StoredRank, with_advice
@@ -63,7 +63,7 @@ class Resumption:
         self._on_restored = on_restored
         self._warm_up = WarmUp(script)
         self._mirror: MirrorSource | None = None
-        self._doubts = list(stored.header.doubts)
+        self._inexact_reasons = list(stored.header.doubts)
         self._check_identity()
         record = record_codec(stored.key, stored.header.rank).decode(stored.record)
         self._record = CommitRecord(record.state, dataclasses.replace(record.route, files=stored.history))
@@ -99,7 +99,7 @@ class Resumption:
         tensors = self._script.tensors
         assert self._mirror is not None
         tensors.after_update(optimizer)
-        self._doubts.append(self._mirror.verify(tensors.mirrored_optimizers()))
+        self._inexact_reasons.append(self._mirror.verify(tensors.mirrored_optimizers()))
         self._resume(optimizer)
 
     def _check_identity(self) -> None:
@@ -118,20 +118,20 @@ class Resumption:
         for notice in notices:
             session.log(notice)
         restored = self._warm_up.restore(point, self._record.state)
-        self._doubts.append(restored.inexact_reason)
+        self._inexact_reasons.append(restored.inexact_reason)
         self._check_identity()  # the restore has imported the libraries that the script needed later
         if MIRROR in header.contents:
             self._mirror = stored_mirror(stored.reader, header.contents[MIRROR])
             self._script.tensors.rebuild(self._mirror)
             return dataclasses.replace(restored, update_due=True)
         values = serialization.from_bytes(stored.values)
-        offering = StoredOffering(header.contents["cuts"], values, stored.reader.tensors)
-        self._doubts += self._script.tensors.receive_stored(offering)
+        served_tensors = StoredTensors(header.contents["cuts"], values, stored.reader.tensors)
+        self._inexact_reasons += self._script.tensors.receive_stored(served_tensors)
         return restored
 
     def _resume(self, optimizer: Optimizer) -> None:
         doubts = [
-            *self._doubts,
+            *self._inexact_reasons,
             loaders.after_restore(),
             identity.hardware_change(self._stored.header.identity),
         ]
@@ -149,7 +149,7 @@ class Resumption:
             collectives.connect(self._generation)
             collectives.start_replay(collectives.agree(self._generation, header.step, keeps=False))
         except (RuntimeError, OSError, KeepstepError) as error:
-            session.groups.poison(f"setup: {error}")
+            session.groups.abort(f"setup: {error}")
             session.await_restart()
         with session.lock:
             session.groups.set_state(place=ScriptPlace.STEP)

@@ -25,8 +25,8 @@ from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
-from keepstep.transparent.tensors.holdings import Offering
 from keepstep.transparent.tensors.rebuild import is_mirrored
+from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import stop_signal
 from keepstep.worker.session.fetch import fetch_record
@@ -49,11 +49,11 @@ class SnapshotCheckpointer:
         self._writer = PartWriter(session, Phase.WAITING)
         self._models = Models()
         self._record: CommitRecord | None = None  # of the last commit point whose barrier was passed
-        self._doubts: list[str] = []
+        self._inexact_reasons: list[str] = []
         self._module_count = 0
         self.observer = IdentityObserver(launch.original())
         if self._control.enabled:
-            self._control.rescuer = self
+            self._control.emergency_saver = self
             self.observer.note_modules(is_user_module)
 
     # ---- the training thread --------------------------------------------------------------------
@@ -73,10 +73,12 @@ class SnapshotCheckpointer:
     def committed(self, record: CommitRecord | None) -> None:
         """Call once the commit barrier is passed, or `record` is restored. It is None if the capture failed."""
         if self._control.enabled:
-            self._record, self._doubts = record, []
+            self._record, self._inexact_reasons = record, []
             if record is not None and self._control.due:
                 missed = [*self._script.heap.scan_all(), *self._census.missed_by(record.state.step)]
-                self._doubts = [f"the snapshot may lack a change in {list_names(missed)}"] if missed else []
+                self._inexact_reasons = (
+                    [f"the snapshot may lack a change in {list_names(missed)}"] if missed else []
+                )
 
     def updated(self) -> None:
         """Call right after an update. Starts the save that is due, and blocks if the job stops after it."""
@@ -88,28 +90,30 @@ class SnapshotCheckpointer:
         self._writer.wait()
 
     def _stage_own(self, should_copy: Callable[[int], bool]) -> Callable[[], CheckpointPart]:
-        with self._script.tensors.offering() as offering:
-            copy = should_copy(sum(piece.nbytes for piece in offering.pieces.values()) if offering else 0)
-            staged = self._stage(self._rank, self._record, offering, copy=copy)
+        with self._script.tensors.served_tensors() as served_tensors:
+            copy = should_copy(
+                sum(piece.nbytes for piece in served_tensors.pieces.values()) if served_tensors else 0
+            )
+            staged = self._stage(self._rank, self._record, served_tensors, copy=copy)
         return functools.partial(staged.part, self._control.directory)
 
     def _stage(
-        self, rank: int, record: CommitRecord | None, offering: Offering | None, *, copy: bool
+        self, rank: int, record: CommitRecord | None, served_tensors: ServedTensors | None, *, copy: bool
     ) -> StagedRank:
         """Pair `record` with this worker's tensors. Any thread. Raises CheckpointError."""
         tensors = self._script.tensors
-        if record is None or offering is None:
+        if record is None or served_tensors is None:
             raise CheckpointError(NOT_CAPTURED)
-        if problem := parts.missing_from(offering, record):
+        if problem := parts.missing_from(served_tensors, record):
             raise CheckpointError(problem)
         found = contents.split(
-            offering.pieces, tensors.layout, self._models.paths(tensors.mirrored_optimizers())
+            served_tensors.pieces, tensors.layout, self._models.paths(tensors.mirrored_optimizers())
         )
         pieces = stage(found.tensors, paths=found.paths, groups=found.groups, rank=rank, copy=copy)
         if torch.cuda.is_initialized():
             torch.cuda.current_stream().synchronize()  # the writer's thread reads on another stream
         return self._staged(
-            rank, record, pieces, {"cuts": found.cuts}, serialization.to_bytes(offering.values)
+            rank, record, pieces, {"cuts": found.cuts}, serialization.to_bytes(served_tensors.values)
         )
 
     def _staged(
@@ -130,10 +134,10 @@ class SnapshotCheckpointer:
             values=values,
             contents=described,
             identity=self.observer.identity(),
-            doubts=self._doubts,
+            doubts=self._inexact_reasons,
         )
 
-    # ---- the Rescuer of `CheckpointControl` -----------------------------------------------------
+    # ---- the EmergencySaver of `CheckpointControl` ----------------------------------------------
 
     def position(self, missing: tuple[int, ...] = ()) -> tuple[int, str] | None:
         """Return the committed steps and their lineage, if this worker can save them."""
@@ -151,13 +155,13 @@ class SnapshotCheckpointer:
         self._writer.join()
         record = self._record if rank == self._rank else self._fetch(rank)
         assert record is not None  # `position` has found it
-        with tensors.offering() as offering:
-            if offering is not None and parts.completes(offering, record):
-                problem = parts.missing_from(offering, record)
+        with tensors.served_tensors() as served_tensors:
+            if served_tensors is not None and parts.completes(served_tensors, record):
+                problem = parts.missing_from(served_tensors, record)
                 if not problem:
-                    part = self._stage(rank, record, offering, copy=False).part(directory)
+                    part = self._stage(rank, record, served_tensors, copy=False).part(directory)
                     size_bytes = write_part(directory / name, part)
-                    if not offering.is_valid():  # the script runs until it needs a collective
+                    if not served_tensors.is_valid():  # the script runs until it needs a collective
                         raise CheckpointError("the script wrote a tensor while it was being saved")
                     return size_bytes
                 if not is_mirrored(record.state.tensors):

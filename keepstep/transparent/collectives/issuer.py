@@ -110,7 +110,7 @@ class Issuer:
 
     def is_recovering(self) -> bool:
         """Return whether a peer may be late because of a failure."""
-        return self.dispatcher is None or self._groups.poisoned or self.agreement is not None
+        return self.dispatcher is None or self._groups.aborted or self.agreement is not None
 
     @torch.compiler.disable
     def issue(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:
@@ -123,7 +123,7 @@ class Issuer:
         sample = first_tensor(arguments)
         if sample is not None and (sample.is_meta or isinstance(sample, FakeTensor)):
             return DoneWork(tensors_in(arguments[0]))
-        if groups.solo:
+        if groups.warming_up:
             groups.faked_collectives += len(calls)
             return _one_work([self._fake(group, mode, *call) for call in calls])
         if group.spec.key not in self._table.specs:
@@ -205,7 +205,7 @@ class Issuer:
         if (ready := self.dispatcher) is not None and not ready.has_backlog and key in ready.link.inners:
             return ready.link
         groups = self._groups
-        if (groups.observing and groups.failed) or (groups.poisoned and self._session.released):
+        if (groups.observing and groups.failed) or (groups.aborted and self._session.released):
             raise RuntimeError(groups.failed or "the other ranks have exited")
         return None
 

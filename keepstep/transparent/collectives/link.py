@@ -84,13 +84,13 @@ class GenerationGroups:
     @property
     def is_broken(self) -> bool:
         """Whether results of this generation no longer count."""
-        return self.is_closed or self.session.groups.poisoned
+        return self.is_closed or self.session.groups.aborted
 
     def fail(self, reason: str) -> None:
         """Report a failure, unless it belongs to an earlier generation."""
         with self.session.lock:
             if not self.is_closed:
-                self.session.groups.poison(reason.partition("\n")[0][:300])
+                self.session.groups.abort(reason.partition("\n")[0][:300])
 
     # ---- connecting -----------------------------------------------------------------------------
 

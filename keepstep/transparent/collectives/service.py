@@ -144,7 +144,7 @@ class Collectives:
         """Create the default group. May be called again after `dist.destroy_process_group()`.
 
         In a fresh generation, call `open_fabric`, `rendezvous` and `connect` first. In a warm-up, set
-        `session.groups.solo` first. `script_options` are the script's other arguments, by name.
+        `session.groups.warming_up` first. `script_options` are the script's other arguments, by name.
         """
         if not self._is_installed:
             self._is_installed = True
@@ -189,9 +189,9 @@ class Collectives:
         with self._log.lock:
             spec = self._table.create(ranks, uses_nccl, pg_options, options.timeout)
             dispatcher = self._issuer.dispatcher  # without one, `start_replay` connects the group
-        if dispatcher is not None and not self._session.groups.solo:
+        if dispatcher is not None and not self._session.groups.warming_up:
             self._connect_new_group(dispatcher.link, spec)
-        if not (self._session.groups.solo or uses_nccl):  # as with gloo, wait for the other members
+        if not (self._session.groups.warming_up or uses_nccl):  # as with gloo, wait for the other members
             self._await_members(spec.key)
         group = LoggedGroup(spec, options, self._issuer.issue, self._table)
         self._kept.append(group)
@@ -227,7 +227,7 @@ class Collectives:
 
     def _store_connection(self) -> AgentStore | None:
         """Return the calling thread's connection for the script's own store requests."""
-        if self._session.groups.solo:
+        if self._session.groups.warming_up:
             return None
         self._wait_until(lambda: self._issuer.dispatcher is not None)
         link, own = self._link, self._store_connections
@@ -265,11 +265,11 @@ class Collectives:
         self._reducers.load_state(state["reducers"])
 
     def go_live(self) -> None:
-        """End the warm-up, and clear `session.groups.solo`. Call after `load_state` and before `start_replay`."""
+        """End the warm-up, and clear `session.groups.warming_up`. Call after `load_state` and before `start_replay`."""
         self._results.clear()
         self._is_replacement, self._log.in_setup = True, False
         with self._session.lock:
-            self._session.groups.set_state(solo=False)
+            self._session.groups.set_state(warming_up=False)
 
     # ---- recovery -------------------------------------------------------------------------------
 
@@ -280,7 +280,7 @@ class Collectives:
         """
         session = self._session
         with session.lock:
-            session.groups.set_state(poisoned=True)
+            session.groups.set_state(aborted=True)
             with self._log.lock:
                 link, self._link = self._link, None
                 dispatcher, self._issuer.dispatcher = self._issuer.dispatcher, None
@@ -307,7 +307,7 @@ class Collectives:
     def connect(self, generation: Generation) -> None:
         """Connect the world group, after `rendezvous`. Raises on a failure or an abort.
 
-        The caller clears `session.groups.poisoned` afterwards. In a fresh generation, collectives then run
+        The caller clears `session.groups.aborted` afterwards. In a fresh generation, collectives then run
         without `agree` and `start_replay`.
         """
         link = self._link = GenerationGroups(self._session, generation, self._log.lock, self._recorders)
@@ -326,7 +326,7 @@ class Collectives:
         return self._ended.is_set() or self._session.released or self._session.groups.observing
 
     def _may_abort(self) -> bool:
-        is_blocked = self._issuer.direct.any_running and self._session.groups.poisoned
+        is_blocked = self._issuer.direct.any_running and self._session.groups.aborted
         return self._is_past_recovery() and not is_blocked
 
     def _on_hangup(self, link: GenerationGroups, host: str) -> bool:
@@ -339,7 +339,7 @@ class Collectives:
         if is_idle and (self._ended.is_set() or self._log.in_setup):
             return False
         link.fail(f"lost the connection to a rank at {host}")
-        return self._session.groups.poisoned or self._session.groups.observing
+        return self._session.groups.aborted or self._session.groups.observing
 
     def agree(self, generation: Generation, target_step: int, *, keeps: bool) -> ReplayPlan:
         """Exchange the states of all logs. Only ranks call this, not donors. Store errors propagate.
@@ -350,7 +350,7 @@ class Collectives:
         link = self._link
         assert link is not None
         assert link.generation.number == generation.number
-        is_replacement = self._is_replacement or self._session.groups.solo
+        is_replacement = self._is_replacement or self._session.groups.warming_up
         self._agreement = agree(
             link, self._log, keeps=keeps, is_replacement=is_replacement, batched=self._batched
         )
@@ -437,7 +437,7 @@ class Collectives:
             largest = self._pass_barrier(dispatcher, pending, final)
         except LINK_ERRORS as error:
             dispatcher.link.fail(f"commit barrier: {error}")
-            if self._session.groups.observing and not self._session.groups.poisoned:
+            if self._session.groups.observing and not self._session.groups.aborted:
                 raise  # an unprotected job does not recover
             return None
         finally:
@@ -497,7 +497,7 @@ class Collectives:
         if session.device_type == "cuda":
             tolerate_graph_capture()
         while not self._closed.wait(WATCH_INTERVAL_S):
-            if session.released and session.groups.poisoned:
+            if session.released and session.groups.aborted:
                 if self._issuer.direct.any_running:
                     session.terminate(
                         "the other ranks have exited during a collective", status=EXIT_PEER_LOST

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from keepstep.errors import KeepstepError
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import log
-from keepstep.transparent.drill.tape import DrilledCollective
+from keepstep.transparent.drill.recording import DrilledCollective
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.wire import codec
 from keepstep.wire.messages import Welcome

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from keepstep.errors import ProtectionError
 from keepstep.transparent.records import CommitRecord
 from keepstep.transparent.tensors import pages
-from keepstep.transparent.tensors.holdings import HELD
+from keepstep.transparent.tensors.served_state import HELD
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.source import MAX_SOURCES
 from keepstep.worker.session.session import Session

@@ -25,7 +25,7 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.drill import case, mirror_copy, verdict
 from keepstep.transparent.drill.observable import VALUES, observable_differences
 from keepstep.transparent.drill.outcome import DrillReport, Reporter, causes, lacks_resources, log, of_error
-from keepstep.transparent.drill.tape import Player
+from keepstep.transparent.drill.recording import Player
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitState, RecordCodec
@@ -72,7 +72,7 @@ class DrillSession(TransparentSession):
             WorkerSegment.create(path, identity.worker, record_bytes=1).close()
             super().__init__(dataclasses.replace(identity, segment_path=path))
         self.warming_up = True
-        self.groups.set_state(solo=True)
+        self.groups.set_state(warming_up=True)
 
     def _connect_to_agent(self) -> AgentClient:
         return cast(AgentClient, _NoAgent(self._welcome))

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from keepstep.transparent.capture import ScriptState
 from keepstep.transparent.drill import case, constants, mirror_copy, room
-from keepstep.transparent.drill.tape import CollectiveRecorder
+from keepstep.transparent.drill.recording import CollectiveRecorder
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.nodes import SCOPES
 from keepstep.transparent.tensors.rebuild import is_mirrored

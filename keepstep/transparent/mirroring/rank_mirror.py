@@ -34,7 +34,7 @@ class TransparentMirror:
         self._assignment = MirrorAssignment(
             session,
             lambda: Shard(tensors.mirrored_optimizers()),
-            cancelled=lambda: session.groups.poisoned,
+            cancelled=lambda: session.groups.aborted,
             resumes_script=True,
         )
         self._mirror = self._assignment.mirror

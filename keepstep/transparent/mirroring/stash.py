@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from keepstep.core.types import Lineage
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState
-from keepstep.transparent.tensors.holdings import Offering
+from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of
@@ -47,31 +47,35 @@ def stash_tensors(session: Session, tensors: TensorState, rank: int, generation:
         MirrorError: If the agent rejects them, or the script keeps writing to them.
     """
     for _ in range(_ATTEMPTS):
-        with tensors.offering() as offering:
-            if offering is None:
+        with tensors.served_tensors() as served_tensors:
+            if served_tensors is None:
                 raise MirrorError("it has not made an update yet")
-            size_bytes = sum(data.numel() for data in offering.pieces.values())
+            size_bytes = sum(data.numel() for data in served_tensors.pieces.values())
             writer = session.mirrors.writer(session.identity.node, rank, generation, size_bytes)
             with contextlib.closing(writer):
-                if _write(writer, offering, session.machine.lineage, digest, timeout_s(session, "copy")):
+                if _write(
+                    writer, served_tensors, session.machine.lineage, digest, timeout_s(session, "copy")
+                ):
                     return
                 if writer.failure:
                     raise MirrorError(writer.reason)
     raise MirrorError("the script keeps writing to them")
 
 
-def _write(writer: MirrorWriter, offering: Offering, lineage: Lineage, digest: str, limit_s: float) -> bool:
+def _write(
+    writer: MirrorWriter, served_tensors: ServedTensors, lineage: Lineage, digest: str, limit_s: float
+) -> bool:
     writer.drop([_INDEX])
-    for index, data in enumerate(offering.pieces.values()):
+    for index, data in enumerate(served_tensors.pieces.values()):
         host = data.cpu()  # on this thread, whose stream does not wait for the script's
         parts = [host_memory(host.data_ptr(), host.numel())]
         ticket = writer.put(f"{_PREFIX}{index}", parts, step=lineage.step)
         if not writer.wait(ticket, limit_s):
             writer.close()  # before the memory that it reads is freed
             return False
-    if not offering.is_valid():
+    if not served_tensors.is_valid():
         return False
-    contents = serialization.to_bytes([list(offering.pieces), offering.values, digest])
+    contents = serialization.to_bytes([list(served_tensors.pieces), served_tensors.values, digest])
     position = serialization.to_bytes([lineage.digest, lineage.step, lineage.tail])
     return writer.wait(writer.put(_INDEX, [contents], step=lineage.step, meta=position), limit_s)
 

@@ -40,7 +40,7 @@ class Matching:
         self._horizon = max(image.header.established, own.header.number)
         self._in_place: set[int] = set()  # the ids of nodes that are restored in place however young they are
         # Library singletons and the items of pools have identities that no path overrides.
-        self._taken = {key for key, node in own.table.items() if node.home is not None}
+        self._taken = {key for key, node in own.table.items() if node.owning_global is not None}
         self._taken.update(key for key, _, _ in own.header.aliases)
         computed, own_computed = _computed(image), _computed(own)
         by_origin = {origin: key for key, origin in own.origins.items()}
@@ -67,7 +67,7 @@ class Matching:
 
     def _match(self, key: int, own_key: int, *, in_place: bool) -> None:
         node, own = self.image.table[key], self.own.table[own_key]
-        if key in self.partners or node.home is not None or not alike(node, own):
+        if key in self.partners or node.owning_global is not None or not alike(node, own):
             return
         if own_key in self._taken and node.kind not in _SHARED:
             return
@@ -125,7 +125,7 @@ class Matching:
         return {
             key: reason
             for key, node in table.items()
-            if (key not in self.partners or node.kind == "problem") and node.home is None
+            if (key not in self.partners or node.kind == "problem") and node.owning_global is None
             if (reason := KINDS[node.kind].obstacle(node))
         }
 
@@ -241,8 +241,8 @@ class Builder:
         return self.built[wanted]
 
     def _existing_for(self, key: int, node: HeapNode) -> Any:
-        if node.home is not None:
-            return load(*node.home)
+        if node.owning_global is not None:
+            return load(*node.owning_global)
         if key in self._aliases:
             pool, index = self._aliases[key]
             return self._obtain(pool).items[index]

@@ -25,7 +25,7 @@ class HeapNode(NamedTuple):
         meta: Plain values, whose meaning depends on the kind.
         children: What the object refers to: plain values, and `[key]` for other nodes.
         born: The number of the first capture that held the object.
-        home: The library global that holds the object, as (module, name), if one is known.
+        owning_global: The library global that holds the object, as (module, name), if one is known.
         held: More children, by name: attributes and fields that are set once all objects have been built.
         identities: Which object each inline string, bytes or tuple among the children is. See `sharing`.
     """
@@ -35,7 +35,7 @@ class HeapNode(NamedTuple):
     meta: Any
     children: list[Any]
     born: int
-    home: tuple[str, str] | None
+    owning_global: tuple[str, str] | None
     held: dict[str, Any] | None = None
     identities: dict[int, Any] | None = None
 

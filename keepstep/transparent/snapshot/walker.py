@@ -212,7 +212,7 @@ class HeapWalker:
                 description.meta,
                 stored,
                 entry.born,
-                description.home,
+                description.owning_global,
             )
             identities = identities_of(description.kind, stored)
             if description.held:

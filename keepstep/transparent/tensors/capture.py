@@ -11,12 +11,12 @@ from torch.optim import Optimizer
 from keepstep.transparent.problems import Problem
 from keepstep.transparent.tensors import findings, memory, pages
 from keepstep.transparent.tensors.division import Division, slot_of_region
-from keepstep.transparent.tensors.holdings import Holdings
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.memory import Reading
 from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of, updated_by
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
+from keepstep.transparent.tensors.served_state import ServedState
 from keepstep.transparent.tensors.slots import StorageEntry
 from keepstep.worker.tensors.shard import shard_identity
 
@@ -47,11 +47,11 @@ class Capturer:
         mirrored: Whether snapshots must hold what a mirror lacks.
     """
 
-    def __init__(self, holdings: Holdings, commit_points: CommitPoints, peers: Peers) -> None:
+    def __init__(self, served_state: ServedState, commit_points: CommitPoints, peers: Peers) -> None:
         self.active = self.mirrored = False
         self.states: dict[int, Any] = {}
         self.stepping: set[int] = set()
-        self._holdings = holdings
+        self._served = served_state
         self._commit_points = commit_points
         self._peers = peers
         self.layout: StorageLayout | None = None
@@ -71,7 +71,7 @@ class Capturer:
         values, layout = OptimizerValues(self._commit_points.alive()), self.layout
         if layout is None or not layout.covers(values):
             self.layout = StorageLayout(values)
-            self._holdings.slots.forget(self.layout.by_storage)
+            self._served.slots.forget(self.layout.by_storage)
         assert self.layout is not None
         self.states = values.states
         if updated:
@@ -92,45 +92,47 @@ class Capturer:
         return self._updates_in_place
 
     def begin(self, optimizer: Optimizer) -> OptimizerCapture:
-        holdings = self._holdings
+        served_state = self._served
         ordinal, first = self._commit_points.note_step(optimizer)
         self.stepping = updated_by(optimizer)
         if first:
-            holdings.retention.check_closely()
+            served_state.retention.check_closely()
         if not self._peers.structure:
             self._peers.structure = shard_identity(
                 {str(at): one for at, one in enumerate(parameters_of(optimizer))}
             )
         values, layout = self.survey()
-        holdings.slots.begin()
+        served_state.slots.begin()
         self.active = True
         division = Division(layout, self._commit_points.alive(), optimizer) if self.mirrored else None
         return OptimizerCapture(
-            ordinal, values, layout, holdings.gradients.before_capture(layout.parameters), division
+            ordinal, values, layout, served_state.gradients.before_capture(layout.parameters), division
         )
 
     def abandon(self) -> None:
         """End a capture without pages."""
         self.active = False
-        self._holdings.slots.end()
-        self._holdings.gradients.end_capture()
+        self._served.slots.end()
+        self._served.gradients.end_capture()
 
     def finish(self, capture: OptimizerCapture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
-        holdings, peers = self._holdings, self._peers
+        served_state, peers = self._served, self._peers
         self._compare()
         due = peers.is_due()
-        with holdings.lock:
+        with served_state.lock:
             try:
-                slots, layout, division = holdings.slots, capture.layout, capture.division
+                slots, layout, division = served_state.slots, capture.layout, capture.division
                 logged = None if division is None else division.logged
-                gradients, left_out = holdings.gradients.for_snapshot(self.stepping, self._slot_of, logged)
+                gradients, left_out = served_state.gradients.for_snapshot(
+                    self.stepping, self._slot_of, logged
+                )
                 for index, region in () if division is None else division.in_snapshot.items():
                     slots.reach(region.storage, region.tensor, slot_of_region(index))
                 samples = layout.sample()
-                review = holdings.retention.start_review(layout, samples)
+                review = served_state.retention.start_review(layout, samples)
                 memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
-                holdings.retention.review(review)
-                digests = layout.digests(samples.values) | holdings.gradients.digests(self.stepping)
+                served_state.retention.review(review)
+                digests = layout.digests(samples.values) | served_state.gradients.digests(self.stepping)
                 unconfirmed = slots.unconfirmed() if peers.can_compare() else []
                 compared = slots.comparable() if due else unconfirmed
                 slot_pages = slots.finish_reading(compared)
@@ -145,7 +147,7 @@ class Capturer:
             self._unshared = ()
         if due or unconfirmed:
             self._announced = (digests, [(entry, entry.fingerprint) for entry in compared])
-            needed = sorted(holdings.gradients.needed)
+            needed = sorted(served_state.gradients.needed)
             peers.announce(
                 {"digests": digests, "contents": [one.fingerprint for one in compared], "needed": needed}
             )
@@ -161,28 +163,28 @@ class Capturer:
         return (pages.to_page(header), self._facts, *slot_pages), self._problems(capture)
 
     def _slot_of(self, tensor: Tensor, include: bool) -> int | None:
-        slots, storage = self._holdings.slots, tensor.untyped_storage()
+        slots, storage = self._served.slots, tensor.untyped_storage()
         entry = slots.reached(storage)
         if entry is None and include and storage.nbytes():
             entry = slots.reach(storage, tensor)
         return None if entry is None else entry.slot
 
     def _describe(self) -> dict[str, Any]:
-        holdings = self._holdings
+        served_state = self._served
         return {
             "optimizers": self._commit_points.describe(),
-            "volatile": sorted(holdings.retention.volatile),
-            "needed": sorted(holdings.gradients.needed),
-            "carried": sorted(holdings.gradients.carried),
+            "volatile": sorted(served_state.retention.volatile),
+            "needed": sorted(served_state.gradients.needed),
+            "carried": sorted(served_state.gradients.carried),
             "replicas": self._peers.export().decode() if self.mirrored else "",
         }
 
     def resume(self, facts: dict[str, Any]) -> None:
         """Take on what the worker of a snapshot had learned."""
-        holdings = self._holdings
-        holdings.retention.volatile.update(facts["volatile"])
-        holdings.gradients.needed.update(facts["needed"])
-        holdings.gradients.carried.update(facts["carried"])
+        served_state = self._served
+        served_state.retention.volatile.update(facts["volatile"])
+        served_state.gradients.needed.update(facts["needed"])
+        served_state.gradients.carried.update(facts["carried"])
         self.layout = self._opaque = None
 
     def _compare(self) -> None:
@@ -192,9 +194,9 @@ class Capturer:
             return
         (rank, theirs), (digests, entries) = collected, self._announced
         contents, self._announced = set(theirs["contents"] if theirs else ()), ({}, [])
-        with self._holdings.lock:
-            self._holdings.gradients.needed.update(theirs["needed"] if theirs else ())
-            lost = self._holdings.slots.note_comparison([(one, name in contents) for one, name in entries])
+        with self._served.lock:
+            self._served.gradients.needed.update(theirs["needed"] if theirs else ())
+            lost = self._served.slots.note_comparison([(one, name in contents) for one, name in entries])
         self._unshared = (findings.unshared(lost, rank),) if lost else ()
         if theirs is None:
             return
@@ -212,7 +214,7 @@ class Capturer:
         own = self._peers.own
         if own is not None and len(own["ranks"]) == 1:
             found.append(findings.alone(own["split_by"]))
-        elif names := self._holdings.uncopied():
+        elif names := self._served.uncopied():
             found.append(findings.uncopied(names))
         elif self._uncarried:
             found.append(findings.uncarried(self._uncarried))

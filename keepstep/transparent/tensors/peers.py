@@ -77,7 +77,7 @@ class Peers:
 
     def _store(self) -> AgentStore | None:
         session = self._session
-        return session.store if session.live and not session.groups.solo else None
+        return session.store if session.live and not session.groups.warming_up else None
 
     # ---- replica sets ---------------------------------------------------------------------------
 

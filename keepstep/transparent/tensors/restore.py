@@ -16,7 +16,6 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, optimizers, pages
 from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
-from keepstep.transparent.tensors.holdings import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
 from keepstep.transparent.tensors.layout import (
     Binder,
     OptimizerValues,
@@ -26,6 +25,7 @@ from keepstep.transparent.tensors.layout import (
     local_of,
 )
 from keepstep.transparent.tensors.memory import Geometry
+from keepstep.transparent.tensors.served_state import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
 from keepstep.transparent.tensors.slots import Slots, StorageEntry
 from keepstep.transparent.tensors.trees import Merger
 from keepstep.worker.tensors import rng

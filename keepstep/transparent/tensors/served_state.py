@@ -82,7 +82,7 @@ def is_same_state(one: Any, other: Any) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Offering:
+class ServedTensors:
     """The pieces that a source serves, by name, and their description.
 
     `is_valid` tells whether the script has left the pieces alone since.
@@ -93,7 +93,7 @@ class Offering:
     is_valid: Callable[[], bool]
 
 
-class Holdings:
+class ServedState:
     """The parts of a worker's tensor state that the training thread writes and a transfer reads.
 
     Attributes:
@@ -151,7 +151,7 @@ class Holdings:
             self.retention.spill()
             self.gradients.forget_parameters()
 
-    def offering(self, *, with_overwritten: bool = False) -> Offering | None:
+    def served_tensors(self, *, with_overwritten: bool = False) -> ServedTensors | None:
         """Return what can be served now. Hold the lock.
 
         Args:
@@ -176,6 +176,6 @@ class Holdings:
             "gradients": dtypes,
             "overwritten": overwritten,
         }
-        return Offering(
+        return ServedTensors(
             pieces, values, lambda: len(retention.intact(live)) == len(live) and gradients_valid()
         )

@@ -15,7 +15,7 @@ from torch import Tensor
 from keepstep.core.worker.events import ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.tensors import memory
-from keepstep.transparent.tensors.holdings import Holdings, Offering
+from keepstep.transparent.tensors.served_state import ServedState, ServedTensors
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.tensors import serialization
 from keepstep.worker.transfer import StateServer, TensorSpec, TransferManifest
@@ -50,13 +50,13 @@ def _manifest(
 class TensorSource:
     """One worker's offers."""
 
-    def __init__(self, session: Session, holdings: Holdings) -> None:
+    def __init__(self, session: Session, served_state: ServedState) -> None:
         self.on_chunk: Callable[[int], None] = lambda count: None
         self._session = session
-        self._holdings = holdings
-        self._lock = holdings.lock
+        self._served = served_state
+        self._lock = served_state.lock
         self._server: StateServer | None = None
-        self._offered: tuple[str, Offering] | None = None
+        self._offered: tuple[str, ServedTensors] | None = None
         self._serial = 0
         self._unguarded: set[str] = set()  # regions that a target has copied from live memory
         self._at_commit_point = False
@@ -65,17 +65,24 @@ class TensorSource:
 
     def export(self) -> tuple[TransferManifest, list[Buffer]]:
         """Return what `offer` would serve."""
-        with self._lock, self._holdings.order.reading():
+        with self._lock, self._served.order.reading():
             return self._export()[1:]
 
-    def _export(self, *, with_overwritten: bool = False) -> tuple[Offering, TransferManifest, list[Buffer]]:
-        offering, machine = self._holdings.offering(with_overwritten=with_overwritten), self._session.machine
-        if offering is None:
+    def _export(
+        self, *, with_overwritten: bool = False
+    ) -> tuple[ServedTensors, TransferManifest, list[Buffer]]:
+        served_tensors, machine = (
+            self._served.served_tensors(with_overwritten=with_overwritten),
+            self._session.machine,
+        )
+        if served_tensors is None:
             raise ProtectionError("asked to serve tensors before the first update")
         self._serial += 1
-        values = {**offering.values, "serial": self._serial}
+        values = {**served_tensors.values, "serial": self._serial}
         # The serial number is part of the identity, so a stream cannot continue with a later offer.
-        return offering, *_manifest(offering.pieces, values, machine.step_count, str(self._serial))
+        return served_tensors, *_manifest(
+            served_tensors.pieces, values, machine.step_count, str(self._serial)
+        )
 
     def offer(self, action: ServeState) -> None:
         """Serve the state right after the last update, until `withdraw`."""
@@ -93,11 +100,11 @@ class TensorSource:
     def _offer(self, key: str) -> None:
         assert self._server is not None
         self.withdraw()
-        with self._holdings.order.reading():
+        with self._served.order.reading():
             # Only a target of a recovery compares its tensors with this worker's at the next commit point.
-            offering, manifest, buffers = self._export(with_overwritten=True)
+            served_tensors, manifest, buffers = self._export(with_overwritten=True)
         self._server.offer(key, manifest, buffers)
-        self._offered = (key, offering)
+        self._offered = (key, served_tensors)
 
     def withdraw(self) -> None:
         with self._lock:
@@ -120,20 +127,20 @@ class TensorSource:
                 if number != self._session.machine.step_count:
                     raise OSError("this source is at another step")
                 if key == DIFFERED:
-                    self._holdings.retention.distrust()
+                    self._served.retention.distrust()
                     return
                 self._verification_asked = True
                 threading.Thread(target=self._offer_verification, name="keepstep-verify", daemon=True).start()
                 return
             if self._offered is None or self._offered[0] != key or number != self._serial:
                 raise OSError("the offer was withdrawn")
-            offering = self._offered[1]
-            with self._holdings.order.reading():
-                valid = offering.is_valid()
+            served_tensors = self._offered[1]
+            with self._served.order.reading():
+                valid = served_tensors.is_valid()
             if not valid:
                 self._offer(key)
                 raise OSError("the script wrote a tensor during the transfer")
-            self._unguarded.update(offering.values["samples"])
+            self._unguarded.update(served_tensors.values["samples"])
 
     # ---- verification ---------------------------------------------------------------------------
 
@@ -141,13 +148,13 @@ class TensorSource:
         """Note that the script has stopped until the next update, so that targets can compare their tensors."""
         with self._lock:
             self._at_commit_point = True
-            self._holdings.order.mark()
+            self._served.order.mark()
         self._offer_verification()
 
     def _offer_verification(self) -> None:
-        holdings = self._holdings
+        served_state = self._served
         with self._lock:
-            layout, step = holdings.retention.layout, self._session.machine.step_count
+            layout, step = served_state.retention.layout, self._session.machine.step_count
             due = self._at_commit_point and self._verification_asked and self._verification is None
             if not due or self._server is None:
                 return
@@ -156,10 +163,10 @@ class TensorSource:
                 for region in (layout.regions if layout else ())
                 if region.name in self._unguarded and region.storage.nbytes() == region.data.numel()
             }
-            with holdings.order.reading():
+            with served_state.order.reading():
                 values = {
                     "fingerprints": memory.fingerprints(list(pieces.values())),
-                    "missed": holdings.slots.missed_writes(),
+                    "missed": served_state.slots.missed_writes(),
                 }
                 self._server.offer(verification_key(step), *_manifest(pieces, values, step, VERIFY))
             self._verification = verification_key(step)

@@ -25,7 +25,6 @@ from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
-from keepstep.transparent.tensors.holdings import Holdings, Offering, UpdateValues, used_generators
 from keepstep.transparent.tensors.layout import (
     OptimizerValues,
     StorageLayout,
@@ -36,6 +35,12 @@ from keepstep.transparent.tensors.layout import (
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED, MirroredTensors, rebuild
 from keepstep.transparent.tensors.restore import Copied, TensorRestore, advance_generators
+from keepstep.transparent.tensors.served_state import (
+    ServedState,
+    ServedTensors,
+    UpdateValues,
+    used_generators,
+)
 from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.source import MAX_SOURCES, TensorSource, state_key
 from keepstep.wire.shared_memory import Phase
@@ -107,11 +112,11 @@ class TensorState:
         self._session = session
         self._commit_points = optimizers.CommitPoints()
         self._commit_points.on_freed = self.free_device_memory
-        self._holdings = Holdings()
-        self._holdings.before_write = self._before_write
-        self._source = TensorSource(session, self._holdings)
+        self._served = ServedState()
+        self._served.before_write = self._before_write
+        self._source = TensorSource(session, self._served)
         self.peers = Peers(session)
-        self._capturer = Capturer(self._holdings, self._commit_points, self.peers)
+        self._capturer = Capturer(self._served, self._commit_points, self.peers)
         self._capture: OptimizerCapture | None = None  # from `before_capture` to the update
         self._update: UpdateValues | None = None  # during an update
         self._generators: dict[str, Any] = {}
@@ -164,11 +169,11 @@ class TensorState:
     @property
     def layout(self) -> StorageLayout | None:
         """The optimizers' storages after the last update."""
-        return self._holdings.retention.layout
+        return self._served.retention.layout
 
     def inline_bytes(self) -> int:
         """Return the size of the storages whose contents are in this package's pages."""
-        return self._holdings.slots.inline_bytes()
+        return self._served.slots.inline_bytes()
 
     # ---- commit points --------------------------------------------------------------------------
 
@@ -176,16 +181,16 @@ class TensorState:
         """Call before each `Heap.capture`."""
         self._leave_waypoint()
         self._restore = None
-        with self._holdings.lock:
+        with self._served.lock:
             self._capture = self._capturer.begin(optimizer)
-            stand_ins = self._holdings.gradients.stand_ins(self._capturer.stepping)
+            stand_ins = self._served.gradients.stand_ins(self._capturer.stepping)
         if stand_ins:
             report_inexact(self._session, f"the gradients of {list_names(stand_ins)} were lost")
 
     def skip_capture(self) -> None:
         """Call at a commit point without a capture. Nothing is kept for a replacement until the next one."""
-        with self._holdings.lock:
-            self._holdings.slots.hold()  # lets go of the script's tensors
+        with self._served.lock:
+            self._served.slots.hold()  # lets go of the script's tensors
         self.peers.announce({})
 
     def after_capture(self) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
@@ -204,18 +209,18 @@ class TensorState:
     @_never_raises
     def before_update(self, optimizer: Optimizer) -> None:
         """Call after the commit barrier. Withdraws any offer."""
-        holdings, capture = self._holdings, self._capture
-        with holdings.lock:
+        served_state, capture = self._served, self._capture
+        with served_state.lock:
             self._source.close_step()
-            holdings.update = self._capture = self._update = self._unverified = None
-            holdings.unguard()
-            holdings.gradients.release()
-            holdings.retention.release(keep_layout=self._capturer.release())
+            served_state.update = self._capture = self._update = self._unverified = None
+            served_state.unguard()
+            served_state.gradients.release()
+            served_state.retention.release(keep_layout=self._capturer.release())
             if capture is not None and capture.digests:
                 self._begin_update(capture.digests, capture.values)
 
     def _begin_update(self, digests: dict[str, int], values: OptimizerValues) -> None:
-        self._holdings.slots.hold()
+        self._served.slots.hold()
         before = {owner: {**tree, "state": {}} for owner, tree in values.trees.items()}
         self._update, self._generators = UpdateValues(digests, before=before), rng.capture()
 
@@ -226,9 +231,9 @@ class TensorState:
         if update is None:
             return
         update.generators = used_generators(self._generators)
-        with self._holdings.lock:
+        with self._served.lock:
             update.after, layout = self._capturer.survey(updated=True)
-            self._holdings.retain(update, layout, self._capturer.stepping, self._missing)
+            self._served.retain(update, layout, self._capturer.stepping, self._missing)
         self._missing = ()
         self.peers.poll()
         self.peers.contribute(layout, update.digests["update"])
@@ -236,23 +241,23 @@ class TensorState:
     def stop(self) -> None:
         """Let go of all tensors, because protection is off for good."""
         self._source.close()
-        with self._holdings.lock:
-            self._holdings.release()
+        with self._served.lock:
+            self._served.release()
             self._capture = self._update = self._restore = self._capturer.layout = None
 
     @_never_raises
     def _before_write(self, key: int) -> None:
         """Save a region that the script is about to write. Any thread."""
-        if (region := self._holdings.retention.unsaved(key)) is not None:
+        if (region := self._served.retention.unsaved(key)) is not None:
             memory.await_stream(region.data)
-        with self._holdings.lock:
-            if self._holdings.update is not None and not self._session.groups.observing:
-                self._holdings.retention.save(key)
+        with self._served.lock:
+            if self._served.update is not None and not self._session.groups.observing:
+                self._served.retention.save(key)
 
     @_never_raises
     def free_device_memory(self) -> None:
         """Move what is retained to the host, if the script has discarded or offloaded some of it."""
-        holdings, layout = self._holdings, self.layout
+        served_state, layout = self._served, self.layout
         if (
             layout is None
             or self._capture is not None
@@ -260,12 +265,12 @@ class TensorState:
         ):
             return
         if on_device := {id(region.storage) for region in layout.regions if not region.data.is_cpu}:
-            with holdings.lock:
+            with served_state.lock:
                 if (
                     not on_device
                     <= StorageLayout(OptimizerValues(self._commit_points.alive())).by_storage.keys()
                 ):
-                    holdings.spill()
+                    served_state.spill()
                     self._capturer.layout = None
 
     # ---- StorageStore ---------------------------------------------------------------------------
@@ -295,7 +300,7 @@ class TensorState:
     def describe(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
         """Return a small plain value from which `materialize` gets the storage."""
         layout, restore, key = self._capturer.layout, self._restore, id(storage)
-        slots = self._holdings.slots
+        slots = self._served.slots
         if restore is not None:  # the heap is checking its work
             if key in restore.binder.descriptions:
                 return restore.binder.descriptions[key]
@@ -307,11 +312,7 @@ class TensorState:
         if not size_bytes or device_type == "meta":
             return ("empty", size_bytes, device_type)
         # A gradient needs a slot, so that it can be attached to the restored storage.
-        if (
-            size_bytes <= SMALL_BYTES
-            and device_type == "cpu"
-            and key not in self._holdings.gradients.storages
-        ):
+        if size_bytes <= SMALL_BYTES and device_type == "cpu" and key not in self._served.gradients.storages:
             return ("bytes", host_memory(storage.data_ptr(), size_bytes).tobytes())
         if restore is not None or not self._capturer.active:
             entry = slots.find(storage)
@@ -320,7 +321,7 @@ class TensorState:
 
     def assumed_arrays(self) -> tuple[Hashable, ...]:
         """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""
-        return self._holdings.slots.assumed_arrays
+        return self._served.slots.assumed_arrays
 
     def is_assumed_constant(self, description: Any) -> bool:
         """During a restore: return whether the lost rank might have overlooked a write to the storage."""
@@ -348,10 +349,10 @@ class TensorState:
         return self._source.export()
 
     @contextlib.contextmanager
-    def offering(self) -> Iterator[Offering | None]:
+    def served_tensors(self) -> Iterator[ServedTensors | None]:
         """Yield what `offer` would serve, to be copied within the block. Any thread."""
-        with self._holdings.lock, self._holdings.order.reading():
-            yield self._holdings.offering()
+        with self._served.lock, self._served.order.reading():
+            yield self._served.served_tensors()
 
     # ---- for a mirror ---------------------------------------------------------------------------
 
@@ -370,15 +371,17 @@ class TensorState:
 
     def mirrored_contents(self) -> dict[str, Tensor]:
         """After a capture, return the other storages that a mirror must hold, by fingerprint."""
-        return self._holdings.slots.contents()
+        return self._served.slots.contents()
 
     # ---- as a replacement -----------------------------------------------------------------------
 
     def begin_restore(self, record: Sequence[bytes], optimizer: Optimizer, *, final: bool) -> None:
         """Call before `Heap.restore`. `final` is False for a waypoint, which no `receive` follows."""
-        holdings = self._holdings
-        self._restore = restore = TensorRestore(pages.decode(record), optimizer, holdings.slots, final=final)
-        holdings.slots, self._capture = restore.slots, None
+        served_state = self._served
+        self._restore = restore = TensorRestore(
+            pages.decode(record), optimizer, served_state.slots, final=final
+        )
+        served_state.slots, self._capture = restore.slots, None
         self._capturer.resume(restore.record.facts)
         self._capturer.mirrored = MIRRORED in restore.record.header
         optimizers.continue_numbering(restore.record.facts["optimizers"])
@@ -419,7 +422,7 @@ class TensorState:
             except (RestoreError, TransferError) as error:
                 errors.append(error)
                 continue
-            if source in generation.ranks and (copied.unguarded or self._holdings.slots.held):
+            if source in generation.ranks and (copied.unguarded or self._served.slots.held):
                 self._unverified = (source, address, copied.unguarded)
             for reason in copied.inexact:
                 session.inexact.mark(reason, once=True)
@@ -435,12 +438,12 @@ class TensorState:
         Raises:
             RestoreError: If the mirror does not match the snapshot. Errors of `source` propagate.
         """
-        restore, holdings = self._restore, self._holdings
+        restore, served_state = self._restore, self._served
         assert restore is not None
         with torch.no_grad():
-            self._missing = rebuild(restore, source, self._adopt_optimizers(restore), holdings.gradients)
-        with holdings.lock:
-            holdings.slots.settle()
+            self._missing = rebuild(restore, source, self._adopt_optimizers(restore), served_state.gradients)
+        with served_state.lock:
+            served_state.slots.settle()
             self._capturer.stepping = optimizers.updated_by(restore.optimizer)
             self._begin_update(restore.record.header["digests"], OptimizerValues(self._commit_points.alive()))
         self._received = True
@@ -452,7 +455,7 @@ class TensorState:
         return TransferResult(copied.size_bytes, time.monotonic() - started_s, (), not copied.inexact)
 
     def receive_stored(self, source: PieceSource) -> list[str]:
-        """Like `receive`, from a stored `offering`. Returns why the result may be inexact."""
+        """Like `receive`, from a stored `served_tensors`. Returns why the result may be inexact."""
         return self._copy(source, "", confirm=False).inexact
 
     def _connect(self, address: str) -> Connection:
@@ -461,13 +464,15 @@ class TensorState:
         return connection
 
     def _copy(self, connection: PieceSource, key: str, *, confirm: bool) -> Copied:
-        session, restore, holdings = self._session, self._restore, self._holdings
+        session, restore, served_state = self._session, self._restore, self._served
         assert restore is not None
         alive, limit_s = self._adopt_optimizers(restore), timeout_s(session, "offer")
         for attempts_left in reversed(range(_ATTEMPTS)):
             try:
                 with torch.no_grad():
-                    copied, serial = restore.copy_from(connection, key, limit_s, alive, holdings.gradients)
+                    copied, serial = restore.copy_from(
+                        connection, key, limit_s, alive, served_state.gradients
+                    )
                 if confirm:
                     connection.notify(key, serial)
                 if copied.torn:
@@ -478,23 +483,23 @@ class TensorState:
                     raise
         if not self._received and (reason := advance_generators(copied.update.generators)):
             copied.inexact.append(reason)
-        with holdings.lock:
-            holdings.retention.volatile.update(copied.volatile)
-            holdings.slots.settle()
-            holdings.slots.hold()
+        with served_state.lock:
+            served_state.retention.volatile.update(copied.volatile)
+            served_state.slots.settle()
+            served_state.slots.hold()
             stepped = optimizers.updated_by(restore.optimizer)
-            holdings.retain(copied.update, copied.layout, stepped, copied.missing)
+            served_state.retain(copied.update, copied.layout, stepped, copied.missing)
         self._received = True
         return copied
 
     def missed_writes(self) -> list[str]:
         """Check the large constants in full, and name those that changed without the snapshots noticing."""
-        with self._holdings.lock:
-            return self._holdings.slots.missed_writes()
+        with self._served.lock:
+            return self._served.slots.missed_writes()
 
     def verify_recovery(self) -> str:
         """Return "" or why the last recovery was inexact. Every rank calls this at the next commit point."""
-        holdings, unverified, self._unverified = self._holdings, self._unverified, None
+        served_state, unverified, self._unverified = self._served, self._unverified, None
         self._source.reach_commit_point()
         reasons = []
         layout, segment = self.layout, self._session.segment
@@ -508,8 +513,8 @@ class TensorState:
             segment.enter(Phase.WAITING)  # for the source, which may have more to do in this segment
             reasons.append(verify(self._session, source, address, own))
             segment.enter(phase)
-        with holdings.lock:
-            misused = holdings.gradients.take_misused()
+        with served_state.lock:
+            misused = served_state.gradients.take_misused()
         if misused:
             reasons.append(
                 f"the script used the gradients of {list_names(misused)}, which its replica had discarded"

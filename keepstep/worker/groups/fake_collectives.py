@@ -1,6 +1,6 @@
 """Local stand-ins for collectives, computed as if every peer were a copy of this rank.
 
-They are used during a warm-up and for the rest of a poisoned step. Counts, shapes and sizes stay consistent.
+They are used during a warm-up and for the rest of an aborted step. Counts, shapes and sizes stay consistent.
 The values do not matter: the state transfer overwrites them, or they are discarded.
 """
 

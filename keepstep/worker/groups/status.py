@@ -1,6 +1,6 @@
 """Whether a process's groups may communicate, which depends on the training thread's location and on failures.
 
-The first failure poisons all groups at once.
+The first failure aborts all groups at once.
 """
 
 from __future__ import annotations
@@ -54,47 +54,47 @@ class GroupStatus:
     def __init__(self, world_size: int) -> None:
         self.world_size = world_size
         self.place = ScriptPlace.SETUP
-        self.solo = False
-        self.poisoned = False
+        self.warming_up = False
+        self.aborted = False
         # Observe mode, or protection off: failures reach the script, as without Keepstep.
         self.observing = False
         self.failed = ""  # what failed since the last commit, when observing
         self.forked = False  # this is a child of the training process
         self.open = False  # the fast path: live, healthy, and collectives are allowed here
-        self.collectives = self.poisoned_collectives = 0
+        self.collectives = self.aborted_collectives = 0
         self.faked_collectives = 0  # in transparent mode's warm-up
         self.waits = WaitTimer()
         self.segment: WorkerSegment | None = None
         self.flight_recorder: FlightRecorder | None = None
         self.fabric: GlooFabric | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
-        self.on_poisoned: Callable[[bool], None] = lambda lost: None
+        self.on_aborted: Callable[[bool], None] = lambda lost: None
         _statuses.add(self)
 
     def set_state(
-        self, *, place: ScriptPlace | None = None, solo: bool | None = None, poisoned: bool | None = None
+        self, *, place: ScriptPlace | None = None, warming_up: bool | None = None, aborted: bool | None = None
     ) -> None:
         """Update the given fields and recompute the fast-path flag."""
         if place is not None:
             self.place = place
-        if solo is not None:
-            self.solo = solo
-        if poisoned is not None:
-            self.poisoned = poisoned
-            self.on_poisoned(poisoned)
-            if not poisoned:
-                self.poisoned_collectives = 0
-        self.open = not self.solo and not self.poisoned and self.place in ALLOWED
+        if warming_up is not None:
+            self.warming_up = warming_up
+        if aborted is not None:
+            self.aborted = aborted
+            self.on_aborted(aborted)
+            if not aborted:
+                self.aborted_collectives = 0
+        self.open = not self.warming_up and not self.aborted and self.place in ALLOWED
 
-    def poison(self, reason: str, *, report: bool = True) -> None:
+    def abort(self, reason: str, *, report: bool = True) -> None:
         """Make collectives return without communicating. Notifies the session the first time."""
         if self.observing and report:
             if not self.failed:
                 self.failed = reason
                 self.on_failure(reason)
             return
-        first = not self.poisoned
-        self.set_state(poisoned=True)
+        first = not self.aborted
+        self.set_state(aborted=True)
         if first and report:
             self.on_failure(reason)
 
@@ -109,14 +109,14 @@ class GroupStatus:
     def _on_hangup(self, host: str) -> bool:
         """Handle a peer's hangup, and return False to be called again later.
 
-        A collective could block forever, so the groups are poisoned where one may run. Elsewhere a peer's
+        A collective could block forever, so the groups are aborted where one may run. Elsewhere a peer's
         exit need not be a failure.
         """
         place = self.place
         if place is ScriptPlace.SETUP and self._all_completed():
             return False  # a script with its own loop exits here, one rank at a time
         if place in ALLOWED and place is not ScriptPlace.CLOSING:
-            self.poison(f"lost the connection to a rank at {host}")
+            self.abort(f"lost the connection to a rank at {host}")
         return place in ALLOWED
 
     # Model-aware mode tracks its running collectives here, and overrides these methods.

@@ -63,7 +63,7 @@ class WaitTimer:
 
 
 class DoneWork(Work):
-    """A collective that was faked locally, in a warm-up or a poisoned step."""
+    """A collective that was faked locally, in a warm-up or an aborted step."""
 
     def __init__(self, result: Any) -> None:
         super().__init__()

@@ -11,31 +11,33 @@ from keepstep.core.types import Lineage
 from keepstep.worker.mirror.attachments import send_attachments
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.layout import ShardLayout
-from keepstep.worker.mirror.recipes import Findings, LoggedUpdate, Recipe, encode_index
+from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, encode_index
 from keepstep.worker.mirror.shard import ShardContents
 from keepstep.worker.mirror.uplink import Uplink
 
 
-class RecipeLog:
-    """The recipes of one open mirror.
+class RebuildPlanLog:
+    """The rebuild plans of one open mirror.
 
     Attributes:
-        offered: The recipes in the index.
+        offered: The rebuild plans in the index.
         working: Describes the live state, or is None if the mirror holds nothing that does.
         pending: `working` followed by the logged update, which may not have been applied yet.
     """
 
-    def __init__(self, uplink: Uplink, findings: Callable[[], Findings], inherited: Iterable[Recipe]) -> None:
+    def __init__(
+        self, uplink: Uplink, findings: Callable[[], Findings], inherited: Iterable[RebuildPlan]
+    ) -> None:
         self._uplink = uplink
         self._findings = findings
         self.offered = list(inherited)
-        self.working: Recipe | None = None
-        self.pending: Recipe | None = None
+        self.working: RebuildPlan | None = None
+        self.pending: RebuildPlan | None = None
 
-    def offer(self, recipe: Recipe) -> None:
-        """Add a recipe to the next index, in place of any other for its step."""
-        self.withdraw(lambda lineage: lineage.step == recipe.lineage.step)
-        self.offered.append(recipe)
+    def offer(self, rebuild_plan: RebuildPlan) -> None:
+        """Add a rebuild plan to the next index, in place of any other for its step."""
+        self.withdraw(lambda lineage: lineage.step == rebuild_plan.lineage.step)
+        self.offered.append(rebuild_plan)
 
     def withdraw(self, matches: Callable[[Lineage], bool]) -> None:
         self.offered = [one for one in self.offered if not matches(one.lineage)]
@@ -61,7 +63,7 @@ class RecipeLog:
         *,
         replayable: bool,
         attachments: Mapping[str, Tensor],
-    ) -> Recipe:
+    ) -> RebuildPlan:
         """Send what backward has not sent of the update that leads to `lineage`, and return `pending`."""
         working = self.working
         assert working is not None
@@ -89,5 +91,5 @@ class RecipeLog:
         )
 
     def _keys(self) -> set[str]:
-        recipes = (*self.offered, self.working, self.pending)
-        return set().union(*(one.keys() for one in recipes if one is not None))
+        rebuild_plans = (*self.offered, self.working, self.pending)
+        return set().union(*(one.keys() for one in rebuild_plans if one is not None))

@@ -16,10 +16,10 @@ from keepstep.worker.mirror import fingerprints, sizing, structure
 from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.layout import ShardLayout
-from keepstep.worker.mirror.log import RecipeLog
+from keepstep.worker.mirror.log import RebuildPlanLog
 from keepstep.worker.mirror.observer import ReplayObserver, gradients_of
 from keepstep.worker.mirror.rebuild import Rebuilt
-from keepstep.worker.mirror.recipes import Recipe, read_index
+from keepstep.worker.mirror.rebuild_plans import RebuildPlan, read_index
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, UnsupportedStateError
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 
@@ -55,7 +55,7 @@ class ShardMirror:
         during_backward: Send gradients from hooks on the parameters.
 
     Attributes:
-        surprise: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
+        inexact_reason: Why the mirror's promise for the last step was wrong, or "". A rank that died in the same step
             may have made the same mistake, so its rebuilt state cannot be called exact.
         digest: `fingerprints.digest_of` the shard at the last `begin_step`, or "" if it had no mirror then.
     """
@@ -81,7 +81,7 @@ class ShardMirror:
         self._uplink = Uplink(client, timeout_s, cancelled)
         self._observer = ReplayObserver(codec, collectives)
         self.coverage = Coverage()
-        self.surprise = self.digest = ""
+        self.inexact_reason = self.digest = ""
         self._lineage: Lineage | None = None  # of the live state
         self._next: Lineage | None = None  # after the logged update
         self._extra = b""
@@ -89,7 +89,7 @@ class ShardMirror:
         self._rebuilt: Rebuilt | None = None
         self._layout: ShardLayout | None = None
         self._gradients: GradientLog | None = None
-        self._log: RecipeLog | None = None
+        self._log: RebuildPlanLog | None = None
         self._retired: list[GradientLog] = []
         self._hooked: list[Optimizer] = []
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
@@ -145,7 +145,7 @@ class ShardMirror:
         if lineage == self._lineage:
             return
         followed, self.digest = lineage == self._next, ""
-        self._lineage, self._next, self._extra, self.surprise = lineage, None, extra, ""
+        self._lineage, self._next, self._extra, self.inexact_reason = lineage, None, extra, ""
         self._unhook()
         self._guarded(lambda: self._begin_step(followed=followed))
 
@@ -220,7 +220,7 @@ class ShardMirror:
         self._update_estimate(shard, contents)
         if (log := self._log) is not None:
             self._advance(log, shard, contents, wrong)
-            if self.surprise:
+            if self.inexact_reason:
                 self._uplink.flush()  # until then, the mirror would rebuild a wrong state
         assert self._gradients is not None
         if self._during_backward:
@@ -228,7 +228,7 @@ class ShardMirror:
         self._report(flushed=False)
 
     def _advance(
-        self, log: RecipeLog, shard: Shard, contents: ShardContents, wrong: list[str] | None
+        self, log: RebuildPlanLog, shard: Shard, contents: ShardContents, wrong: list[str] | None
     ) -> None:
         """Bring the mirror to the current step. `wrong` is None unless the logged update has led to it."""
         layout, lineage = self._layout, self._lineage
@@ -257,8 +257,8 @@ class ShardMirror:
             log.offer(replace(applied, updates=updates, state=log.working.state, digest=log.working.digest))
         log.publish()
 
-    def _start(self, log: RecipeLog) -> set[int]:
-        """Make sure that there is a working recipe. Returns the groups that it has no base for."""
+    def _start(self, log: RebuildPlanLog) -> set[int]:
+        """Make sure that there is a working rebuild plan. Returns the groups that it has no base for."""
         layout, lineage = self._layout, self._lineage
         assert layout is not None
         assert lineage is not None
@@ -266,16 +266,20 @@ class ShardMirror:
         if log.working is not None:
             return set()
         digest = fingerprints.digest(self._observer.expected)
-        for recipe in log.offered:
-            same = recipe.digest == digest or (rebuilt is not None and rebuilt.continues(recipe, digest))
-            usable = recipe.layout == layout.digest and all(update.replayable for update in recipe.updates)
-            if recipe.lineage == lineage and same and usable:
-                log.working = recipe
+        for rebuild_plan in log.offered:
+            same = rebuild_plan.digest == digest or (
+                rebuilt is not None and rebuilt.continues(rebuild_plan, digest)
+            )
+            usable = rebuild_plan.layout == layout.digest and all(
+                update.replayable for update in rebuild_plan.updates
+            )
+            if rebuild_plan.lineage == lineage and same and usable:
+                log.working = rebuild_plan
                 return set()
-        log.working = Recipe(lineage, layout.digest)
+        log.working = RebuildPlan(lineage, layout.digest)
         return set(range(len(layout.groups)))
 
-    def _send_state(self, log: RecipeLog, shard: Shard, contents: ShardContents) -> None:
+    def _send_state(self, log: RebuildPlanLog, shard: Shard, contents: ShardContents) -> None:
         expected = self._observer.expected
         state = (structure.describe(shard, contents), expected, self._extra)
         log.send_state(self._codec.encode(state), fingerprints.digest(expected))
@@ -284,7 +288,7 @@ class ShardMirror:
         findings = self._observer.findings
         if reason and not self._resumes_script:
             findings.unpredictable = findings.unpredictable or reason
-            self.surprise = reason if self._promised else ""
+            self.inexact_reason = reason if self._promised else ""
 
     # ---- the update -----------------------------------------------------------------------------
 
@@ -373,7 +377,9 @@ class ShardMirror:
         self._uplink.step = self._lineage.step
         inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached_bytes)
         if inherited is not None:
-            self._log = RecipeLog(self._uplink, lambda: self._observer.findings, read_index(inherited)[0])
+            self._log = RebuildPlanLog(
+                self._uplink, lambda: self._observer.findings, read_index(inherited)[0]
+            )
             self._gradients.forget()
         elif not self._uplink.is_open:
             self._log = None

@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 
 from keepstep.worker.mirror import replay, trial
 from keepstep.worker.mirror.fingerprints import Checksums, Fingerprints, PendingFingerprints, differences
-from keepstep.worker.mirror.recipes import Findings
+from keepstep.worker.mirror.rebuild_plans import Findings
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents
 
 EARLY_TRIALS = 3  # an optimizer's first updates; the very first one only creates its state

@@ -17,7 +17,7 @@ from keepstep.worker.mirror import entries, fingerprints, structure
 from keepstep.worker.mirror.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.entries import TensorPart
 from keepstep.worker.mirror.fingerprints import Fingerprints, PendingFingerprints
-from keepstep.worker.mirror.recipes import Findings, LoggedUpdate, Recipe, read_index
+from keepstep.worker.mirror.rebuild_plans import Findings, LoggedUpdate, RebuildPlan, read_index
 from keepstep.worker.mirror.replay import apply_update
 from keepstep.worker.mirror.scaling import scaled
 from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, flat, local
@@ -51,17 +51,17 @@ class Rebuilt:
     verify: Callable[[Shard], str]
     node: str
     findings: Findings
-    recipe: Recipe
+    rebuild_plan: RebuildPlan
     digest: str  # of the state; empty if the last update is left to the caller
 
-    def continues(self, recipe: Recipe, digest: str) -> bool:
-        """Return whether `recipe`, for which no result is known, leads to the state with this digest."""
-        return recipe == self.recipe and not recipe.state and self.digest in ("", digest)
+    def continues(self, rebuild_plan: RebuildPlan, digest: str) -> bool:
+        """Return whether `rebuild_plan`, for which no result is known, leads to the state with this digest."""
+        return rebuild_plan == self.rebuild_plan and not rebuild_plan.state and self.digest in ("", digest)
 
 
 def reachable(reader: MirrorReader) -> dict[Lineage, bool]:
     """Return the lineages that a mirror can rebuild, and for each whether the rank had finished its step."""
-    return {recipe.lineage: bool(recipe.state) for recipe in read_index(reader.entries)[0]}
+    return {rebuild_plan.lineage: bool(rebuild_plan.state) for rebuild_plan in read_index(reader.entries)[0]}
 
 
 def extras(reader: MirrorReader, lineage: Lineage, codec: Codec) -> tuple[bytes | None, bytes | None]:
@@ -70,11 +70,11 @@ def extras(reader: MirrorReader, lineage: Lineage, codec: Codec) -> tuple[bytes 
     Raises:
         MirrorError: If the mirror cannot be read.
     """
-    for recipe in read_index(reader.entries)[0]:
-        if recipe.lineage == lineage and recipe.state:
-            return codec.decode(bytes(reader.read(recipe.state)))[2], None
-        if recipe.lineage == lineage and recipe.updates:
-            return None, codec.decode(bytes(reader.read(recipe.updates[-1].settings)))[1]
+    for rebuild_plan in read_index(reader.entries)[0]:
+        if rebuild_plan.lineage == lineage and rebuild_plan.state:
+            return codec.decode(bytes(reader.read(rebuild_plan.state)))[2], None
+        if rebuild_plan.lineage == lineage and rebuild_plan.updates:
+            return None, codec.decode(bytes(reader.read(rebuild_plan.updates[-1].settings)))[1]
     return None, None
 
 
@@ -93,9 +93,9 @@ def rebuild(
     Raises:
         RebuildError: If the mirror cannot be read, does not fit the shard, or leads to other checksums.
     """
-    recipe, findings = _find(reader, lineage)
+    rebuild_plan, findings = _find(reader, lineage)
     with _reading(reader):
-        return _Replay(reader, recipe, shard, codec).run(findings, before_update=before_update)
+        return _Replay(reader, rebuild_plan, shard, codec).run(findings, before_update=before_update)
 
 
 def rebuild_copy(
@@ -105,19 +105,21 @@ def rebuild_copy(
 
     `like` is not changed. It provides the device, and optimizers with the same names and classes.
     """
-    recipe, _ = _find(reader, lineage)
+    rebuild_plan, _ = _find(reader, lineage)
     with _reading(reader):
-        description = codec.decode(bytes(reader.read(recipe.state or recipe.updates[-1].state)))[0]
+        description = codec.decode(bytes(reader.read(rebuild_plan.state or rebuild_plan.updates[-1].state)))[
+            0
+        ]
         device = next((local(one).device for one in like.tensors.values()), torch.device("cpu"))
         shard = structure.scratch_shard(structure.expand(description), like, device)
     return shard, rebuild(reader, lineage, shard, codec, before_update=before_update)
 
 
-def _find(reader: MirrorReader, lineage: Lineage) -> tuple[Recipe, Findings]:
-    recipes, findings = read_index(reader.entries)
-    for recipe in recipes:
-        if recipe.lineage == lineage:
-            return recipe, findings
+def _find(reader: MirrorReader, lineage: Lineage) -> tuple[RebuildPlan, Findings]:
+    rebuild_plans, findings = read_index(reader.entries)
+    for rebuild_plan in rebuild_plans:
+        if rebuild_plan.lineage == lineage:
+            return rebuild_plan, findings
     raise RebuildError(f"the mirror on {reader.node} does not reach step {lineage.step}")
 
 
@@ -141,39 +143,41 @@ class _Replay:
     see the same shapes. Its elements are meaningless until the replay reaches their base and overwrites them.
     """
 
-    def __init__(self, reader: MirrorReader, recipe: Recipe, shard: Shard, codec: Codec) -> None:
+    def __init__(self, reader: MirrorReader, rebuild_plan: RebuildPlan, shard: Shard, codec: Codec) -> None:
         self._reader = reader
-        self._recipe = recipe
+        self._rebuild_plan = rebuild_plan
         self._shard = shard
         self._codec = codec
         self._contents = shard.contents()
-        self._bases = sorted(recipe.bases.values(), reverse=True)
+        self._bases = sorted(rebuild_plan.bases.values(), reverse=True)
         self._read_bytes = 0
-        size_bytes = max(reader.entries[key].size_bytes for key in recipe.keys())  # noqa: SIM118
+        size_bytes = max(reader.entries[key].size_bytes for key in rebuild_plan.keys())  # noqa: SIM118
         devices = {tensor.device for tensor in self._contents.tensors.values()}
         self._device = devices.pop() if len(devices) == 1 else torch.device("cpu")
         pinned = self._device.type == "cuda"
         self._buffer = torch.empty(size_bytes, dtype=torch.uint8, device="cpu", pin_memory=pinned)
 
     def run(self, findings: Findings, *, before_update: bool) -> Rebuilt:
-        recipe, contents = self._recipe, self._contents
-        updates = list(recipe.updates)
-        last = updates.pop() if before_update or not recipe.state else None
-        if last is not None and last.step + 1 != recipe.lineage.step:
+        rebuild_plan, contents = self._rebuild_plan, self._contents
+        updates = list(rebuild_plan.updates)
+        last = updates.pop() if before_update or not rebuild_plan.state else None
+        if last is not None and last.step + 1 != rebuild_plan.lineage.step:
             raise RebuildError(
-                f"the mirror does not hold the update that leads to step {recipe.lineage.step}"
+                f"the mirror does not hold the update that leads to step {rebuild_plan.lineage.step}"
             )
         for update in updates:
             self._enter(update.step, update.state)
             self._apply(update)
-        step, key = (recipe.lineage.step, recipe.state) if last is None else (last.step, last.state)
+        step, key = (
+            (rebuild_plan.lineage.step, rebuild_plan.state) if last is None else (last.step, last.state)
+        )
         described, expected, extra = self._enter(step, key)
         if different := _mismatch(contents, expected, self._codec):
             raise RebuildError(f"the replay does not reproduce the checksum of {different} at step {step}")
         digest, inexact, result = fingerprints.digest(expected), "", None
         if last is not None and before_update:
             self._set_gradients(self._gradients(last))
-            digest, result = "", self._value(recipe.state)[1] if recipe.state else None
+            digest, result = "", self._value(rebuild_plan.state)[1] if rebuild_plan.state else None
         elif last is not None:
             if unverified := [owner for owner in self._apply(last) if owner not in findings.verified]:
                 inexact = f"no replay of {unverified[0]} had been verified yet"
@@ -188,12 +192,12 @@ class _Replay:
         return Rebuilt(
             extra=extra if last is None else None,
             inexact=inexact,
-            updates=len(recipe.updates) - before_update,
+            updates=len(rebuild_plan.updates) - before_update,
             read_bytes=self._read_bytes,
             verify=verify,
             node=self._reader.node,
             findings=findings,
-            recipe=recipe,
+            rebuild_plan=rebuild_plan,
             digest=digest,
         )
 

@@ -1,4 +1,4 @@
-"""Recipes name the entries that rebuild one step. A mirror's index lists its recipes.
+"""Rebuild plans name the entries that rebuild one step. A mirror's index lists its rebuild plans.
 
 Entries are immutable, and one is deleted only by an index that no longer needs it. The index is replaced
 atomically and after the entries that it names, so every listed step can be rebuilt at any moment.
@@ -31,7 +31,7 @@ class LoggedUpdate:
 
 
 @dataclass(frozen=True, slots=True)
-class Recipe:
+class RebuildPlan:
     """How to reach `lineage`: load each group's base at its step, and apply the updates in order."""
 
     lineage: Lineage
@@ -52,8 +52,8 @@ class Recipe:
         """Return the groups that have been updated since their base."""
         return {group for update in self.updates for group in update.gradients}
 
-    def rebased(self, bases: Mapping[int, str]) -> Recipe:
-        """Return the recipe with new bases, which hold their groups as of its own step."""
+    def rebased(self, bases: Mapping[int, str]) -> RebuildPlan:
+        """Return the rebuild plan with new bases, which hold their groups as of its own step."""
         updates = (
             replace(update, gradients={g: one for g, one in update.gradients.items() if g not in bases})
             for update in self.updates
@@ -66,8 +66,8 @@ class Recipe:
 
     def followed_by(
         self, update: LoggedUpdate, lineage: Lineage, attachments: tuple[str, ...] = ()
-    ) -> Recipe:
-        return Recipe(lineage, self.layout, self.bases, (*self.updates, update), attachments=attachments)
+    ) -> RebuildPlan:
+        return RebuildPlan(lineage, self.layout, self.bases, (*self.updates, update), attachments=attachments)
 
 
 @dataclass(slots=True)
@@ -80,7 +80,7 @@ class Findings:
     unpredictable: str = ""  # why the logged update may not be all that a step does
 
 
-def encode_index(recipes: Iterable[Recipe], findings: Findings) -> bytes:
+def encode_index(rebuild_plans: Iterable[RebuildPlan], findings: Findings) -> bytes:
     rows = [
         [
             [one.lineage.digest, one.lineage.step, one.lineage.tail],
@@ -91,27 +91,29 @@ def encode_index(recipes: Iterable[Recipe], findings: Findings) -> bytes:
             one.digest,
             one.attachments,
         ]
-        for one in recipes
+        for one in rebuild_plans
     ]
     learned = [findings.verified, findings.unreplayable, findings.followers, findings.unpredictable]
     return zlib.compress(json.dumps([_FORMAT, rows, learned], separators=(",", ":")).encode(), 1)
 
 
-def read_index(entries: Mapping[str, Any]) -> tuple[list[Recipe], Findings]:
-    """Return the complete recipes and the findings in a mirror's listing. An unreadable index has none."""
+def read_index(entries: Mapping[str, Any]) -> tuple[list[RebuildPlan], Findings]:
+    """Return the complete rebuild plans and the findings in a mirror's listing. An unreadable index has none."""
     try:
         text = zlib.decompressobj().decompress(entries[INDEX_KEY].meta, _MAX_INDEX_BYTES)
         version, rows, learned = json.loads(text)
         if version == _FORMAT:
-            return [one for one in map(_recipe, rows) if one.keys() <= entries.keys()], Findings(*learned)
+            return [one for one in map(_rebuild_plan, rows) if one.keys() <= entries.keys()], Findings(
+                *learned
+            )
     except (KeyError, TypeError, ValueError, zlib.error):
         pass
     return [], Findings()
 
 
-def _recipe(row: Sequence[Any]) -> Recipe:
+def _rebuild_plan(row: Sequence[Any]) -> RebuildPlan:
     (digest, step, tail), layout, bases, updates, state, state_digest, attachments = row
-    return Recipe(
+    return RebuildPlan(
         Lineage(digest, step, tuple(tail)),
         layout,
         {group: (at, key) for group, (at, key) in bases},

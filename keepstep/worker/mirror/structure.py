@@ -32,22 +32,22 @@ def describe(shard: Shard, contents: ShardContents) -> Description:
                     values.append(value)
                 if isinstance(value, Tensor) and not _is_usual(parameter, key, originals[key]):
                     unusual.append((name, owner, key, distribution_of(originals[key])))
-    outline = {
-        "tensors": {name: _outline(one) for name, one in contents.tensors.items()},
+    state_layout = {
+        "tensors": {name: _state_layout(one) for name, one in contents.tensors.items()},
         "groups": {
             owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
             for owner, optimizer in shard.optimizers.items()
         },
         "state": rows,
     }
-    # The outline is most of it, and JSON is several times faster than a lossless codec.
-    return json.dumps(outline).encode(), values, unusual, contents.attributes, contents.shared
+    # The description is most of it, and JSON is several times faster than a lossless codec.
+    return json.dumps(state_layout).encode(), values, unusual, contents.attributes, contents.shared
 
 
 def expand(description: Description) -> dict[str, Any]:
     """Return a description in the form that `conform`, `install` and `scratch_shard` take."""
-    outline, values, unusual, attributes, shared = description
-    described, remaining = json.loads(outline), iter(values)
+    state_layout, values, unusual, attributes, shared = description
+    described, remaining = json.loads(state_layout), iter(values)
     described["state"] = [row if row[3:] else [*row, next(remaining)] for row in described["state"]]
     return {**described, "unusual": unusual, "attributes": attributes, "shared": shared}
 
@@ -55,8 +55,8 @@ def expand(description: Description) -> dict[str, Any]:
 def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) -> Shard:
     """Allocate the described shard as plain tensors. Its optimizers imitate those of the same name in `like`."""
     tensors = {}
-    for name, outline in described["tensors"].items():
-        dtype, *shape = outline.split()
+    for name, state_layout in described["tensors"].items():
+        dtype, *shape = state_layout.split()
         tensors[name] = torch.empty(list(map(int, shape)), dtype=dtype_named(dtype), device=device)
     optimizers = {}
     for owner, groups in described["groups"].items():
@@ -81,7 +81,7 @@ def conform(contents: ShardContents, described: dict[str, Any]) -> None:
     """
     for name, wanted in described["tensors"].items():
         one = contents.tensors.get(name)
-        if (found := "missing" if one is None else _outline(one)) != wanted:
+        if (found := "missing" if one is None else _state_layout(one)) != wanted:
             raise ValueError(f"{name} is {wanted} in the mirror but {found} on this worker")
     if missing := sorted(described["attributes"].keys() - contents.attributes.keys()):
         raise ValueError(f"this worker has no optimizer {missing[0]}")
@@ -145,7 +145,7 @@ def _installed(current: Any, value: Tensor, parameter: Any, distribution: Distri
     return distributed(value, distribution, parameter)
 
 
-def _outline(tensor: Tensor) -> str:
+def _state_layout(tensor: Tensor) -> str:
     return " ".join(map(str, (tensor.dtype, *tensor.shape)))
 
 

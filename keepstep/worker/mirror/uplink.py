@@ -14,7 +14,7 @@ from torch import Tensor
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror.client import Entry, MirrorClient, MirrorWriter
 from keepstep.worker.mirror.entries import TensorPart
-from keepstep.worker.mirror.recipes import INDEX_KEY
+from keepstep.worker.mirror.rebuild_plans import INDEX_KEY
 from keepstep.worker.mirror.staging import Staged, Stager
 
 MIN_BYTES_PER_S = 50e6  # a slower mirror counts as unreachable

@@ -39,7 +39,7 @@ SLACK_S = 30.0  # added to the controller's deadline, which normally ends a wait
 POLL_S = 0.5
 
 
-class Rescuer(Protocol):
+class EmergencySaver(Protocol):
     """Saves the last committed step outside any generation. The worker never trains again afterwards."""
 
     def position(self, missing: tuple[int, ...]) -> tuple[int, str] | None:
@@ -88,7 +88,7 @@ class CheckpointControl:
         self._send = send
         self._fail = fail
         self._worker = session.machine.worker
-        self.rescuer: Rescuer | None = None
+        self.emergency_saver: EmergencySaver | None = None
         self._request: SaveCheckpoint | None = None
         self._serial = -1  # of the newest request, which the controller repeats
         self._signaled: SaveCheckpoint | None = None  # in the current barrier
@@ -97,14 +97,14 @@ class CheckpointControl:
         self._leads = False  # whether the due save is this worker's request
         self._holds = False
         self._lineages: dict[str, tuple[int, str, float]] = {}  # by name, until the part is written
-        self._rescues: deque[RescueCheckpoint] = deque()
+        self._emergency_saves: deque[RescueCheckpoint] = deque()
         self._position: tuple[int, str] | None = None
 
     def start(self) -> None:
         """Subscribe to the controller's requests, and defer SIGTERM. Call it on the main thread."""
         if self._spec is not None:
             self._session.subscribe(SaveCheckpoint, self._on_request)
-            self._session.subscribe(RescueCheckpoint, self._on_rescue)
+            self._session.subscribe(RescueCheckpoint, self._on_emergency_save)
             self._session.subscribe(DeliverSignal, self._on_deliver)
             stop_signal.defer(self._on_sigterm)
 
@@ -246,15 +246,15 @@ class CheckpointControl:
         while self._holds and time.monotonic() < until_s:
             if machine.generation is not self._barrier or machine.next_generation is not None:
                 break  # the controller asks again in the new generation
-            self.serve_rescue()
+            self.serve_emergency_save()
             with session.lock:
-                session.lock.wait_for(lambda: self.rescue_due or not self._holds, POLL_S)
+                session.lock.wait_for(lambda: self.emergency_save_due or not self._holds, POLL_S)
         self._holds = False
 
     # ---- saving with ranks missing --------------------------------------------------------------
 
-    def _on_rescue(self, request: RescueCheckpoint) -> None:
-        if self.rescuer is None:
+    def _on_emergency_save(self, request: RescueCheckpoint) -> None:
+        if self.emergency_saver is None:
             self._send(CheckpointOffered(worker=self._worker, step=None))
             return
         if not request.name:
@@ -262,20 +262,20 @@ class CheckpointControl:
             self._fail(reason)
             self._session.abort(reason)
         with self._session.lock:
-            self._rescues.append(request)
+            self._emergency_saves.append(request)
             self._session.lock.notify_all()
 
     @property
-    def rescue_due(self) -> bool:
-        """Whether `serve_rescue` has work."""
-        return bool(self._rescues)
+    def emergency_save_due(self) -> bool:
+        """Whether `serve_emergency_save` has work."""
+        return bool(self._emergency_saves)
 
-    def serve_rescue(self) -> None:
-        """Answer the pending rescue requests. Call it at a safe point, without the session's lock."""
-        while (request := self._next_rescue()) is not None:
-            assert self.rescuer is not None
+    def serve_emergency_save(self) -> None:
+        """Answer the pending requests for an emergency save. Call it at a safe point, without the session's lock."""
+        while (request := self._next_emergency_save()) is not None:
+            assert self.emergency_saver is not None
             if not request.name:
-                self._position = self.rescuer.position(request.ranks)
+                self._position = self.emergency_saver.position(request.ranks)
                 step, lineage = self._position or (None, "")
                 self._send(CheckpointOffered(worker=self._worker, step=step, lineage=lineage))
                 continue
@@ -283,15 +283,15 @@ class CheckpointControl:
             for rank in request.ranks:
                 self._lineages[request.name] = (*self._position, time.monotonic())
                 try:
-                    size_bytes = self.rescuer.save(request.name, rank)
+                    size_bytes = self.emergency_saver.save(request.name, rank)
                 except Exception as error:  # the controller must learn why
                     self.written(request.name, rank, error=describe_error(error))
                     break
                 self.written(request.name, rank, bytes=size_bytes)
 
-    def _next_rescue(self) -> RescueCheckpoint | None:
+    def _next_emergency_save(self) -> RescueCheckpoint | None:
         with self._session.lock:
-            return self._rescues.popleft() if self._rescues else None
+            return self._emergency_saves.popleft() if self._emergency_saves else None
 
     # ---- stop signals ---------------------------------------------------------------------------
 

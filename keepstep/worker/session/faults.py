@@ -103,7 +103,7 @@ class Faults:
         for number, fault in self._due():
             if fault.kind == "miss" and self._claim(number):
                 until_s = time.monotonic() + MISS_LIMIT_S
-                while not self._session.groups.poisoned and time.monotonic() < until_s:
+                while not self._session.groups.aborted and time.monotonic() < until_s:
                     time.sleep(0.001)
 
     def begin_block(self) -> None:

@@ -73,9 +73,9 @@ def start_fresh(session: Session, generation: Generation) -> None:
         open_fabric(session, generation)
         rendezvous(session, generation)
     except (ProtectionError, TimeoutError) as error:
-        session.groups.poison(f"setup: {error}")
+        session.groups.abort(f"setup: {error}")
         session.await_restart()
     groups = session.groups
-    groups.set_state(place=ScriptPlace.SETUP, solo=False, poisoned=groups.poisoned)
-    if groups.poisoned:
+    groups.set_state(place=ScriptPlace.SETUP, warming_up=False, aborted=groups.aborted)
+    if groups.aborted:
         session.await_restart()

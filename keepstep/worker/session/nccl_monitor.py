@@ -67,7 +67,7 @@ class Monitor:
         if not fabric.aborting.is_set():
             fabric.check_device()
             reason = fabric.failure.splitlines()[0][:200]
-            session.groups.poison(reason)
+            session.groups.abort(reason)
             if session.groups.observing and not fabric.aborting.wait(IDLE_S):
                 # No recovery will free a script that is blocked on the device.
                 session.terminate(f"a collective failed ({reason})", status=EXIT_PEER_LOST)

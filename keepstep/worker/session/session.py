@@ -137,7 +137,7 @@ class Session:
         self.checks.on_disabled = self._stop_masking_failures
         self.job_protected = True  # as the controller last reported
         self.checkpoints = CheckpointControl(
-            self, self.link.welcome.checkpoints, self.link.send, self.groups.poison
+            self, self.link.welcome.checkpoints, self.link.send, self.groups.abort
         )
 
     def _connect_to_agent(self) -> AgentClient:
@@ -189,12 +189,12 @@ class Session:
     @property
     def interrupted(self) -> bool:
         """Whether the groups have failed or were aborted, which ends any wait at the commit barrier."""
-        return self.groups.poisoned
+        return self.groups.aborted
 
     @property
     def needs_recovery(self) -> bool:
         """Whether the training thread must run a recovery before anything else."""
-        return self.groups.poisoned or bool(self.todo)
+        return self.groups.aborted or bool(self.todo)
 
     def describe(self) -> str:
         """Return this worker's identity and position, for log lines and errors."""
@@ -298,8 +298,8 @@ class Session:
         return -1 if newest is None else newest.number
 
     def abort(self, reason: str) -> None:
-        """Poison the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
-        self.groups.poison(reason, report=False)
+        """Abort the groups and unblock threads in a collective, the commit barrier, the store or a transfer."""
+        self.groups.abort(reason, report=False)
         self.copying.set()
         if self.fabric is not None:
             self.fabric.abort()
@@ -313,13 +313,13 @@ class Session:
         """Block until the next action is queued. Raises Released. The orphan timeout bounds the wait."""
         repeat_s = time.monotonic() + FAILURE_REPORT_REPEAT_S
         while True:
-            self.checkpoints.serve_rescue()
+            self.checkpoints.serve_emergency_save()
             with self.lock:
                 if self.released:
                     raise Released
                 if self.todo:
                     return self.todo.popleft()
-                if not self.checkpoints.rescue_due:
+                if not self.checkpoints.emergency_save_due:
                     self.lock.wait(1.0)
                 if time.monotonic() > repeat_s and self.machine.phase in AWAITING:
                     # Repeat the failure report, which may have been lost in a controller failure.

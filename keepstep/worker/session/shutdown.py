@@ -58,7 +58,7 @@ def _trace_crashes() -> None:
 def has_invalid_results(session: Session, progress: LoopProgress) -> bool:
     """Return whether the script's latest results are invalid, so that a decision to stop cannot be trusted."""
     groups = session.groups
-    return progress.rewind_due or bool(groups.failed) or (groups.poisoned and groups.poisoned_collectives > 0)
+    return progress.rewind_due or bool(groups.failed) or (groups.aborted and groups.aborted_collectives > 0)
 
 
 class ExitHooks:
@@ -109,7 +109,7 @@ class ExitHooks:
             and not groups.observing
             and (failure := error_classifier.lost_peer(error))
         ):
-            groups.poison(failure)  # DDP raises a lost peer's error itself, outside the protected loop
+            groups.abort(failure)  # DDP raises a lost peer's error itself, outside the protected loop
             session.await_restart()
         self._previous_hook(kind, error, trace)
         hardware = error_classifier.is_hardware(error)
@@ -123,11 +123,11 @@ class ExitHooks:
             session.terminate("the warm-up failed", status=EXIT_WARMUP_FAILED)
         if session.groups.failed:
             session.terminate(f"a collective failed ({session.groups.failed})", status=EXIT_PEER_LOST)
-        if session.groups.poisoned or self._progress.rewind_due:
+        if session.groups.aborted or self._progress.rewind_due:
             reason = (
                 "Keepstep failed during a recovery"
                 if internal
-                else "user code outside a step raised an exception after a poisoned step"
+                else "user code outside a step raised an exception after an aborted step"
             )
             session.terminate(reason, status=EXIT_PEER_LOST)
         self._report(error, hardware=hardware, internal=internal)
@@ -136,7 +136,7 @@ class ExitHooks:
         """Exit from any thread, because this process can no longer use its GPU."""
         session = self._session
         reason = "the GPU is unusable: " + str(error).partition("\n")[0]
-        if session.groups.poisoned and error_classifier.AFTER_ABORT_TEXT.search(reason):
+        if session.groups.aborted and error_classifier.AFTER_ABORT_TEXT.search(reason):
             session.terminate(f"{reason} (after a failed collective)", status=EXIT_PEER_LOST)
         self._report(error, hardware=error_classifier.is_hardware(error), internal=False)
         session.terminate(reason, status=1)

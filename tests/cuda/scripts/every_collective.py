@@ -91,7 +91,7 @@ def train(step):
 
 
 if sys.argv[1] == "model-aware":
-    is_valid = lambda: run.live and not run._session.groups.poisoned  # noqa: E731
+    is_valid = lambda: run.live and not run._session.groups.aborted  # noqa: E731
     run.protect(model=model, optimizer=optimizer)
     for step in run.steps(until=8):
         with step:

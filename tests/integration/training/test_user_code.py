@@ -15,7 +15,7 @@ def test_job_survives_a_slow_step_errors_in_poisoned_steps_and_a_death_in_finish
 ) -> None:
     """Rank 1 computes for 11 s in one step (a rank is suspected after 10 s), and later dies twice.
 
-    Each time, the script fails on the invalid data of the poisoned step, first with an exception and then
+    Each time, the script fails on the invalid data of the aborted step, first with an exception and then
     with `sys.exit`, and the step is retried. Rank 0 dies in run.finish(), and its replacement runs the
     callback once.
     """
@@ -56,8 +56,8 @@ def test_job_survives_a_slow_step_errors_in_poisoned_steps_and_a_death_in_finish
     arguments = [str(script), str(tmp_path / "mark"), str(tmp_path / "run" / "ledger.sqlite")]
     job = run_job(tmp_path / "run", arguments, ranks=2, spares=2, faults=faults)
     assert job.status == 0, job.output + job.worker_log()
-    *poisoned, finish = job.ledger("incident_closed")
-    assert [(v["rank"], v["step"]) for incident in poisoned for v in incident["victims"]] == [(1, 9), (1, 11)]
+    *aborted, finish = job.ledger("incident_closed")
+    assert [(v["rank"], v["step"]) for incident in aborted for v in incident["victims"]] == [(1, 9), (1, 11)]
     assert [victim["rank"] for victim in finish["victims"]] == [0]
     assert len(job.ledger("generation")) == 4
     assert job.output.count("bad gather result") == 2

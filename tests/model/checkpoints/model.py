@@ -3,7 +3,7 @@
 Each worker has a production `CheckpointControl`, whose requests share the commit barrier with planned switches. The
 production `JobMachine` replaces the modelled controller. The added invariants: a checkpoint has every rank's part
 of one state, checkpoints are committed in order, nothing waits for a timeout, and a stop loses no step unless a
-survivor dies during the rescue.
+survivor dies during the emergency save.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class SaveModel(Model):
             yield self.move(state, f"w{x} has written {saver.writes[0].name}", partial(self.write, x=x))
         if saver.commands:
             command, newer = saver.commands[0], state.ledger[generation.number + 1 if generation else 0 :]
-            # A rescue is the last message, so it follows every announcement.
+            # An emergency save is the last message, so it follows every announcement.
             if isinstance(command, act.SaveCheckpoint) or not any(
                 entry.announced and x in entry.generation.members for entry in newer
             ):
@@ -157,7 +157,7 @@ class SaveModel(Model):
     def control(self, state: SaveState, x: int) -> Iterator[CheckpointControl]:
         """Yield a writable copy of a worker's `CheckpointControl`, and then carry out its effects."""
         process, control, sent = state.process(x), copy_of(state.savers[x].control), []
-        session = control._session = control.rescuer = Session(process.machine)
+        session = control._session = control.emergency_saver = Session(process.machine)
         control._send, control._fail = sent.append, lambda reason: self.abort_step(state, x)
         state.change(x, control=control)
         with contextlib.suppress(BlockedError):
@@ -175,8 +175,8 @@ class SaveModel(Model):
             if isinstance(command, act.SaveCheckpoint):
                 control._on_request(command)
             else:
-                control._on_rescue(command)
-                control.serve_rescue()
+                control._on_emergency_save(command)
+                control.serve_emergency_save()
 
     def contribute(self, state: SaveState, x: int, kind: int, value: int = 0) -> None:
         if kind == 2:

@@ -58,7 +58,7 @@ class Saver(NamedTuple):
 
 def copy_of(control: CheckpointControl) -> CheckpointControl:
     other = copy.copy(control)
-    other._lineages, other._rescues = dict(control._lineages), control._rescues.copy()
+    other._lineages, other._emergency_saves = dict(control._lineages), control._emergency_saves.copy()
     return other
 
 

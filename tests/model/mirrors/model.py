@@ -140,7 +140,7 @@ class MirrorModel(Model):
             yield self.move(state, f"the base of w{x} arrives", lambda s: self.send_base(s, x))
         elif outbox.gradients is not None:
             yield self.move(state, f"the gradients of w{x} arrive", lambda s: self.send_gradients(s, x))
-        if self.world.snapshots and process.machine.phase is P.GATE and generation is not None:
+        if self.world.snapshots and process.machine.phase is P.IN_BARRIER and generation is not None:
             entry, step = state.ledger[generation.number], process.machine.step_count
             passes = all(entry.position.get(y, 0) >= 2 * step + 2 for y in generation.ranks)
             if passes and any(self.has_left(state, y, generation) for y in generation.ranks):

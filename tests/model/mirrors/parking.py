@@ -108,7 +108,7 @@ class ParkingModel(TransparentMirrorModel):
     def restart(self, state: ParkingState, x: int) -> None:
         worker = state.worker(x)
         rank, history = rank_of(worker), history_of(worker)
-        holds_state = worker.machine.phase in (P.RUN, P.GATE)
+        holds_state = worker.machine.phase in (P.RUN, P.IN_BARRIER)
         if holds_state and self.mirror_rules.park and self.must_park(state, worker):
             self.check_restart(state, worker)
             state.park(

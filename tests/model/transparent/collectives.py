@@ -12,7 +12,7 @@ from keepstep.core.worker.phase import WorkerPhase as P
 from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, compute_replay_plan
 from tests.model.transparent.world import Collective, Post, Result, Rules, State, Update, Worker, World
 
-CONNECTED = (P.RUN, P.GATE, P.UPDATE, P.ROLL)
+CONNECTED = (P.RUN, P.IN_BARRIER, P.UPDATE, P.ROLLING_FORWARD)
 NOT_REPLAYABLE = -1  # in place of a log's length
 
 
@@ -121,7 +121,7 @@ class Collectives:
             serves = self._served(one, entry, channel.held) and channel.holder == rank
             if entry >= channel.start and not trimmed and (index < done or not serves):
                 yield Post(step, index, rank, worker.log[index] if serves else (worker.machine.worker,))
-        if worker.machine.phase is P.GATE:
+        if worker.machine.phase is P.IN_BARRIER:
             yield Post(step, len(script), rank, (worker.signal,))
 
     def _entry(self, script: tuple[Collective, ...], index: int, before: int | None = None) -> int:

@@ -31,7 +31,7 @@ class Invariants(Collectives):
         """Return the first invariant that this state violates, or ""."""
         if state.bad:
             return state.bad
-        training = [w for _, w in state.live() if w.machine.phase in (P.RUN, P.GATE)]
+        training = [w for _, w in state.live() if w.machine.phase in (P.RUN, P.IN_BARRIER)]
         for one, other in combinations(training, 2):
             if number_of(one) == number_of(other) and (difference := self._difference(one, other)):
                 return f"w{one.machine.worker} and w{other.machine.worker} {difference}"

@@ -108,7 +108,7 @@ class TransparentModel(Workers):
             for y in machine.sources:
                 if (source := state.workers[y]) and source.serving and number_of(source) == number:
                     yield f"w{x} restores with the tensors of w{y}", partial(self.restore, x=x, source=y)
-        elif machine.phase in (P.RUN, P.GATE) and self.rules.restart:
+        elif machine.phase in (P.RUN, P.IN_BARRIER) and self.rules.restart:
             plan = self.replay_plan(state, number, self.target_step(state, number))
             if plan is not None and rank_of(worker) in plan.restart:
                 yield f"w{x} exits, because its log is trimmed", partial(self.restart, x=x)
@@ -133,7 +133,7 @@ class TransparentModel(Workers):
             yield f"w{x} reaches commit point {step}", partial(self.store, x=x)
         elif phase is P.RUN and worker.stage == "stored":
             yield f"w{x} enters barrier {step}", partial(self.enter_barrier, x=x)
-        elif phase is P.GATE and (result := self.result(state, worker, done)) is not None:
+        elif phase is P.IN_BARRIER and (result := self.result(state, worker, done)) is not None:
             yield f"w{x} passes barrier {step}", partial(self.leave_barrier, x=x, signal=result[0])
 
     def _faults(self, state: State) -> Iterator[tuple[str, str, Callable[[State], object]]]:
@@ -142,7 +142,10 @@ class TransparentModel(Workers):
         symmetric = not self.world.plan and not self.faults_spent(state)  # any rank can stand for all
         for x, worker in state.live()[: 1 if symmetric else None]:
             yield "crash", f"CRASH w{x}", partial(self.crash, x=x)
-            if worker.machine.phase in (P.RUN, P.GATE, P.VOTE, P.RECEIVE) and worker.stage != "finished":
+            if (
+                worker.machine.phase in (P.RUN, P.IN_BARRIER, P.VOTE, P.RECEIVE)
+                and worker.stage != "finished"
+            ):
                 yield "flaky", f"w{x} sees a spurious failure", partial(self.fail, x=x)
         if newest.number not in state.announced:
             yield "timeout", f"TIMEOUT forces g{newest.number}", self.announce
@@ -178,7 +181,7 @@ class TransparentModel(Workers):
         newest = state.ledger[-1]
         workers = [state.workers[x] for x in newest.ranks]
         return all(
-            w and number_of(w) == newest.number and w.machine.phase in (P.RUN, P.GATE) for w in workers
+            w and number_of(w) == newest.number and w.machine.phase in (P.RUN, P.IN_BARRIER) for w in workers
         )
 
     def append(self, state: State, generation: Generation) -> None:

@@ -61,7 +61,7 @@ class Workers(Invariants):
                     state.change(x, serving=True)
                 case Leave():
                     state.workers[x] = None
-        if machine.phase is P.TURN:
+        if machine.phase is P.ABORTING:
             self.dispatch(state, x, SafePointReached())
 
     def settle(self, state: State) -> None:
@@ -202,7 +202,7 @@ class Workers(Invariants):
     def pass_barrier(self, state: State, x: int) -> None:
         worker = state.worker(x)
         state.change(x, stage="barrier")
-        if worker.machine.phase is not P.GATE and self.rules.check_phase:
+        if worker.machine.phase is not P.IN_BARRIER and self.rules.check_phase:
             return
         self.dispatch(state, x, BarrierPassed(pending=worker.signal))
         if len(worker.updates) == self.world.steps:

@@ -211,17 +211,17 @@ class AnyWorker(RuleBasedStateMachine):
     def step_starts(self) -> None:
         self.take(StepStarted())
 
-    @precondition(lambda self: self.on(WorkerPhase.RUN, WorkerPhase.TURN))
+    @precondition(lambda self: self.on(WorkerPhase.RUN, WorkerPhase.ABORTING))
     @rule()
     def gradients(self) -> None:
         self.take(GradientsCompleted())
 
-    @precondition(lambda self: self.on(WorkerPhase.GATE))
+    @precondition(lambda self: self.on(WorkerPhase.IN_BARRIER))
     @rule()
     def barrier_passes(self) -> None:
         self.take(BarrierPassed())
 
-    @precondition(lambda self: self.on(WorkerPhase.UPDATE, WorkerPhase.ROLL))
+    @precondition(lambda self: self.on(WorkerPhase.UPDATE, WorkerPhase.ROLLING_FORWARD))
     @rule()
     def block_ends(self) -> None:
         attempt = self.machine.attempt
@@ -231,7 +231,7 @@ class AnyWorker(RuleBasedStateMachine):
 
     @rule()
     def collective_fails(self) -> None:
-        if not self.on(WorkerPhase.PARKED):
+        if not self.on(WorkerPhase.IDLE):
             self.take(CollectiveFailed(reason="closed"))
 
     @rule()

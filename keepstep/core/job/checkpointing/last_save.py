@@ -1,7 +1,7 @@
 """Save the last committed step before the job stops on a signal, or gives up for lack of a spare.
 
 With all ranks alive this is an ordinary save, after which they stop training. With a rank missing or a
-failed step it is a rescue: the survivors that are furthest write their own parts and those of all other ranks.
+failed step it is an emergency save: the survivors that are furthest write their own parts and those of all other ranks.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ def advance_last_save(state: JobState, now_s: float) -> None:
 
 def _save(state: JobState, last: LastSave, now_s: float) -> None:
     checkpoints, report = state.checkpoints, state.failure_report
-    if last.rescue is None:
+    if last.emergency_save is None:
         running = running_generation(state)
         for save in checkpoints.saves.values():
             # A rank that reports a failure may have missed the barrier, and then never writes its part.
@@ -99,13 +99,15 @@ def _save(state: JobState, last: LastSave, now_s: float) -> None:
         if not state.gone() and report is None:
             request_save(state, now_s, stop=True)
             return
-        last.rescue = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
-    rescue = last.rescue
-    if rescue.until_s is not None:
+        last.emergency_save = _ask_survivors(state, now_s + (last.until_s - now_s) / 2)
+    emergency_save = last.emergency_save
+    if emergency_save.until_s is not None:
         workers = state.members.workers
-        if now_s >= rescue.until_s or not any(workers[number].active for number in rescue.asked):
-            rescue.until_s = None
-            _assign_writers(state, last, rescue, now_s)
+        if now_s >= emergency_save.until_s or not any(
+            workers[number].active for number in emergency_save.asked
+        ):
+            emergency_save.until_s = None
+            _assign_writers(state, last, emergency_save, now_s)
 
 
 def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
@@ -121,16 +123,18 @@ def _ask_survivors(state: JobState, until_s: float) -> EmergencySaveOffers:
 
 def step_offered(state: JobState, event: CheckpointOffered) -> None:
     last = state.checkpoints.last
-    if last is not None and last.rescue is not None and event.worker in last.rescue.asked:
-        last.rescue.asked.remove(event.worker)
+    if last is not None and last.emergency_save is not None and event.worker in last.emergency_save.asked:
+        last.emergency_save.asked.remove(event.worker)
         if event.step is not None:
-            last.rescue.offers[event.worker] = (event.step, event.lineage)
+            last.emergency_save.offers[event.worker] = (event.step, event.lineage)
 
 
-def _assign_writers(state: JobState, last: LastSave, rescue: EmergencySaveOffers, now_s: float) -> None:
+def _assign_writers(
+    state: JobState, last: LastSave, emergency_save: EmergencySaveOffers, now_s: float
+) -> None:
     """Have the newest step saved. Every rank stored its record of that step before anyone committed it."""
     assert state.newest is not None
-    offers = {n: offer for n, offer in rescue.offers.items() if state.members.workers[n].active}
+    offers = {n: offer for n, offer in emergency_save.offers.items() if state.members.workers[n].active}
     votes = Counter(offers.values())
     best = max(votes, key=lambda offer: (offer[0], votes[offer]), default=None)
     if best is None:
@@ -151,7 +155,7 @@ def _assign_writers(state: JobState, last: LastSave, rescue: EmergencySaveOffers
             writer = min(replicas or parts, key=lambda worker: len(parts[worker]))
             parts[writer].append(rank)
         writers.append(writer)
-    name = settings(state).name(step, state.newest.number, rescue=True)
+    name = settings(state).name(step, state.newest.number, emergency_save=True)
     open_save(state, name, step, "rescue", state.newest.number, writers, now_s)
     for worker, ranks in parts.items():
         state.actions.append(RescueCheckpoint(worker=worker, name=name, ranks=tuple(ranks)))
@@ -161,4 +165,7 @@ def last_save_deadlines(state: JobState) -> list[float | None]:
     last = state.checkpoints.last
     if last is None:
         return []
-    return [last.until_s, last.rescue.until_s if last.rescue and not state.finishing else None]
+    return [
+        last.until_s,
+        last.emergency_save.until_s if last.emergency_save and not state.finishing else None,
+    ]

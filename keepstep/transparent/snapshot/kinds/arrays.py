@@ -20,8 +20,8 @@ from keepstep.transparent.snapshot.kinds.base import (
     process_local,
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_columns, restore_columns
-from keepstep.transparent.snapshot.kinds.homes import home_of
 from keepstep.transparent.snapshot.kinds.mappings import is_from_setup
+from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.modules import load, type_name
 from keepstep.transparent.snapshot.nodes import HeapNode
 
@@ -82,8 +82,12 @@ class Arrays(ObjectKind):
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         numpy, cls = _numpy(), type(obj)
         array, base = numpy.ndarray.view(obj, numpy.ndarray), _base(obj)
-        if cls is not numpy.ndarray and (home := home_of(obj)) is not None and not array.flags.writeable:
-            return by_name(*home)  # a constant that is compared by identity, like `numpy.ma.masked`
+        if (
+            cls is not numpy.ndarray
+            and (owning_global := owning_global_of(obj)) is not None
+            and not array.flags.writeable
+        ):
+            return by_name(*owning_global)  # a constant that is compared by identity, like `numpy.ma.masked`
         strides, pages = array.strides, ()
         torch = sys.modules.get("torch")
         details: Any = None

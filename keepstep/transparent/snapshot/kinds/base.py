@@ -40,7 +40,7 @@ class Description(NamedTuple):
     meta: Any = None
     children: Sequence[Any] = ()
     validity: Validity = Validity.CAPTURE
-    home: tuple[str, str] | None = None
+    owning_global: tuple[str, str] | None = None
     pages: tuple[bytes, ...] = ()
     native: bool = False
     held: dict[str, Any] | None = None

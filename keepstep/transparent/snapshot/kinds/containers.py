@@ -21,8 +21,8 @@ from keepstep.transparent.snapshot.kinds.base import (
     Scope,
     Validity,
 )
-from keepstep.transparent.snapshot.kinds.homes import home_of
 from keepstep.transparent.snapshot.kinds.namespaces import describe_namespace
+from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.layout import BASES, InstanceLayout, layout_of
 from keepstep.transparent.snapshot.nodes import HeapNode, is_inline
 from keepstep.transparent.snapshot.pools import Content, ItemPool, PickledChunk, loads, page_data
@@ -78,14 +78,18 @@ class Box(ObjectKind):
             return Description("plain", "", obj, validity=Validity.PINNED)
         layout = _layout(cls)
         meta = (layout.base.__name__, layout.slot_names)
-        head, home = layout.head(obj), home_of(obj)
+        head, owning_global = layout.head(obj), owning_global_of(obj)
         if not self.watches(obj, capture) and (tracked := _track(obj, layout, capture)) is not None:
             orders, pools, pages = describe_columns(tracked)
             large = (*meta, tracked.shape, orders)
-            return Description("large", layout.name, large, head + pools, home=home, pages=pages)
+            return Description(
+                "large", layout.name, large, head + pools, owning_global=owning_global, pages=pages
+            )
         capture.bulk.tracked.pop(id(obj), None)
         children = head + layout.items(obj)
-        return Description("box", layout.name, (*meta, layout.shape(obj)), children, Validity.REFERENTS, home)
+        return Description(
+            "box", layout.name, (*meta, layout.shape(obj)), children, Validity.REFERENTS, owning_global
+        )
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
         if node.kind == "large" or _layout(BASES[node.meta[0]]).is_immutable:
@@ -97,7 +101,7 @@ class Box(ObjectKind):
         items = _items(node, restore)[0] if layout.is_immutable else []
         reusable = existing is not None and type(existing) is layout.cls
         if reusable and layout.is_immutable:
-            reusable = node.home is not None or cpython.same_items(layout.items(existing), items)
+            reusable = node.owning_global is not None or cpython.same_items(layout.items(existing), items)
         elif reusable and layout.base is deque:
             reusable = existing.maxlen == node.meta[2]
         return existing if reusable else layout.create(items, node.meta[2])

@@ -38,7 +38,7 @@ from keepstep.transparent.snapshot.kinds.base import (
     reduced,
 )
 from keepstep.transparent.snapshot.kinds.containers import describe_single
-from keepstep.transparent.snapshot.kinds.homes import home_of
+from keepstep.transparent.snapshot.kinds.owning_globals import owning_global_of
 from keepstep.transparent.snapshot.kinds.referents import plain_fields
 from keepstep.transparent.snapshot.modules import (
     class_location,
@@ -189,9 +189,9 @@ class Reduced(ObjectKind):
             return reduced(name, type(obj), *_reduce(obj)[1])._replace(validity=Validity.REFERENTS)
         if capture.bulk.holds(obj) or id(obj) in capture.bulk.exact:
             return describe_single(obj, Content.SEALED, capture)
-        home = home_of(obj)
-        if home is not None and not name.startswith(_SETTABLE):
-            return by_name(*home)
+        owning_global = owning_global_of(obj)
+        if owning_global is not None and not name.startswith(_SETTABLE):
+            return by_name(*owning_global)
         if callable(obj) and (named := _importable(obj)) is not None and not name.startswith("functools."):
             return named
         try:
@@ -217,7 +217,7 @@ class Reduced(ObjectKind):
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
             name, state = "iterator", state or None
         rest = [state, None if items is None else list(items), None if pairs is None else list(pairs)]
-        return Description("reduced", name, None, [*rest, function, *arguments], home=home)
+        return Description("reduced", name, None, [*rest, function, *arguments], owning_global=owning_global)
 
     def needs(self, node: HeapNode) -> Sequence[Any]:
         return node.children[3:]
@@ -318,8 +318,8 @@ class Locals(ObjectKind):
         return plain_fields(obj)
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
-        home = home_of(obj)
-        return process_local(obj) if home is None else by_name(*home)
+        owning_global = owning_global_of(obj)
+        return process_local(obj) if owning_global is None else by_name(*owning_global)
 
     def obstacle(self, node: HeapNode) -> str:
         return f"this process has no {node.name} here, and cannot build one"
@@ -381,7 +381,7 @@ class Ruled(ObjectKind):
             native,
             [cls, state],
             validity,
-            home_of(obj),
+            owning_global_of(obj),
             native=native,
             omission=omission,
         )

@@ -154,7 +154,7 @@ def test_running_worker_leaves_on_a_fresh_generation() -> None:
 def test_a_spare_ignores_generations_that_do_not_need_it() -> None:
     machine = WorkerMachine(7)
     assert machine.step(Interrupted(generation=SECOND)) == []
-    assert machine.phase is WorkerPhase.PARKED
+    assert machine.phase is WorkerPhase.IDLE
 
 
 def test_survivor_retries_the_step_and_serves_the_spare() -> None:

@@ -37,16 +37,16 @@ def group() -> ElasticGroup:
     registry = GroupRegistry(2)
     group = ElasticGroup(registry, "world", [0, 1], 0, 2)
     registry.add(group)
-    registry.set_state(solo=True)
+    registry.set_state(warming_up=True)
     return group
 
 
 @pytest.mark.timeout(60)
-@pytest.mark.parametrize("solo", [True, False])
+@pytest.mark.parametrize("warming_up", [True, False])
 def test_collective_in_loader_worker_is_rejected_in_training_and_warmup(
-    solo: bool, group: ElasticGroup
+    warming_up: bool, group: ElasticGroup
 ) -> None:
-    group.registry.set_state(place=ScriptPlace.STEP, solo=solo)
+    group.registry.set_state(place=ScriptPlace.STEP, warming_up=warming_up)
     with pytest.raises(UsageError, match="allreduce in a DataLoader's worker process"):
         next(iter(DataLoader(ReducingDataset(group), num_workers=1, multiprocessing_context="fork")))
 
@@ -63,8 +63,8 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
     group: ElasticGroup,
 ) -> None:
     """Otherwise an asynchronous checkpoint would save placeholder values."""
-    group.registry.set_state(place=ScriptPlace.STEP, solo=False)
-    group.registry.poison("a peer has died")
+    group.registry.set_state(place=ScriptPlace.STEP, warming_up=False)
+    group.registry.abort("a peer has died")
     value = torch.ones(1)
     with pytest.raises(StepInterrupted, match="this step is aborted"):
         group.allreduce([value], dist.AllreduceOptions())
@@ -83,7 +83,7 @@ def test_recovery_interrupts_training_thread_and_fails_background_collectives(
 
 
 def test_collective_on_destroyed_group_is_rejected(group: ElasticGroup) -> None:
-    group.registry.set_state(place=ScriptPlace.STEP, solo=False)
+    group.registry.set_state(place=ScriptPlace.STEP, warming_up=False)
     group.shutdown()
     with pytest.raises(UsageError, match=r"ranks \[0, 1\] is not connected\. .*only after the loop"):
         group.allreduce([torch.ones(1)], dist.AllreduceOptions())

@@ -21,7 +21,7 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
 
     groups = GroupRegistry(2)
     groups.replay_log = ReplayLog()
-    groups.set_state(solo=False)
+    groups.set_state(warming_up=False)
     group = ElasticGroup(groups, "world", [0, 1], 0, 2)
     group.inner = SimpleNamespace(broadcast=broadcast)
     kept = torch.zeros(50_000)
@@ -33,6 +33,6 @@ def test_a_temporary_that_only_the_backend_still_holds_is_not_reported() -> None
 
 def test_a_peer_that_exits_first_is_a_failure_only_while_a_collective_is_pending() -> None:
     groups = GroupRegistry(2)
-    assert not groups._on_hangup("node1") and not groups.poisoned
+    assert not groups._on_hangup("node1") and not groups.aborted
     groups.outstanding.append(SimpleNamespace(is_completed=lambda: False))
-    assert groups._on_hangup("node1") and groups.poisoned
+    assert groups._on_hangup("node1") and groups.aborted

@@ -63,5 +63,5 @@ def test_failure_tears_only_an_update_that_communicates(communicates: bool) -> N
     rank = Rank()
     rank.update(communicates=communicates)
     assert not rank.guard.end_update()
-    rank.groups.poison("a peer died")
+    rank.groups.abort("a peer died")
     assert rank.guard.end_update() == communicates

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from keepstep.core.replicas.comparison import ReplicaKind
-from keepstep.model_aware.replicas.annex import Annex
+from keepstep.model_aware.replicas.extras import ReplicatedExtras
 from keepstep.model_aware.replicas.inventory import ReplicaInventory
 from keepstep.model_aware.state.registry import Protected
 from keepstep.worker.tensors.checksums import as_bytes, checksums
@@ -38,7 +38,7 @@ def test_checksum_depends_on_order_but_not_on_alignment_or_strides():
 def annex_of(log):
     protected = Protected()
     protected.add(log=log)
-    return Annex(protected, ReplicaInventory(protected)), protected
+    return ReplicatedExtras(protected, ReplicaInventory(protected)), protected
 
 
 def test_rank_lost_during_the_update_keeps_its_own_values_and_gets_the_shared_ones():

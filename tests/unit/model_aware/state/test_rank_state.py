@@ -212,9 +212,9 @@ def test_only_records_that_may_lack_a_late_change_are_inexact(
 def test_a_new_entry_or_annex_is_recorded_but_is_not_a_late_change(make: Make) -> None:
     rank = make()
     rank.barrier(1)
-    rank.recorder.annex = bytes(2 * LIMIT_BYTES)
+    rank.recorder.extras = bytes(2 * LIMIT_BYTES)
     rank.start(1)
-    assert decode_record(rank.newest())["annex"] == rank.recorder.annex
+    assert decode_record(rank.newest())["annex"] == rank.recorder.extras
     rank.barrier(2)
     rank.protected.add_per_rank(added={"count": 1})
     rank.start(2)

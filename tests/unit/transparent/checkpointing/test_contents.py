@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from keepstep.transparent.capture import CommitPoint
-from keepstep.transparent.checkpointing.contents import StoredOffering, split
+from keepstep.transparent.checkpointing.contents import StoredTensors, split
 from keepstep.transparent.checkpointing.models import Models
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 
@@ -45,7 +45,7 @@ def test_storages_round_trip_and_weights_have_their_names(monkeypatch) -> None:
     assert [size for _, size in found.cuts["optimizer0/params/0"]] == [4, 8, 4, 8, 4]
 
     stored = {name: tensor.contiguous() for name, tensor in found.tensors.items()}
-    offering = StoredOffering(found.cuts, {}, stored.items)
+    served_tensors = StoredTensors(found.cuts, {}, stored.items)
     targets = {name: torch.zeros_like(piece) for name, piece in pieces.items()}
-    offering.download("", offering.manifest("", 0)[0], targets)
+    served_tensors.download("", served_tensors.manifest("", 0)[0], targets)
     torch.testing.assert_close(targets, pieces)

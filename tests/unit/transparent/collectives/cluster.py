@@ -97,7 +97,7 @@ class Cluster:
         self._disconnect()
         for number in lost:
             rank = self.ranks[number] = Rank(self._server, number, self._shards)
-            rank.session.groups.set_state(solo=True)
+            rank.session.groups.set_state(warming_up=True)
             self._create_world(rank)
             setup(rank)
             rank.collectives.load_state(self._states[number])
@@ -124,12 +124,12 @@ class Cluster:
             rank.session.fabric = GlooFabric("127.0.0.1")
         self.each(lambda rank: rank.collectives.connect(generation))
         for rank in self.ranks:
-            rank.session.groups.set_state(poisoned=False)
+            rank.session.groups.set_state(aborted=False)
         return generation
 
     def _disconnect(self) -> None:
         for rank in self.ranks:
-            rank.session.groups.set_state(poisoned=True)
+            rank.session.groups.set_state(aborted=True)
             rank.session.fabric.is_replaced = True
         for rank in self.ranks:
             rank.collectives.disconnect()

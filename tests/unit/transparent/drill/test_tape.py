@@ -5,7 +5,7 @@ import pickle
 import pytest
 import torch
 
-from keepstep.transparent.drill.tape import CollectiveRecorder, Player
+from keepstep.transparent.drill.recording import CollectiveRecorder, Player
 
 
 class DivergedError(Exception):

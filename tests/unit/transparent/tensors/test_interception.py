@@ -71,7 +71,7 @@ def writing_once(write):
 
 
 def copied_bytes(rank):
-    kept = rank.tensors._holdings.retention
+    kept = rank.tensors._served.retention
     return sum(copy.nbytes for copy in (*kept._buffers.values(), *kept._saved.values()))
 
 

@@ -112,7 +112,7 @@ def test_slow_receive_does_not_time_out() -> None:
     work.wait()
     late.join()
     assert float(received) == 1.0
-    assert not receiver.registry.poisoned
+    assert not receiver.registry.aborted
     for group in (receiver, sender):
         assert group.registry.fabric is not None
         group.registry.fabric.abort()
@@ -156,7 +156,7 @@ def test_peer_killed_mid_message_leaves_no_waiter_blocked(tmp_path: Path, sender
         freed.start()
         freed.join(FREE_S)
         assert not freed.is_alive(), "the waiter is still blocked"
-        assert group.registry.poisoned
+        assert group.registry.aborted
         assert not inner.is_completed(), "gloo completed the operation, so no waiter had to be released"
 
 
@@ -167,7 +167,7 @@ def test_peer_killed_mid_message_is_detected_by_hangup(tmp_path: Path, sender: i
     failures: queue.Queue[str] = queue.Queue()
     with mid_message(tmp_path, sender, failures.put) as (group, work):
         assert failures.get(timeout=5.0) == "lost the connection to a rank at 127.0.0.1"
-        assert group.registry.poisoned and not work._operation.work.is_completed()
+        assert group.registry.aborted and not work._operation.work.is_completed()
         group.registry.fabric.abort()
         group.registry.drain()
 
@@ -183,9 +183,9 @@ def test_peer_exit_outside_a_step_is_not_a_failure() -> None:
     ):
         registry.set_state(place=place)
         assert fabric.on_hangup("10.0.0.2") is is_settled
-        assert not registry.poisoned
+        assert not registry.aborted
     registry.set_state(place=ScriptPlace.STEP)
-    assert fabric.on_hangup("10.0.0.2") and registry.poisoned
+    assert fabric.on_hangup("10.0.0.2") and registry.aborted
 
 
 def test_forked_child_does_not_free_inherited_groups() -> None:

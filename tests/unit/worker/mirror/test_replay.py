@@ -10,7 +10,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.rebuild import RebuildError
-from keepstep.worker.mirror.recipes import read_index
+from keepstep.worker.mirror.rebuild_plans import read_index
 from tests.support.mirrored_rank import Net, Rank, state_of
 from tests.support.mirrors import mirror_nodes
 
@@ -253,7 +253,7 @@ def test_later_trial_finds_an_optimizer_that_stops_being_replayable(nodes, monke
 
     monkeypatch.setattr("keepstep.worker.mirror.observer.TRIAL_INTERVAL", 4)
     with Rank(nodes, single(Later)).start() as rank:
-        assert "another result" in rank.train(5).mirror.surprise
+        assert "another result" in rank.train(5).mirror.inexact_reason
         rank.train(2)
     assert rank.promised == [2, 3, 4, 5]
 
@@ -277,9 +277,9 @@ def test_change_outside_the_optimizer_ends_promises(nodes, where):
             (nudge_frozen if where == "frozen" else nudge)(rank)
 
     with Rank(nodes).start() as rank:
-        assert not rank.train(3).mirror.surprise
-        assert "changes outside" in rank.train(1, update=update).mirror.surprise
-        assert not rank.train(2, update=update).mirror.surprise
+        assert not rank.train(3).mirror.inexact_reason
+        assert "changes outside" in rank.train(1, update=update).mirror.inexact_reason
+        assert not rank.train(2, update=update).mirror.inexact_reason
         assert rank.mirror.has_full_snapshots
         rank.train(2)
     assert rank.promised == [2, 3, 4]
@@ -303,7 +303,7 @@ def test_second_optimizer_that_deviates_from_the_log_ends_promises(nodes, deviat
             assert (rank.next_lineage in rank.mirror.reachable) == (deviation == "twice" and not _)
 
     with Rank(nodes, two_optimizers).start() as rank:
-        assert rank.train(3).train(1, update=update).mirror.surprise
+        assert rank.train(3).train(1, update=update).mirror.inexact_reason
         rank.train(2)
     assert rank.promised == [2, 3, 4]
 

@@ -190,7 +190,7 @@ def test_pipeline_stages_differ_by_their_names(of_all_ranks):
 def elastic_world(rank):
     """Yield the process group registry of a spare that builds the model without peers."""
     registry = GroupRegistry(WORLD)
-    registry.set_state(place=ScriptPlace.SETUP, solo=True)
+    registry.set_state(place=ScriptPlace.SETUP, warming_up=True)
     process_group.register(registry, devices=["cpu"])
     with world(rank, process_group.BACKEND_NAME):
         yield registry
