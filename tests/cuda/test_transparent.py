@@ -13,7 +13,14 @@ import torch.distributed as dist
 
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
-from tests.transparent.harness import Job, Kill, assert_continues, check, run_baseline, run_protected
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    assert_continues,
+    check,
+    run_baseline,
+    run_protected,
+)
 from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("baselines")]
@@ -24,12 +31,12 @@ UNMODIFIED = SCRIPTS / "unmodified.py"
 
 def test_ddp_and_other_collectives(tmp_path: Path) -> None:
     kills = [Kill(2, ranks=(2,), at="before backward"), Kill(6, ranks=(0,), at="communicated")]
-    check(tmp_path, Job(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120), kills)
+    check(tmp_path, JobDescription(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120), kills)
 
 
 def test_every_collective_is_replayed_or_restarts_its_rank(tmp_path: Path) -> None:
     kills = [Kill(4, at="only small collectives"), Kill(9, at="all collectives")]
-    outcome = check(tmp_path, Job(SCRIPTS / "every_collective.py", ["transparent"]), kills)
+    outcome = check(tmp_path, JobDescription(SCRIPTS / "every_collective.py", ["transparent"]), kills)
     assert outcome.incidents[-1]["restarted_in_place"] == [0]
 
 
@@ -38,7 +45,7 @@ def test_every_collective_in_model_aware_mode(lane: Lane) -> None:
 
 
 def test_streams_events_and_graphs_on_a_gpu_that_is_never_selected(stub: Lane, tmp_path: Path) -> None:
-    job = Job(SCRIPTS / "cuda_objects.py", options=DRILLS)
+    job = JobDescription(SCRIPTS / "cuda_objects.py", options=DRILLS)
     [incident] = check(tmp_path, job, [Drills(step=12), Kill(60, at="prefetching")]).incidents
     assert incident["bit_exact"] and "restarted_in_place" not in incident
 
@@ -70,13 +77,13 @@ def test_nccl_error_aborts_nothing_before_all_logs_are_frozen(stub: Lane) -> Non
 
 
 def test_hsdp_restarts_the_ranks_that_have_communicated(tmp_path: Path) -> None:
-    job = Job("sharded.py", ["hsdp", "6", "cuda"], ranks=4, timeout_s=200)
+    job = JobDescription("sharded.py", ["hsdp", "6", "cuda"], ranks=4, timeout_s=200)
     outcome = check(tmp_path, job, [Kill(2, ranks=(1,), at="reduced")])
     assert 0 in outcome.incidents[0]["restarted_in_place"]
 
 
 def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
-    job = Job(
+    job = JobDescription(
         "unreplicated.py",
         ["fsdp", "6", "cuda"],
         options=("--redundancy", "mirror"),
@@ -89,7 +96,7 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
 
 def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
     options = ("--checkpoint-every", "5steps", "--max-restarts", "0", "--spare-timeout", "0.1")
-    job = Job("preempted.py", ["fsdp", "cuda"], spares=0, baseline="keepstep")
+    job = JobDescription("preempted.py", ["fsdp", "cuda"], spares=0, baseline="keepstep")
     baseline = run_baseline(tmp_path / "baseline", job)
     job = dataclasses.replace(job, options=options, checkpoints=tmp_path / "checkpoints")
     first = run_protected(tmp_path / "first", job, [Kill(8, at="reduced")])

@@ -15,7 +15,7 @@ from keepstep.worker.session import nccl_monitor
 from keepstep.worker.tensors.checksums import checksums
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
-from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
+from tests.transparent.harness import JobDescription, Kill, assert_equivalent, run_baseline, run_protected
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.usefixtures("baselines")]
 
@@ -34,7 +34,7 @@ MIRROR = ("--redundancy", "mirror")
 )
 def test_job_with_5_percent_of_its_memory_free_trains_and_recovers(tmp_path, layout, options, place):
     preload = ("transformers.trainer",) if layout == "trainer" else ()
-    job = Job(
+    job = JobDescription(
         FULL_GPU, [layout], options=(*options, "--require-protection"), preload=preload, volatile=["needed-*"]
     )
     baseline = run_baseline(tmp_path / "baseline", job)

@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from typing import Any
 
 from keepstep.client.step_reports import Final, RunComparison, RunReports, compare, read_reports
 from keepstep.ledger.rundir import RunDirectory
-from tests.support.job import read_ledger
+from tests.support.job import Job, read_ledger
 
 SCRIPT = Path(__file__).parent / "scripts" / "train.py"
 JOB_TIMEOUT_S = 120.0
@@ -116,17 +117,17 @@ def run_job(
     timeout_s: float = JOB_TIMEOUT_S,
 ) -> FinishedJob:
     """Run a job to completion. `faults` uses the syntax of `keepstep.core.faults`."""
-    ended = subprocess.run(
-        command(run_dir, arguments, ranks=ranks, spares=spares, options=options),
-        env=environment(KEEPSTEP_FAULTS=json.dumps(list(faults)), **(env or {})),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        timeout=timeout_s,
-        text=True,
-        errors="replace",
-        check=False,
-    )
-    return FinishedJob(ended.returncode, ended.stdout, run_dir)
+    with tempfile.NamedTemporaryFile() as console:
+        job = Job(run_dir, Path(console.name), timeout_s)
+        job.launch(
+            command(run_dir, arguments, ranks=ranks, spares=spares, options=options),
+            environment(KEEPSTEP_FAULTS=json.dumps(list(faults)), **(env or {})),
+        )
+        try:
+            return FinishedJob(job.exit_codes()[0], job.output, run_dir)
+        finally:
+            job.process.kill()
+            job.process.wait()
 
 
 def keepstep(*words: str, code: int = 0) -> str:

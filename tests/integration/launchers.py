@@ -17,7 +17,7 @@ from keepstep.client.step_reports import RunReports, merge, read_reports
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.tools.local_job import workers_of
 from tests.integration.jobs import DDP, HOT, SCRIPT, environment
-from tests.support.job import free_port, read_ledger, spawn
+from tests.support.job import Job, free_port
 from tests.support.waiting import wait_until
 
 
@@ -37,7 +37,8 @@ class Launchers:
         self.token = folder / "job.token"
         self.token.touch(mode=0o600)
         self.token.write_text("a-token-of-these-tests-only")
-        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self.nodes = [Job(self.run_dir(node), folder / f"{node}.txt", 60) for node in range(len(racks))]
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}  # each node's latest launcher
 
     def start(self, node: int) -> None:
         command = [
@@ -55,13 +56,13 @@ class Launchers:
             *("--rdzv-id", self.job, "--token-file", str(self.token), "--log-dir", str(self.run_dir(node))),
             *(str(SCRIPT), *DDP, *HOT, "--step-s", "0.02", "--permit", str(self.folder / "permit")),
         ]
-        self.processes[node] = spawn(command, self.folder / f"{node}.txt", environment(), cwd=self.folder)
+        self.processes[node] = self.nodes[node].launch(command, environment(), cwd=self.folder)
 
     def run_dir(self, node: int) -> Path:
         return self.folder / f"run-{node}"
 
     def output(self, node: int) -> str:
-        return (self.folder / f"{node}.txt").read_text(errors="replace")
+        return self.nodes[node].output
 
     def hot_spares(self) -> int:
         run = RunDirectory(self.run_dir(0))
@@ -76,7 +77,7 @@ class Launchers:
         return len(lines) == 2 and all(one[-1].step >= step for one in lines.values())
 
     def ledger(self, kind: str) -> list[dict[str, object]]:
-        return read_ledger(self.run_dir(0), kind)
+        return self.nodes[0].ledger(kind)
 
     def until(self, reached: Callable[[], object], what: str) -> None:
         wait_until(reached, 60, what, poll_s=0.05, details=self.logs)

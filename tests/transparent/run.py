@@ -13,7 +13,7 @@ from pathlib import Path
 from keepstep.tools.local_job import stoppable
 from tests.transparent.harness import (
     STEP,
-    Job,
+    JobDescription,
     Kill,
     assert_equivalent,
     random_kills,
@@ -49,7 +49,10 @@ def parse(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
     add("--volatile", action="append", default=[], help="pattern of files whose content may differ")
     add("--ignored", action="append", default=[], help="pattern of files that are not compared")
     add(
-        "--timeout", type=float, default=Job.__dataclass_fields__["timeout_s"].default, help="seconds per run"
+        "--timeout",
+        type=float,
+        default=JobDescription.__dataclass_fields__["timeout_s"].default,
+        help="seconds per run",
     )
     add("--baseline-only", action="store_true")
     add("--keep", action="store_true", help="keep the directory after a success too")
@@ -59,7 +62,7 @@ def parse(words: list[str]) -> tuple[argparse.Namespace, list[str]]:
 
 def main() -> int:
     options, arguments = parse(sys.argv[1:])
-    job = Job(
+    job = JobDescription(
         Path(options.script).absolute() if Path(options.script).exists() else options.script,
         arguments,
         ranks=options.ranks,

@@ -15,7 +15,7 @@ from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from keepstep.exit_codes import EXIT_USAGE
 from tests.transparent.harness import (
     STEP,
-    Job,
+    JobDescription,
     Kill,
     Outcome,
     Stop,
@@ -27,7 +27,7 @@ from tests.transparent.harness import (
 pytestmark = [pytest.mark.timeout(600), pytest.mark.filterwarnings("ignore:torch.distributed is disabled")]
 
 
-def without_replacements(job: Job) -> Job:
+def without_replacements(job: JobDescription) -> JobDescription:
     return dataclasses.replace(
         job, spares=0, options=(*job.options, "--max-restarts", "0", "--spare-timeout", "0.1")
     )
@@ -41,11 +41,11 @@ def first_step(run: Outcome) -> int:
     return min(one.step for one in run.announcements if one.place == STEP)
 
 
-def newest(job: Job) -> Path:
+def newest(job: JobDescription) -> Path:
     return max(job.checkpoints.glob("step-*/manifest.json")).parent
 
 
-def complete_checkpoints(job: Job) -> dict[Path, bytes]:
+def complete_checkpoints(job: JobDescription) -> dict[Path, bytes]:
     manifests = job.checkpoints.glob("step-*/manifest.json")
     return {path: path.read_bytes() for manifest in manifests for path in manifest.parent.iterdir()}
 
@@ -69,7 +69,7 @@ def assert_plain_pytorch_loads(checkpoint: Path, baseline: Outcome, *ignored: st
 
 def test_ddp_job_survives_power_cuts_a_damaged_checkpoint_and_a_rollback(tmp_path: Path) -> None:
     arguments = ["--epochs", "3", "--workers", "1"]  # the script also resumes from a snapshot of its own
-    job = Job(
+    job = JobDescription(
         "epochs.py", arguments, options=("--checkpoint-every", "1steps"), checkpoints=tmp_path / "checkpoints"
     )
     baseline = run_baseline(tmp_path / "baseline", job)
@@ -102,7 +102,7 @@ def test_ddp_job_survives_power_cuts_a_damaged_checkpoint_and_a_rollback(tmp_pat
 
 
 def test_fsdp_job_loses_no_step_to_sigterm_or_to_the_lack_of_a_spare(tmp_path: Path) -> None:
-    job = Job("preempted.py", ["fsdp"], checkpoints=tmp_path / "checkpoints")
+    job = JobDescription("preempted.py", ["fsdp"], checkpoints=tmp_path / "checkpoints")
     baseline = run_baseline(tmp_path / "baseline", job)
     first = run_protected(tmp_path / "first", job, [Stop(4, number=signal.SIGTERM)])
     stopped = newest(job)
@@ -123,7 +123,7 @@ def test_fsdp_job_loses_no_step_to_sigterm_or_to_the_lack_of_a_spare(tmp_path: P
 
 
 def test_hsdp_survivors_save_a_dead_rank_from_its_replica(tmp_path: Path) -> None:
-    job = Job("preempted.py", ["hsdp"], ranks=4, checkpoints=tmp_path / "checkpoints")
+    job = JobDescription("preempted.py", ["hsdp"], ranks=4, checkpoints=tmp_path / "checkpoints")
     baseline = run_baseline(tmp_path / "baseline", job)
     first = run_protected(
         tmp_path / "first",
@@ -138,7 +138,7 @@ def test_hsdp_survivors_save_a_dead_rank_from_its_replica(tmp_path: Path) -> Non
 
 
 def test_plain_pytorch_gets_every_zero_partition_from_its_owner(tmp_path: Path) -> None:
-    job = Job(
+    job = JobDescription(
         "preempted.py",
         ["zero"],
         options=("--checkpoint-every", "5steps"),

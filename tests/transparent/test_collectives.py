@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
-from tests.transparent.harness import Job, Kill, check
+from tests.transparent.harness import JobDescription, Kill, check
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -20,17 +20,17 @@ def test_collectives_anywhere_survive_kills(tmp_path: Path) -> None:
         Kill(11, ranks=(2,), at="reduced"),
         Kill(14, ranks=(0,), at="destroyed"),
     ]
-    check(tmp_path, Job("collectives.py", ["14"], ranks=3, spares=2, baseline="torchrun"), kills)
+    check(tmp_path, JobDescription("collectives.py", ["14"], ranks=3, spares=2, baseline="torchrun"), kills)
 
 
 @pytest.mark.parametrize("layout", ["hsdp", "tp"])
 def test_sharded_model_recovers_with_one_spare(tmp_path: Path, layout: str) -> None:
     # The log is complete early in a step, and trimmed at its end.
-    job = Job("sharded.py", [layout, "8"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "24000"})
+    job = JobDescription("sharded.py", [layout, "8"], ranks=4, environment={SHARD_LIMIT_VARIABLE: "24000"})
     outcome = check(tmp_path, job, [Kill(2, ranks=(0,), at="evaluated"), Kill(5, ranks=(3,), at="reduced")])
     assert [incident.get("restarted_in_place", []) for incident in outcome.incidents] == [[], [2]]
 
 
 def test_uneven_steps_and_threads_run_as_under_torchrun(tmp_path: Path) -> None:
-    outcome = check(tmp_path, Job("uneven.py", spares=0, ignored=["saved/*", "rendezvous"]))
+    outcome = check(tmp_path, JobDescription("uneven.py", spares=0, ignored=["saved/*", "rendezvous"]))
     assert "different numbers of times" in outcome.console

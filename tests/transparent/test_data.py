@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.transparent.harness import CATCH_UP, Job, Kill, check, random_kills
+from tests.transparent.harness import CATCH_UP, JobDescription, Kill, check, random_kills
 
 STREAM_INPUTS = {
     "corpus.txt": "".join(f"line {n} é {'x' * (n % 7)}\n" for n in range(40)).encode(),
@@ -32,11 +32,11 @@ def test_loader_workers(tmp_path, options):
         Kill(20, ranks=(1,), at="evaluation"),
         Kill(26, ranks=(1,)),
     ]
-    job = Job("epochs.py", ["--epochs", "4", "--workers", "2", *options])
+    job = JobDescription("epochs.py", ["--epochs", "4", "--workers", "2", *options])
     assert_loaders_were_exact(check(tmp_path, job, plan))
 
 
 def test_generators_files_and_streaming_datasets(tmp_path):
     cache = {"HF_HOME": str(tmp_path / "cache")}
-    job = Job("streams.py", inputs=STREAM_INPUTS, preload=["datasets"], environment=cache)
+    job = JobDescription("streams.py", inputs=STREAM_INPUTS, preload=["datasets"], environment=cache)
     assert_loaders_were_exact(check(tmp_path, job, random_kills(4, steps=44, ranks=2)))

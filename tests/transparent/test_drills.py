@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from tests.support.trackers import WANDB_OFFLINE
-from tests.transparent.harness import Job, run_protected
+from tests.transparent.harness import JobDescription, run_protected
 from tests.transparent.harness.drills import BACK_TO_BACK, Drills, drill_results
 from tests.transparent.harness.job import SCRIPTS
 from tests.transparent.test_data import STREAM_INPUTS
@@ -19,38 +19,38 @@ COUNT = 3
 TOO_SHORT_FOR_A_THIRD = ("lightning_sharded.py", "trl_grpo.py", "trl_sft.py")
 MIRROR = ("--redundancy", "mirror")
 JOBS = [
-    Job(EXAMPLES / "plain.py"),
-    Job(EXAMPLES / "lightning_trainer.py", preload=LIGHTNING),
-    Job(EXAMPLES / "hf_trainer.py", preload=LIBRARIES),
-    Job("accelerate_loop.py", preload=LIBRARIES),
-    Job("appending.py"),
-    Job("epochs.py", ["--workers", "2"]),
-    Job("gan.py"),
-    Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES),
-    Job("late_settings.py", options=MIRROR),
-    Job("lightning_fabric.py", preload=LIGHTNING),
-    Job("lightning_sharded.py", preload=LIGHTNING, options=MIRROR),
-    Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING),
-    Job("mesh_only.py", options=MIRROR),
-    Job("nano.py"),
+    JobDescription(EXAMPLES / "plain.py"),
+    JobDescription(EXAMPLES / "lightning_trainer.py", preload=LIGHTNING),
+    JobDescription(EXAMPLES / "hf_trainer.py", preload=LIBRARIES),
+    JobDescription("accelerate_loop.py", preload=LIBRARIES),
+    JobDescription("appending.py"),
+    JobDescription("epochs.py", ["--workers", "2"]),
+    JobDescription("gan.py"),
+    JobDescription("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES),
+    JobDescription("late_settings.py", options=MIRROR),
+    JobDescription("lightning_fabric.py", preload=LIGHTNING),
+    JobDescription("lightning_sharded.py", preload=LIGHTNING, options=MIRROR),
+    JobDescription("lightning_trainer.py", ["--workers"], preload=LIGHTNING),
+    JobDescription("mesh_only.py", options=MIRROR),
+    JobDescription("nano.py"),
     OWN_FILES,
-    Job("phases.py"),
-    Job("preempted.py", ["zero"], options=MIRROR),
-    Job("resources.py", ["fsdp", "30", "512"], options=MIRROR),
-    Job("saving.py", options=MIRROR),
-    Job("several_optimizers.py"),
-    Job("sharded.py", ["hsdp", "20"], ranks=4),
-    Job("shared_setup.py", ["40", "8"]),
-    Job("small.py"),
-    Job("sparse_embeddings.py", ["replicated"]),
-    Job("streams.py", inputs=STREAM_INPUTS, preload=LIBRARIES),
-    Job("tracked.py", ["plain"], environment=WANDB_OFFLINE),
-    Job("tries_to_resume.py"),
-    Job("rotating.py"),
-    Job("trl_grpo.py", preload=LIBRARIES),
-    Job("trl_sft.py", preload=LIBRARIES),
-    Job("unreplicated.py", ["pipeline", "20"], ranks=4, options=MIRROR),
-    Job("weight_writes.py"),
+    JobDescription("phases.py"),
+    JobDescription("preempted.py", ["zero"], options=MIRROR),
+    JobDescription("resources.py", ["fsdp", "30", "512"], options=MIRROR),
+    JobDescription("saving.py", options=MIRROR),
+    JobDescription("several_optimizers.py"),
+    JobDescription("sharded.py", ["hsdp", "20"], ranks=4),
+    JobDescription("shared_setup.py", ["40", "8"]),
+    JobDescription("small.py"),
+    JobDescription("sparse_embeddings.py", ["replicated"]),
+    JobDescription("streams.py", inputs=STREAM_INPUTS, preload=LIBRARIES),
+    JobDescription("tracked.py", ["plain"], environment=WANDB_OFFLINE),
+    JobDescription("tries_to_resume.py"),
+    JobDescription("rotating.py"),
+    JobDescription("trl_grpo.py", preload=LIBRARIES),
+    JobDescription("trl_sft.py", preload=LIBRARIES),
+    JobDescription("unreplicated.py", ["pipeline", "20"], ranks=4, options=MIRROR),
+    JobDescription("weight_writes.py"),
 ]
 NOT_DRILLED_HERE = {
     "collectives.py": "sends clocks and random ids on purpose",
@@ -70,13 +70,15 @@ NOT_DRILLED_HERE = {
 }
 
 
-def name_of(job: Job) -> str:
+def name_of(job: JobDescription) -> str:
     path = SCRIPTS / job.script
     return path.name if path.parent == SCRIPTS else f"example-{path.name}"
 
 
 def test_every_script_is_drilled_or_has_a_reason_not_to_be():
-    scripts = {name_of(Job(path)) for folder in (SCRIPTS, EXAMPLES) for path in folder.glob("*.py")}
+    scripts = {
+        name_of(JobDescription(path)) for folder in (SCRIPTS, EXAMPLES) for path in folder.glob("*.py")
+    }
     assert scripts == {*map(name_of, JOBS), *NOT_DRILLED_HERE}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.transparent.harness import Job, Kill, check
+from tests.transparent.harness import JobDescription, Kill, check
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING, TIMINGS
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples" / "transparent"
@@ -24,18 +24,20 @@ def tiny_model(tmp_path_factory):
 
 
 def test_plain_example(tmp_path):
-    check(tmp_path, Job(EXAMPLES / "plain.py", ["--epochs", "2"]), [Kill(9, ranks=(0,))])
+    check(tmp_path, JobDescription(EXAMPLES / "plain.py", ["--epochs", "2"]), [Kill(9, ranks=(0,))])
 
 
 def test_trainer_example(tmp_path, tiny_model):
     arguments = ["--model", str(tiny_model), "--text", str(tiny_model / "text"), "--steps", "8"]
     check(
-        tmp_path, Job(EXAMPLES / "hf_trainer.py", arguments, preload=LIBRARIES, volatile=TIMINGS), [Kill(3)]
+        tmp_path,
+        JobDescription(EXAMPLES / "hf_trainer.py", arguments, preload=LIBRARIES, volatile=TIMINGS),
+        [Kill(3)],
     )
 
 
 def test_lightning_example(tmp_path):
-    job = Job(
+    job = JobDescription(
         EXAMPLES / "lightning_trainer.py",
         ["--epochs", "2"],
         preload=LIGHTNING,

@@ -14,7 +14,7 @@ import torch
 
 from keepstep.transparent.journal.operations import MAX_OPERATIONS
 from tests.support.trackers import WANDB_OFFLINE, tensorboard_scalars, wandb_rows
-from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
+from tests.transparent.harness import JobDescription, Kill, assert_equivalent, run_baseline, run_protected
 from tests.transparent.test_libraries import LIBRARIES, LIGHTNING
 
 
@@ -23,7 +23,7 @@ def _earlier_snapshot() -> bytes:
     return data.getvalue()
 
 
-OWN_FILES = Job(
+OWN_FILES = JobDescription(
     "own_files.py",
     inputs={"work/input": b"", "samples/stale": b"", "snapshot.pt": _earlier_snapshot()},
     ignored=["out/train-*.log"],
@@ -65,7 +65,7 @@ def test_script_that_manages_its_own_files(baseline, mechanism, unprivileged):
 )
 def test_trackers_continue_one_run(tmp_path, framework, preload):
     environment = WANDB_OFFLINE | {"WANDB_CACHE_DIR": str(tmp_path), "WANDB_CONFIG_DIR": str(tmp_path)}
-    job = Job("tracked.py", [framework], preload=preload, environment=environment)
+    job = JobDescription("tracked.py", [framework], preload=preload, environment=environment)
     plan = [Kill(4, ranks=(0,)), Kill(11, ranks=(0,))]
     outcome = run_protected(tmp_path / "job", job, plan if framework == "plain" else plan[:1])
     assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
@@ -85,7 +85,7 @@ def test_trackers_continue_one_run(tmp_path, framework, preload):
 
 
 def test_a_full_journal_makes_the_job_unverified_for_a_few_steps(tmp_path):
-    job = Job("appending.py", ["--steps", "20", "--burst", str(MAX_OPERATIONS + 1)], spares=0)
+    job = JobDescription("appending.py", ["--steps", "20", "--burst", str(MAX_OPERATIONS + 1)], spares=0)
     outcome = run_protected(tmp_path, job)
 
     notes = [note for note in outcome.ledger("note") if note.get("check") == "census"]

@@ -1,25 +1,27 @@
 """State that only a copy of the heap can carry over: autograd graphs, moving variables, large lists and open files."""
 
-from tests.transparent.harness import Job, Kill, check
+from tests.transparent.harness import JobDescription, Kill, check
 from tests.transparent.harness.drills import DRILLS, Drills
 
 
 def test_graph_that_spans_a_commit_point(tmp_path):
     # Steps alternate between the two optimizers, so kills at consecutive parities reach both.
-    check(tmp_path, Job("gan.py"), [Kill(6, ranks=(0,)), Kill(11, ranks=(1,)), Kill(17, ranks=(0,))])
+    check(
+        tmp_path, JobDescription("gan.py"), [Kill(6, ranks=(0,)), Kill(11, ranks=(1,)), Kill(17, ranks=(0,))]
+    )
 
 
 def test_hooks_and_defaults_that_change_after_the_drills(tmp_path):
     plan = [Drills(), Kill(18), Kill(26, ranks=(0,))]
-    outcome = check(tmp_path, Job("hidden_state.py", options=DRILLS), plan)
+    outcome = check(tmp_path, JobDescription("hidden_state.py", options=DRILLS), plan)
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()
 
 
 def test_an_object_that_is_captured_in_part_is_named_before_and_after_a_failure(tmp_path):
-    outcome = check(tmp_path, Job("hidden_state.py", ["omit"]), [Kill(18)])
+    outcome = check(tmp_path, JobDescription("hidden_state.py", ["omit"]), [Kill(18)])
     assert "logger: its digest is left out" in outcome.incidents[0]["unverified"], outcome.describe()
     assert "logger: its digest is left out" in outcome.console.partition("SIGKILL")[0]
 
 
 def test_a_late_setting_of_fsdp_and_a_kept_future(tmp_path):
-    check(tmp_path, Job("late_settings.py", preload=["torch.distributed.fsdp"]), [Kill(8)])
+    check(tmp_path, JobDescription("late_settings.py", preload=["torch.distributed.fsdp"]), [Kill(8)])

@@ -15,7 +15,7 @@ from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
 from tests.transparent.harness import (
     Call,
-    Job,
+    JobDescription,
     Kill,
     Outcome,
     assert_equivalent,
@@ -32,7 +32,7 @@ def keepstep(*words: str | Path) -> str:
     return " ".join(done.stdout.split())
 
 
-def run(folder: Path, job: Job, exit_code: int = 0) -> Outcome:
+def run(folder: Path, job: JobDescription, exit_code: int = 0) -> Outcome:
     outcome = run_protected(folder, job)
     assert outcome.exit_code == exit_code and not outcome.leftovers, outcome.describe()
     return outcome
@@ -44,11 +44,11 @@ def started_workers(outcome: Outcome) -> int:
 
 @pytest.fixture(scope="module")
 def baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
-    return run_baseline(tmp_path_factory.mktemp("baseline"), Job("small.py"))
+    return run_baseline(tmp_path_factory.mktemp("baseline"), JobDescription("small.py"))
 
 
 def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, baseline: Outcome) -> None:
-    job = Job("small.py", nodes=2, volatile=["results/*"])
+    job = JobDescription("small.py", nodes=2, volatile=["results/*"])
     seen = []
     plan = [Call(3, lambda run_dir: seen.append(keepstep("status", "--run", run_dir))), Kill(6, node=True)]
     outcome = run_protected(tmp_path, job, plan)
@@ -77,7 +77,9 @@ def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, bas
 def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(
     tmp_path: Path, baseline: Outcome
 ) -> None:
-    job = Job("small.py", options=["--require-protection"], environment={"CUDA_VISIBLE_DEVICES": "4,5,6"})
+    job = JobDescription(
+        "small.py", options=["--require-protection"], environment={"CUDA_VISIBLE_DEVICES": "4,5,6"}
+    )
     outcome = run_protected(tmp_path, job, [Kill(4, ranks=(0,))])
     assert_equivalent(baseline, outcome)
     assert "transparent mode" in outcome.console.splitlines()[0]
@@ -96,30 +98,30 @@ def test_a_replacement_has_the_lost_ranks_variables_and_a_silent_warm_up(
 def test_without_transparent_mode_the_script_runs_as_under_torchrun(
     tmp_path: Path, baseline: Outcome, options: list[str], reason: str
 ) -> None:
-    outcome = run(tmp_path, Job("small.py", options=options))
+    outcome = run(tmp_path, JobDescription("small.py", options=options))
     assert outcome.files() == baseline.files() and started_workers(outcome) == 2
     [notice] = [line for line in outcome.console.splitlines() if "runs unprotected" in line]
     assert reason in notice and not outcome.ledger("generation")
 
 
 def test_a_wrapper_program_runs_unprotected_and_the_notice_says_why(tmp_path: Path) -> None:
-    outcome = run(tmp_path, Job("small.py", options=["--no-python", "sh", "-c", "true"]))
+    outcome = run(tmp_path, JobDescription("small.py", options=["--no-python", "sh", "-c", "true"]))
     assert "a spare would repeat the side effects of sh" in outcome.console and started_workers(outcome) == 2
 
 
 def test_an_uncopyable_variable_is_named_and_training_continues(tmp_path: Path, baseline: Outcome) -> None:
     seen = []
     plan = [Call(3, lambda run_dir: seen.append(status_of(RunDirectory(run_dir))["protection"]))]
-    outcome = run_protected(tmp_path / "allowed", Job("small.py", ["hash"]), plan)
+    outcome = run_protected(tmp_path / "allowed", JobDescription("small.py", ["hash"]), plan)
     assert_equivalent(baseline, outcome)
     assert not seen[0]["on"] and "main().digest" in seen[0]["reason"]
-    required = Job("small.py", ["hash"], options=["--require-protection"])
+    required = JobDescription("small.py", ["hash"], options=["--require-protection"])
     outcome = run(tmp_path / "required", required, EXIT_UNPROTECTED)
     assert "main().digest" in outcome.ledger("end")[0]["reason"]
 
 
 def test_a_script_that_never_trains_ends_normally(tmp_path: Path, baseline: Outcome) -> None:
-    outcome = run(tmp_path, Job("small.py", ["inference"]))
+    outcome = run(tmp_path, JobDescription("small.py", ["inference"]))
     assert outcome.files() == baseline.files() and not outcome.incidents
     assert "warning" not in outcome.console
 
@@ -127,25 +129,25 @@ def test_a_script_that_never_trains_ends_normally(tmp_path: Path, baseline: Outc
 def test_a_death_before_the_first_step_restarts_all_ranks_outside_the_sandbox(
     tmp_path: Path, baseline: Outcome
 ) -> None:
-    outcome = run(tmp_path, Job("small.py", ["crash"]))
+    outcome = run(tmp_path, JobDescription("small.py", ["crash"]))
     assert outcome.files() == baseline.files()
     assert outcome.weights(0, "exit")[-1:] == baseline.weights(0, "exit")
     assert [incident["resolution"] for incident in outcome.incidents] == ["restarted_in_setup"]
 
 
 def test_init_in_an_imported_module_gives_model_aware_mode(tmp_path: Path) -> None:
-    outcome = run(tmp_path, Job("imports_init.py", options=["--require-protection"]))
+    outcome = run(tmp_path, JobDescription("imports_init.py", options=["--require-protection"]))
     assert status_of(RunDirectory(outcome.run_dir))["protection_mode"] == "model-aware"
 
 
 @pytest.mark.parametrize("mistake", ["bad-update", "bad-collective"])
 def test_an_error_in_a_wrapped_call_is_attributed_to_the_script(tmp_path: Path, mistake: str) -> None:
-    outcome = run(tmp_path, Job("small.py", [mistake], options=["--max-restarts", "0"]), 1)
+    outcome = run(tmp_path, JobDescription("small.py", [mistake], options=["--max-restarts", "0"]), 1)
     assert outcome.ledger("end")[0]["reason"].startswith("the script failed in rank")
 
 
 def test_a_restore_that_differs_continues_as_inexact(tmp_path: Path, baseline: Outcome) -> None:
-    outcome = run_protected(tmp_path, Job("small.py", ["stubborn"]), [Kill(5)])
+    outcome = run_protected(tmp_path, JobDescription("small.py", ["stubborn"]), [Kill(5)])
     assert outcome.exit_code == 0 and outcome.weights(1, "exit") == baseline.weights(1, "exit"), (
         outcome.describe()
     )
@@ -154,10 +156,10 @@ def test_a_restore_that_differs_continues_as_inexact(tmp_path: Path, baseline: O
 
 
 def test_a_rank_that_leaves_early_gets_fitting_advice(tmp_path: Path) -> None:
-    outcome = run_protected(tmp_path, Job("small.py", ["leave"], spares=0))
+    outcome = run_protected(tmp_path, JobDescription("small.py", ["leave"], spares=0))
     assert outcome.exit_code not in (0, None), outcome.describe()
     assert "the script has ended on this rank while other ranks" in outcome.console
 
 
 def test_a_process_group_that_pytorch_initializes_itself_is_protected(tmp_path: Path) -> None:
-    check(tmp_path, Job("mesh_only.py"), [Kill(5)])
+    check(tmp_path, JobDescription("mesh_only.py"), [Kill(5)])

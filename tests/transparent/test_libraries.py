@@ -11,7 +11,7 @@ import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 
 from tests.transparent.harness import (
-    Job,
+    JobDescription,
     Kill,
     Stop,
     assert_continues,
@@ -35,7 +35,7 @@ STRICT = ("--require-protection",)
 TIMINGS = ("*trainer_state.json",)
 
 
-HF_TRAINER = Job("hf_trainer.py", preload=LIBRARIES, volatile=TIMINGS, options=STRICT)
+HF_TRAINER = JobDescription("hf_trainer.py", preload=LIBRARIES, volatile=TIMINGS, options=STRICT)
 
 
 @pytest.fixture(scope="module")
@@ -70,34 +70,46 @@ def test_hugging_face_trainer_resumes_in_a_new_job(tmp_path, hf_baseline):
 
 
 def test_hugging_face_trainer_with_peft(tmp_path):
-    job = Job("hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=TIMINGS, options=STRICT)
+    job = JobDescription(
+        "hf_trainer.py", ["--peft", "--workers"], preload=LIBRARIES, volatile=TIMINGS, options=STRICT
+    )
     check(tmp_path, job, random_kills(2, steps=25, ranks=2))
 
 
 def test_trl_sft_trainer(tmp_path):
-    check(tmp_path, Job("trl_sft.py", preload=LIBRARIES, options=STRICT), random_kills(2, steps=14, ranks=2))
+    check(
+        tmp_path,
+        JobDescription("trl_sft.py", preload=LIBRARIES, options=STRICT),
+        random_kills(2, steps=14, ranks=2),
+    )
 
 
 def test_trl_grpo_trainer(tmp_path):
-    check(tmp_path, Job("trl_grpo.py", preload=LIBRARIES, options=STRICT), [Kill(3, ranks=(0,)), Kill(8)])
+    check(
+        tmp_path,
+        JobDescription("trl_grpo.py", preload=LIBRARIES, options=STRICT),
+        [Kill(3, ranks=(0,)), Kill(8)],
+    )
 
 
 def test_accelerate(tmp_path):
     plan = [Kill(2, ranks=(0,)), Kill(6, at="evaluation"), Kill(13)]
-    check(tmp_path, Job("accelerate_loop.py", preload=LIBRARIES, options=STRICT), plan)
+    check(tmp_path, JobDescription("accelerate_loop.py", preload=LIBRARIES, options=STRICT), plan)
 
 
 def test_lightning_trainer(tmp_path):
     plan = [Kill(2), Kill(6, at="evaluation", ranks=(0,)), Kill(12, at="saving", ranks=(0,)), Kill(19)]
-    job = Job("lightning_trainer.py", ["--workers"], preload=LIGHTNING, options=STRICT)
+    job = JobDescription("lightning_trainer.py", ["--workers"], preload=LIGHTNING, options=STRICT)
     check(tmp_path, job, plan)
 
 
 def test_lightning_trainer_with_fsdp(tmp_path):
-    job = Job("lightning_sharded.py", preload=LIGHTNING, options=(*STRICT, "--redundancy", "mirror"))
+    job = JobDescription(
+        "lightning_sharded.py", preload=LIGHTNING, options=(*STRICT, "--redundancy", "mirror")
+    )
     check(tmp_path, job, [Kill(3, ranks=(0,))])
 
 
 def test_lightning_fabric(tmp_path):
-    job = Job("lightning_fabric.py", preload=LIGHTNING, options=STRICT)
+    job = JobDescription("lightning_fabric.py", preload=LIGHTNING, options=STRICT)
     check(tmp_path, job, random_kills(3, steps=18, ranks=2))

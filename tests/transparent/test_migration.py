@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.job import KEEPSTEP
 from tests.transparent.harness import (
     Call,
-    Job,
+    JobDescription,
     Kill,
     Outcome,
     assert_equivalent,
@@ -46,7 +46,7 @@ def test_migration_survives_lost_targets_and_the_migrated_rank_stays_protected(t
         command("migrate", "--rank", "1"),
         Kill(ranks=(0,), at="after the update"),
     ]
-    job = Job("appending.py", ["--doomed", "1"])
+    job = JobDescription("appending.py", ["--doomed", "1"])
     outcome = run_protected(tmp_path / "protected", job, plan)
     maps = [generation["ranks"] for generation in outcome.ledger("generation")]
     workers = [worker for worker, _ in groupby(ranks[1] for ranks in maps)]
@@ -61,7 +61,7 @@ def test_migration_survives_lost_targets_and_the_migrated_rank_stays_protected(t
 
 def test_drain_moves_a_rank_without_a_replica_and_its_mirror(tmp_path: Path) -> None:
     plan = [command("drain", "node0"), Kill(ranks=(0,), at="after the update")]
-    outcome = check(tmp_path, Job("appending.py", ["--sharded"], nodes=2), plan)
+    outcome = check(tmp_path, JobDescription("appending.py", ["--sharded"], nodes=2), plan)
     assert_every_segment_ran_once(outcome)
     incident, failure = outcome.incidents
     assert failure["rebuilt_from_mirrors"] == {"0": "node1"}

@@ -11,7 +11,7 @@ from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
 from tests.transparent.harness import (
     CATCH_UP,
     RESTORE,
-    Job,
+    JobDescription,
     Kill,
     Outcome,
     assert_equivalent,
@@ -23,7 +23,7 @@ from tests.transparent.harness.drills import DRILLS, Drills
 
 MIRROR = ("--redundancy", "mirror")  # from the first step, without waiting for the controller's decision
 # The collective log is complete early in a step, and trimmed at its end.
-FSDP = Job("unreplicated.py", ["fsdp", "24"], environment={SHARD_LIMIT_VARIABLE: "12000"})
+FSDP = JobDescription("unreplicated.py", ["fsdp", "24"], environment={SHARD_LIMIT_VARIABLE: "12000"})
 
 
 @pytest.fixture(scope="module")
@@ -74,17 +74,19 @@ def test_survivor_whose_mirror_was_on_the_lost_node_stashes_its_tensors(
 
 def test_zero_is_rebuilt_with_and_without_a_survivor(tmp_path: Path) -> None:
     kills = [Kill(3, ranks=(0,), at="updated"), Kill(7, ranks=(0, 1), at="reduced")]
-    outcome = check(tmp_path, Job("unreplicated.py", ["zero", "10"], spares=2, options=MIRROR), kills)
+    outcome = check(
+        tmp_path, JobDescription("unreplicated.py", ["zero", "10"], spares=2, options=MIRROR), kills
+    )
     assert rebuilt_ranks(outcome) == [[0], [0, 1]]
 
 
 def test_pipeline_of_tensor_parallel_stages_is_rebuilt(tmp_path: Path) -> None:
-    job = Job("unreplicated.py", ["pipeline", "6"], ranks=4, options=MIRROR, baseline="torchrun")
+    job = JobDescription("unreplicated.py", ["pipeline", "6"], ranks=4, options=MIRROR, baseline="torchrun")
     assert rebuilt_ranks(check(tmp_path, job, [Kill(3, ranks=(0,))])) == [[0]]
 
 
 def test_single_rank_is_rebuilt_again_before_it_has_committed_a_step(tmp_path: Path) -> None:
-    job = Job("unreplicated.py", ["fsdp", "6"], ranks=1, options=MIRROR)
+    job = JobDescription("unreplicated.py", ["fsdp", "6"], ranks=1, options=MIRROR)
     outcome = check(tmp_path, job, [Kill(3, ranks=(0,), at="updated"), Kill(at=CATCH_UP)])
     assert rebuilt_ranks(outcome) == [[0]]
 
@@ -96,7 +98,7 @@ def test_single_rank_is_rebuilt_again_before_it_has_committed_a_step(tmp_path: P
 def test_rank_that_cannot_be_mirrored_trains_on_and_is_reported_as_unprotected(
     tmp_path: Path, layout: str, options: tuple[str, ...], why: str
 ) -> None:
-    job = Job("unreplicated.py", [layout, "5"], ranks=1, spares=0, options=(*MIRROR, *options))
+    job = JobDescription("unreplicated.py", [layout, "5"], ranks=1, spares=0, options=(*MIRROR, *options))
     outcome = run_protected(tmp_path, job)
     assert outcome.exit_code == 0, outcome.describe()
     [reason] = failed_checks(outcome)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from tests.transparent.harness import (
-    Job,
+    JobDescription,
     Kill,
     assert_continues,
     assert_equivalent,
@@ -13,7 +13,7 @@ from tests.transparent.harness import (
 
 
 def test_script_that_tries_to_resume_is_recovered_and_resumed_after_its_last_save(tmp_path):
-    job = Job(
+    job = JobDescription(
         "tries_to_resume.py",
         preload=("safetensors.torch",),
         options=("--checkpoint-every", "12steps"),

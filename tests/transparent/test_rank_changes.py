@@ -4,7 +4,7 @@ import pytest
 
 from keepstep.client.job import status_of
 from keepstep.ledger.rundir import RunDirectory
-from tests.transparent.harness import Job, Kill, check, run_protected
+from tests.transparent.harness import JobDescription, Kill, check, run_protected
 from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -12,7 +12,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 def test_changes_to_large_data_hooks_settings_and_sizes_are_recovered_exactly(tmp_path):
     plan = [Drills(), Kill(15), Kill(19)]
-    outcome = check(tmp_path, Job("rank_changes.py", options=DRILLS, preload=("torch._dynamo",)), plan)
+    outcome = check(
+        tmp_path, JobDescription("rank_changes.py", options=DRILLS, preload=("torch._dynamo",)), plan
+    )
 
     for incident in outcome.incidents:
         assert incident["bit_exact"], incident
@@ -21,7 +23,7 @@ def test_changes_to_large_data_hooks_settings_and_sizes_are_recovered_exactly(tm
 
 def test_data_that_cannot_be_checked_at_every_step_is_named(tmp_path):
     eager = {"TORCHDYNAMO_DISABLE": "1"}
-    job = Job("rank_changes.py", ["images"], preload=("torch._dynamo",), environment=eager)
+    job = JobDescription("rank_changes.py", ["images"], preload=("torch._dynamo",), environment=eager)
     outcome = run_protected(tmp_path, job, [Kill(10)])
     (incident,) = outcome.incidents
 
@@ -31,7 +33,7 @@ def test_data_that_cannot_be_checked_at_every_step_is_named(tmp_path):
 
 
 def test_a_large_array_that_another_process_could_write_changes_the_status(tmp_path):
-    job = Job("rank_changes.py", ["shared"], environment={"TORCHDYNAMO_DISABLE": "1"})
+    job = JobDescription("rank_changes.py", ["shared"], environment={"TORCHDYNAMO_DISABLE": "1"})
     outcome = run_protected(tmp_path, job)
 
     verification = status_of(RunDirectory(outcome.run_dir))["verification"]

@@ -10,14 +10,14 @@ import psutil
 import pytest
 
 from keepstep.worker.groups.gloo import HOLD_S
-from tests.transparent.harness import Call, Job, Kill, run_protected
+from tests.transparent.harness import Call, JobDescription, Kill, run_protected
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize(("layout", "steps"), [("ddp", 1020), ("fsdp", 220)])
 def test_steps_leave_no_garbage(tmp_path: Path, layout: str, steps: int) -> None:
-    outcome = run_protected(tmp_path, Job("resources.py", [layout, str(steps), "64"], spares=0))
+    outcome = run_protected(tmp_path, JobDescription("resources.py", [layout, str(steps), "64"], spares=0))
     assert outcome.exit_code == 0 and "protection off" not in outcome.console, outcome.describe()
     assert [json.loads(text) for name, text in outcome.files().items() if "garbage" in name] == [{}, {}]
 
@@ -37,7 +37,9 @@ def test_recoveries_leave_no_descriptors_or_threads(tmp_path: Path) -> None:
     # The collector is off from step 20, so nothing is freed by chance.
     measure = Call(20, count, pace_s=60.0)
     plan = [*[Kill(20)] * 5, measure, *[Kill(20)] * 15, measure]
-    outcome = run_protected(tmp_path, Job("resources.py", ["ddp", "130", "64"], timeout_s=550.0), plan)
+    outcome = run_protected(
+        tmp_path, JobDescription("resources.py", ["ddp", "130", "64"], timeout_s=550.0), plan
+    )
     assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
     (early_fds, early_threads), (late_fds, late_threads) = counts
     assert late_fds <= early_fds and late_threads <= early_threads, counts

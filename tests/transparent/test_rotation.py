@@ -6,10 +6,10 @@ import dataclasses
 
 import pytest
 
-from tests.transparent.harness import Job, Kill, assert_equivalent, run_baseline, run_protected
+from tests.transparent.harness import JobDescription, Kill, assert_equivalent, run_baseline, run_protected
 from tests.transparent.harness.plan import CATCH_UP
 
-ROTATING = Job("rotating.py", preload=("numpy", "safetensors.torch"))
+ROTATING = JobDescription("rotating.py", preload=("numpy", "safetensors.torch"))
 
 
 @pytest.fixture(scope="module")

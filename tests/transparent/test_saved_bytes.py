@@ -6,14 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.transparent.harness import Job, Kill, Stop, assert_continues, run_baseline, run_protected
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    Stop,
+    assert_continues,
+    run_baseline,
+    run_protected,
+)
 
 pytestmark = pytest.mark.timeout(400)
 
 
 def test_files_are_identical_after_restores_from_a_replica_a_mirror_and_a_checkpoint(tmp_path: Path) -> None:
     options = ("--redundancy", "mirror", "--checkpoint-every", "4steps")
-    job = Job(
+    job = JobDescription(
         "saving.py", ["--name", "second try"], spares=2, options=options, checkpoints=tmp_path / "saved"
     )
     baseline = run_baseline(tmp_path / "baseline", job)

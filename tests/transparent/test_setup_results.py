@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 from keepstep.transparent.collectives.log import LIMIT_VARIABLE
-from tests.transparent.harness import Job, Kill, Stop, assert_continues, run_baseline, run_protected
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    Stop,
+    assert_continues,
+    run_baseline,
+    run_protected,
+)
 from tests.transparent.harness.drills import DRILLS, Drills
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -16,7 +23,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 def test_large_setup_results_survive_drills_kills_and_a_checkpoint(tmp_path: Path) -> None:
     options = ("--checkpoint-every", "20steps", *DRILLS)
-    job = Job("shared_setup.py", ["128", "24"], options=options, checkpoints=tmp_path / "checkpoints")
+    job = JobDescription(
+        "shared_setup.py", ["128", "24"], options=options, checkpoints=tmp_path / "checkpoints"
+    )
     baseline = run_baseline(tmp_path / "baseline", job)
     first = run_protected(tmp_path / "first", job, [Drills(), Kill(at="trained"), Stop(20, saved=True)])
     job = dataclasses.replace(job, options=())
@@ -29,7 +38,7 @@ def test_large_setup_results_survive_drills_kills_and_a_checkpoint(tmp_path: Pat
 
 
 def test_setup_results_above_the_limit_turn_protection_off_at_once(tmp_path: Path) -> None:
-    job = Job("shared_setup.py", ["40", "2"], spares=0, environment={LIMIT_VARIABLE: "16MiB"})
+    job = JobDescription("shared_setup.py", ["40", "2"], spares=0, environment={LIMIT_VARIABLE: "16MiB"})
     outcome = run_protected(tmp_path, job)
     console = " ".join(outcome.console.split())
     assert outcome.exit_code == 0, outcome.describe()

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.transparent.harness import Job, Outcome, run_protected
+from tests.transparent.harness import JobDescription, Outcome, run_protected
 from tests.transparent.harness.servers import prefork_socket
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -26,10 +26,10 @@ SURVIVING = {"hang": ["suspicion"], "slow-death": ["death"], "evaluation": []}  
 def test_only_jobs_that_cannot_continue_are_ended(tmp_path_factory: pytest.TempPathFactory) -> None:
     prefork_socket(())
     jobs = {
-        case: Job("stuck.py", [case], spares=0, options=("--max-restarts", "0"), timeout_s=200.0)
+        case: JobDescription("stuck.py", [case], spares=0, options=("--max-restarts", "0"), timeout_s=200.0)
         for case in FAILING
     }
-    jobs |= {case: Job("stuck.py", [case], spares=0, timeout_s=200.0) for case in SURVIVING}
+    jobs |= {case: JobDescription("stuck.py", [case], spares=0, timeout_s=200.0) for case in SURVIVING}
     with ThreadPoolExecutor(len(jobs)) as pool:  # they mostly wait
         futures = {
             case: pool.submit(run_protected, tmp_path_factory.mktemp(case), job) for case, job in jobs.items()

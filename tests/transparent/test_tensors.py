@@ -15,7 +15,7 @@ from keepstep.dashboard.charts import charts
 from keepstep.dashboard.stats import compute_stats
 from keepstep.ledger.incidents import read_incidents
 from keepstep.ledger.rundir import RunDirectory
-from tests.transparent.harness import Job, Kill, check, run_protected
+from tests.transparent.harness import JobDescription, Kill, check, run_protected
 
 INEXACT = "is not verified as bit-exact"
 SMALL_SCRIPT = Path(__file__).parent / "scripts" / "small.py"
@@ -29,7 +29,7 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
         Kill(17, ranks=(1,), at="reset"),
         Kill(20, ranks=(1,), at="loaded"),
     ]
-    assert INEXACT not in check(tmp_path, Job("weight_writes.py"), kills).console
+    assert INEXACT not in check(tmp_path, JobDescription("weight_writes.py"), kills).console
 
     # The dashboard and `keepstep report` chart an unmodified script too.
     run = RunDirectory(tmp_path / "protected" / "run")
@@ -40,11 +40,13 @@ def test_written_weights_and_read_gradients_survive_kills(tmp_path: Path) -> Non
 
 def test_several_optimizers_survive_kills(tmp_path: Path) -> None:
     kills = [Kill(4, at="between"), Kill(9, ranks=(0,), at="critic"), Kill(14, ranks=(0,), at="probed")]
-    assert INEXACT not in check(tmp_path, Job("several_optimizers.py"), kills).console
+    assert INEXACT not in check(tmp_path, JobDescription("several_optimizers.py"), kills).console
 
 
 def test_corrupted_replica_is_outvoted_and_rebuilt(tmp_path: Path) -> None:
-    outcome = run_protected(tmp_path, Job("corrupted.py", ranks=3, options=["--replica-check-steps", "4"]))
+    outcome = run_protected(
+        tmp_path, JobDescription("corrupted.py", ranks=3, options=["--replica-check-steps", "4"])
+    )
     assert outcome.exit_code == 0, outcome.describe()
     [incident] = outcome.incidents
     assert incident["resolution"] == "rebuilt" and "optimizer0/params/weight" in incident["reason"]

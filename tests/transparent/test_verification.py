@@ -6,7 +6,7 @@ from pathlib import Path
 from keepstep.client.job import status_of
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from keepstep.ledger.rundir import RunDirectory
-from tests.transparent.harness import Call, Job, Kill, check, run_protected
+from tests.transparent.harness import Call, JobDescription, Kill, check, run_protected
 from tests.transparent.harness.drills import BACK_TO_BACK, DRILLS, Drills, drill_results, hold_for_drill
 
 README = Path(__file__).parents[2] / "README.md"
@@ -23,7 +23,7 @@ def test_the_quick_start_becomes_verified_and_recovers_as_bit_exact(tmp_path):
     shortened = source.replace("range(50)", "range(1)")
     assert shortened != source
     (tmp_path / "train.py").write_text(shortened)
-    outcome = check(tmp_path, Job(tmp_path / "train.py", options=DRILLS), [Drills(), Kill()])
+    outcome = check(tmp_path, JobDescription(tmp_path / "train.py", options=DRILLS), [Drills(), Kill()])
 
     assert results(outcome) == [(0, "passed"), (1, "passed")], outcome.describe()
     assert outcome.incidents[0]["bit_exact"], outcome.describe()
@@ -31,7 +31,7 @@ def test_the_quick_start_becomes_verified_and_recovers_as_bit_exact(tmp_path):
 
 def test_library_state_is_adopted_and_recoveries_are_verified_after_the_drills(tmp_path):
     plan = [hold_for_drill(6), Kill(ranks=(0,)), Drills(12), Kill(ranks=(1,))]
-    outcome = check(tmp_path, Job("library_state.py", options=DRILLS), plan)
+    outcome = check(tmp_path, JobDescription("library_state.py", options=DRILLS), plan)
 
     during_drill, after_drills = outcome.incidents
     assert not during_drill["bit_exact"]
@@ -40,14 +40,18 @@ def test_library_state_is_adopted_and_recoveries_are_verified_after_the_drills(t
 
 
 def test_state_that_processes_represent_differently_passes_drills_in_a_row(tmp_path):
-    outcome = run_protected(tmp_path, Job("representations.py", options=BACK_TO_BACK), [Drills(count=4)])
+    outcome = run_protected(
+        tmp_path, JobDescription("representations.py", options=BACK_TO_BACK), [Drills(count=4)]
+    )
 
     assert outcome.exit_code == 0 and not outcome.pending, outcome.describe()
     assert {result for _, result in results(outcome)} == {"passed"}, outcome.describe()
 
 
 def test_native_state_fails_the_drill_and_training_continues(tmp_path):
-    outcome = run_protected(tmp_path, Job("drill_results.py", ["noise"], options=STRICT), [Drills(), Kill()])
+    outcome = run_protected(
+        tmp_path, JobDescription("drill_results.py", ["noise"], options=STRICT), [Drills(), Kill()]
+    )
 
     assert outcome.exit_code == 0, outcome.describe()
     assert results(outcome) == [(0, "steps_differ"), (1, "steps_differ")]
@@ -58,7 +62,9 @@ def test_native_state_fails_the_drill_and_training_continues(tmp_path):
 
 
 def test_a_variable_that_differs_after_the_restore_is_named(tmp_path):
-    outcome = run_protected(tmp_path, Job("drill_results.py", ["tally"], options=STRICT), [Drills()])
+    outcome = run_protected(
+        tmp_path, JobDescription("drill_results.py", ["tally"], options=STRICT), [Drills()]
+    )
 
     assert outcome.exit_code == 0, outcome.describe()
     verification = status_of(RunDirectory(outcome.run_dir))["verification"]
@@ -73,7 +79,7 @@ def test_a_rank_that_cannot_be_restored_turns_protection_off_and_others_are_stil
         Call(0, lambda run_dir: seen.append(status_of(RunDirectory(run_dir)))),
         Kill(ranks=(0,)),
     ]
-    outcome = run_protected(tmp_path, Job("drill_results.py", ["unseeded"], options=DRILLS), plan)
+    outcome = run_protected(tmp_path, JobDescription("drill_results.py", ["unseeded"], options=DRILLS), plan)
 
     assert results(outcome)[:2] == [(0, "passed"), (1, "cannot_restore")], outcome.describe()
     assert not seen[0]["protection"]["on"] and "cannot restore rank 1" in seen[0]["protection"]["reason"]
@@ -81,7 +87,7 @@ def test_a_rank_that_cannot_be_restored_turns_protection_off_and_others_are_stil
 
 
 def test_drills_that_keep_crashing_end_a_job_that_requires_protection(tmp_path):
-    job = Job("drill_results.py", ["crash"], options=(*BACK_TO_BACK, "--require-protection"))
+    job = JobDescription("drill_results.py", ["crash"], options=(*BACK_TO_BACK, "--require-protection"))
     outcome = run_protected(tmp_path, job, [Drills()])
 
     assert outcome.exit_code == EXIT_UNPROTECTED, outcome.describe()

@@ -1,12 +1,12 @@
 """Run an unmodified script with kills under `keepstep run`, and compare it with a baseline run.
 
-    outcome = check(tmp_path, Job("nano.py"), [Kill(5, ranks=(0,)), Kill(12, at="evaluation")])
+    outcome = check(tmp_path, JobDescription("nano.py"), [Kill(5, ranks=(0,)), Kill(12, at="evaluation")])
 
-See `Job` for how a script is launched, and `Kill` and `Call` for what can happen to it.
+See `JobDescription` for how a script is launched, and `Kill` and `Call` for what can happen to it.
 """
 
 from tests.transparent.harness.checks import assert_continues, assert_equivalent, check
-from tests.transparent.harness.job import Job
+from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.outcome import Outcome
 from tests.transparent.harness.plan import (
     CATCH_UP,
@@ -28,7 +28,7 @@ __all__ = [
     "STEP",
     "WARM_UP",
     "Call",
-    "Job",
+    "JobDescription",
     "Kill",
     "Outcome",
     "Stop",

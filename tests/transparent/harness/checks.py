@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise, zip_longest
 from pathlib import Path
 
-from tests.transparent.harness.job import Job
+from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.outcome import Announcement, Outcome
 from tests.transparent.harness.plan import EXIT, OF_REPLACEMENT, STEP, Call, Kill
 from tests.transparent.harness.runs import run_baseline, run_protected
@@ -14,7 +14,7 @@ from tests.transparent.harness.runs import run_baseline, run_protected
 SHOWN_BYTES = 200
 
 
-def check(folder: Path, job: Job, plan: Sequence[Kill | Call] = (), *, seed: int = 0) -> Outcome:
+def check(folder: Path, job: JobDescription, plan: Sequence[Kill | Call] = (), *, seed: int = 0) -> Outcome:
     """Run the baseline and then the plan, assert that they are equivalent, and return the second run."""
     baseline = run_baseline(folder / "baseline", job)
     outcome = run_protected(folder / "protected", job, plan, seed=seed)

@@ -10,7 +10,7 @@ SCRIPTS = Path(__file__).parents[1] / "scripts"
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class JobDescription:
     """A script and its launch options. It runs in an empty directory, whose files are its outputs.
 
     Attributes:

@@ -18,7 +18,7 @@ from keepstep.ledger.rundir import RunDirectory
 from tests.support.job import KEEPSTEP, spawn
 from tests.support.users import as_user, give_to_user
 from tests.support.waiting import wait_until
-from tests.transparent.harness.job import Job
+from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.servers import prefork_socket
 
 ROOT = Path(__file__).parents[3]
@@ -30,7 +30,7 @@ END_GRACE_S = 10.0
 class Launch:
     """One run of a job in `folder`: the script's files in `outputs/`, and Keepstep's in `run*/`."""
 
-    def __init__(self, job: Job, folder: Path) -> None:
+    def __init__(self, job: JobDescription, folder: Path) -> None:
         self.job, self.folder = job, folder
         self.outputs, self.run_dir = folder / "outputs", folder / "run"
         self.name = f"t{uuid.uuid4().hex[:12]}"  # also the probe's socket, which marks this run's processes
@@ -142,7 +142,7 @@ class Launch:
         ).url
 
 
-def _environment(job: Job) -> dict[str, str]:
+def _environment(job: JobDescription) -> dict[str, str]:
     paths = [str(ROOT), str(ROOT / "tests" / "prefork"), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     variables = {
         **os.environ,

@@ -9,7 +9,7 @@ from typing import Any
 
 from keepstep.ledger.incidents import read_incidents
 from tests.support.job import read_ledger
-from tests.transparent.harness.job import Job
+from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.plan import Call, Kill, Stop
 
 CONSOLE_LINES, LOG_LINES, LOG_FILES, LINE_CHARACTERS = 40, 20, 6, 400
@@ -52,7 +52,7 @@ class Outcome:
         leftovers: Processes that outlived the job.
     """
 
-    job: Job
+    job: JobDescription
     folder: Path
     exit_code: int | None = None
     announcements: list[Announcement] = field(default_factory=list)

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from keepstep.wire.shared_memory import WorkerSegment
 from tests.transparent.harness.injector import Injector
-from tests.transparent.harness.job import Job
+from tests.transparent.harness.job import JobDescription
 from tests.transparent.harness.launch import Launch
 from tests.transparent.harness.outcome import Announcement, Outcome
 from tests.transparent.harness.plan import Call, Kill, Stop
@@ -23,8 +23,8 @@ MESSAGE_BYTES = 4096
 MESSAGE_TIMEOUT_S = 30.0
 
 
-def run_baseline(folder: Path, job: Job) -> Outcome:
-    """Run the job without kills in `folder`, and assert that it succeeds. See `Job.baseline`."""
+def run_baseline(folder: Path, job: JobDescription) -> Outcome:
+    """Run the job without kills in `folder`, and assert that it succeeds. See `JobDescription.baseline`."""
     launcher = job.baseline or ("torchrun" if job.ranks <= 2 else "keepstep")
     start = {"torchrun": Launch.start_torchrun, "keepstep": Launch.start_keepstep}[launcher]
     outcome = _run(folder, dataclasses.replace(job, checkpoints=None), start, (), 0)
@@ -34,7 +34,7 @@ def run_baseline(folder: Path, job: Job) -> Outcome:
 
 def run_protected(
     folder: Path,
-    job: Job,
+    job: JobDescription,
     plan: Sequence[Kill | Call | Stop] = (),
     *,
     seed: int = 0,
@@ -51,7 +51,11 @@ def run_protected(
 
 
 def _run(
-    folder: Path, job: Job, start: Callable[[Launch], None], plan: Sequence[Kill | Call | Stop], seed: int
+    folder: Path,
+    job: JobDescription,
+    start: Callable[[Launch], None],
+    plan: Sequence[Kill | Call | Stop],
+    seed: int,
 ) -> Outcome:
     launch = Launch(job, folder.absolute())
     outcome = Outcome(job, launch.folder)

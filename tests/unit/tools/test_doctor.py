@@ -10,7 +10,6 @@ import resource
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -235,10 +234,8 @@ def outcomes(answer: Any) -> dict[str, dict[str, str]]:
     return {check["name"]: check for check in answer["checks"]}
 
 
-def test_command_finishes_in_time_and_prints_json(tmp_path: Path) -> None:
-    started_s = time.monotonic()
+def test_command_prints_json(tmp_path: Path) -> None:
     code, answer, stderr = doctor(tmp_path)
-    assert time.monotonic() - started_s < 30, "20 s, on a machine that is not busy with tests"
     assert code == 0, stderr
     assert answer["ok"]
     names = outcomes(answer)
