@@ -194,9 +194,8 @@ class Replicator:
             return
         began_s, quorum = time.monotonic(), self.quorum
         initial_length = self._ledger.tip[0]
-        if (
-            initial_length
-        ):  # a new leader may change membership only after it has committed an entry of its own
+        # A new leader may change membership only after it has committed an entry of its own.
+        if initial_length:
             self._note({"about": "controller", "seat": quorum.seat, "term": quorum.term})
         try:
             while not self._released.is_set():

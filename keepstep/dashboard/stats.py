@@ -58,9 +58,8 @@ class RunStats:
     lost_to_incidents_s: float = 0.0
     lost_otherwise_s: float = 0.0
     clock_notes: Sequence[str] = ()
-    steps_per_point: int = (
-        1  # above 1, `losses` and `step_times_s` hold merged points, keyed by their first step
-    )
+    # Above 1, `losses` and `step_times_s` hold merged points, keyed by their first step.
+    steps_per_point: int = 1
 
     @property
     def goodput(self) -> float | None:

@@ -589,9 +589,8 @@ class Run:
         session.set_past_barriers(False)
         done = False
         self._finishes += 1
-        while (
-            self._loop.progress.final_barriers <= self._finishes
-        ):  # one barrier ends the loop, plus one per call
+        # One barrier ends the loop, plus one per call.
+        while self._loop.progress.final_barriers <= self._finishes:
             if self.rank == 0 and not done:
                 session.segment.enter(Phase.ASIDE)
                 session.groups.set_state(place=ScriptPlace.FINISH)

@@ -134,9 +134,8 @@ class Invariants:
         published = self.published.get(self.world_of(number), 0)
         if plan.target is not None and plan.target < published:
             if all(course is Course.REBUILD for course in plan.courses.values()):
-                self.published[self.world_of(number)] = (
-                    plan.target
-                )  # outdated mirrors; the controller logs it
+                # Outdated mirrors; the controller logs it.
+                self.published[self.world_of(number)] = plan.target
                 return
             raise Violation(
                 f"generation {number} silently goes back from published step {published} to {plan.target}"

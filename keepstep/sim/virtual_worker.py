@@ -70,9 +70,8 @@ class VirtualWorker:
         self.alive = True
         self.stopped = False
         self.backlog: list[Callable[[], None]] = []
-        self.token = (
-            0  # incremented when the training thread changes course, which invalidates older callbacks
-        )
+        # Incremented when the training thread changes course, which invalidates older callbacks.
+        self.token = 0
         self.readiness = ""
         self.shard = ""
         self.content: Content | None = None

@@ -54,9 +54,8 @@ class Replacement:
         self._migration = TransparentMigrationTarget(session, rank) if session.prepare is not None else None
         self._warm_up = WarmUp(script)
         self._newest = self._fetch(None)  # its step may never be committed
-        self._planned: tuple[str, CommitRecord] | None = (
-            None  # the record that the recovery plan names, by lineage
-        )
+        # The record that the recovery plan names, by lineage.
+        self._planned: tuple[str, CommitRecord] | None = None
         self._restored = False
         self._inexact_reason = ""
         recovery.receiver = self

@@ -114,9 +114,8 @@ class WorkerSegment:
         self.record_bytes = self._words[_WORD_RECORD_BYTES]
         self._slots = _slot_offsets(self.record_bytes)
         self._reserved = [0] * _SLOTS
-        self._payloads: list[bytes | None] = [
-            None
-        ] * _SLOTS  # the payload that this process wrote to each slot
+        # The payload that this process wrote to each slot.
+        self._payloads: list[bytes | None] = [None] * _SLOTS
         self._last_crc: tuple[bytes, int] = (b"", 0)  # a payload and its CRC
         self._kept: dict[tuple[str, int, str], int] | None = None  # key -> slot, oldest first
         self._sequence = 0

@@ -116,9 +116,8 @@ class IncidentDiagnostics:
         self._recorders = recorders
         self._snapshots: dict[int, NodeSnapshot] = {}
         self._killed: dict[int, str] = {}  # worker -> reason for killing it, until it exits
-        self._unwritten: dict[
-            int, tuple[WorkerProcess, WorkerExited]
-        ] = {}  # deaths without diagnostics files yet
+        # Deaths without diagnostics files yet.
+        self._unwritten: dict[int, tuple[WorkerProcess, WorkerExited]] = {}
         self._incident_of: dict[str, int] = {}  # a worker's diagnostics directory -> its incident
         rpc_handlers.add("evidence", self._collect)
         rpc_handlers.add("evidence-files", self._files)

@@ -208,9 +208,8 @@ class Quorum:
         missing = [node for node in wanted if node not in followers]
         surplus = [one for one in followers if one not in wanted]
         dead = [one for one in surplus if one in gone]
-        if (
-            not dead and missing and len(followers) <= len(wanted)
-        ):  # add before removing, so that there are always enough voters
+        # Add before removing, so that there are always enough voters.
+        if not dead and missing and len(followers) <= len(wanted):
             seats = (*self.seats, missing[0])
         elif leaving := dead or sorted(surplus, key=lambda one: one in responsive):
             seats = tuple(seat for seat in self.seats if seat != leaving[0])

@@ -91,18 +91,15 @@ class PolicyEngine:
 
     policy: Policy
     streaks: dict[tuple[str, str, str, int | None, str], _Streak] = field(default_factory=dict)
-    cooldown_until_s: dict[tuple[str, object], float] = field(
-        default_factory=dict
-    )  # by rule and place or rank
+    # By rule and place or rank.
+    cooldown_until_s: dict[tuple[str, object], float] = field(default_factory=dict)
     spent: deque[tuple[float, int]] = field(default_factory=deque)  # (time, rank)
-    moved: dict[tuple[str, int], tuple[float, Place]] = field(
-        default_factory=dict
-    )  # last migration by rule, rank
+    # Last migration by rule, rank.
+    moved: dict[tuple[str, int], tuple[float, Place]] = field(default_factory=dict)
     recurred: set[tuple[str, int]] = field(default_factory=set)
     verdicts: dict[Place, dict[str, Any]] = field(default_factory=dict)  # newest decision for each place
-    deferred: dict[tuple[object, ...], SignalSeen] = field(
-        default_factory=dict
-    )  # signals deferred during setup
+    # Signals deferred during setup.
+    deferred: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
 

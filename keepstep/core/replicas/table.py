@@ -52,9 +52,8 @@ class ReplicaTable:
         self._of_rank: dict[int, Holding] = {}
         self._digests: dict[int, Mapping[str, str]] = {}
         self._digest_step = -1
-        self._checks: dict[
-            tuple[str, str], tuple[str, tuple[int, ...]]
-        ] = {}  # (part, identity) -> (check result, differing ranks)
+        # (part, identity) -> (check result, differing ranks).
+        self._checks: dict[tuple[str, str], tuple[str, tuple[int, ...]]] = {}
 
     @property
     def complete(self) -> bool:

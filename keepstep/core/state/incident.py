@@ -150,9 +150,8 @@ class Incident:
     vote_s: float = 0.0
     transfer_s: float = 0.0
     transfer_bytes: int = 0
-    received: set[tuple[int, int]] = field(
-        default_factory=set
-    )  # (generation, worker), so that a repeated report counts once
+    # (generation, worker), so that a repeated report counts once.
+    received: set[tuple[int, int]] = field(default_factory=set)
     target: int | None = None
     verdict: str = ""
     steps_lost: int = 0

@@ -39,9 +39,8 @@ from keepstep.platforms.slurm.batch_script import BatchOptions
 
 STATUS_INTERVAL_S = 2.0
 RANKS_PER_S = 256  # a large job's status is requested less often, because building it occupies the controller
-ELECTION_S = (
-    45.0  # added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start
-)
+# Added to --takeover-timeout: noticing a silent machine, the vote, and the new controller's start.
+ELECTION_S = 45.0
 STOP_MARGIN_S = 60.0
 NODES_EXIT_S = 5.0  # srun waits for a dead node until Slurm notices it
 

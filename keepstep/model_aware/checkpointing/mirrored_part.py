@@ -150,9 +150,8 @@ class ScratchRank:
                         plain.setdefault(f"{owner}/{name}", {})[key] = value
                         continue
                     usual = like.distribution if value.shape == like.shape and key != "step" else None
-                    distribution = known.get(
-                        (owner, name, key), usual
-                    )  # it may be newer than the state layout
+                    # It may be newer than the state layout.
+                    distribution = known.get((owner, name, key), usual)
                     described.append((owner, name, key, value.is_cpu or like.on_host, distribution))
                     position = like.position if distribution == like.distribution else None
                     paths = (state_path(owner, name, key, like.paths),)

@@ -87,9 +87,8 @@ class ElasticGroup(ForwardingGroup):
         self.ranks = list(ranks) if ranks else list(range(size))
         self.ordinal = registry.ordinal(self.ranks)
         self.inner: dist.ProcessGroup | None = None
-        self.network_barrier: NetworkBarrier | None = (
-            None  # over the inner group, if ranks span several nodes
-        )
+        # Over the inner group, if ranks span several nodes.
+        self.network_barrier: NetworkBarrier | None = None
         self.flight_recorder: GroupRecorder | None = None
         self.backend_options: Any = None  # the script's `pg_options`
         self.waiting = False  # the main thread is blocked on one of its operations

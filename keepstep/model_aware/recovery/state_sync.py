@@ -87,9 +87,8 @@ class StateExchange:
         try:
             if waits:
                 session.store.set(f"waits/{session.worker}", b"1")
-            session.store.set(
-                f"serve/{session.worker}", self._server.address
-            )  # targets connect and wait for the offer
+            # Targets connect and wait for the offer.
+            session.store.set(f"serve/{session.worker}", self._server.address)
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
             session.groups.abort(f"offering state: {error}")
@@ -193,9 +192,8 @@ class StateExchange:
         device_transfer.release_sources(session)
         bit_exact = self._load_rank_state(manifest, lineage.digest)
         session.dispatch(CopyCompleted())
-        session.segment.step = (
-            session.machine.step_count
-        )  # attribute a later failure to this step, not step 0
+        # Attribute a later failure to this step, not step 0.
+        session.segment.step = session.machine.step_count
         store.set(f"copied/{session.worker}", b"1")
         return TransferResult(result.bytes, time.monotonic() - started_s, tuple(addresses), bit_exact)
 

@@ -51,9 +51,8 @@ class ReplicaChecker:
         self._sets = ReplicaSets()
         self._knows_set = self._lacks_sets = False
         self._period = session.link.welcome.replica_check_steps
-        self._in_extras: set[str] = (
-            set()
-        )  # objects that differ and are small enough for the replicated extras
+        # Objects that differ and are small enough for the replicated extras.
+        self._in_extras: set[str] = set()
         self._bases: dict[int, bytes] = {}  # step count -> the replicated extras from before that update
         self._unverified: set[str] = set()  # names in which the sources of a copy differed
         self._failed = False

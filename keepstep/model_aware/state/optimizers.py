@@ -33,9 +33,8 @@ def optimizer_parts(name: str, optimizer: Optimizer) -> dict[str, Optimizer]:
         return {name: optimizer}
     shares_state = getattr(optimizer, "state", inner.state) is inner.state  # true for Accelerate's wrapper
     _check_wrapper_state(name, optimizer, inner, shares_state=shares_state)
-    own = (
-        {} if shares_state else {f"{name}.{type(optimizer).__name__}": optimizer}
-    )  # Lookahead's slow weights
+    # Lookahead's slow weights.
+    own = {} if shares_state else {f"{name}.{type(optimizer).__name__}": optimizer}
     return optimizer_parts(name, inner) | own
 
 

@@ -191,9 +191,8 @@ class StateRecorder:
         self._chunks: tuple[Chunk, ...] = ()  # those that the payload lists
         self._files = ChunkFiles(page)
         self._bindings = Bindings()
-        self._barrier_key: tuple[int, str] | None = (
-            None  # of the barrier record, until the start record is written
-        )
+        # Of the barrier record, until the start record is written.
+        self._barrier_key: tuple[int, str] | None = None
         self._barrier_cursor: dict[str, Any] | None = None
         self._barrier_entries = 0
         self._block_recorded = False

@@ -24,9 +24,8 @@ MAX_WARNINGS = 10  # per check
 def watch_unregistered(steps: Iterator[Step], session: ModelAwareSession, loader: Any) -> Iterator[Step]:
     """Yield `steps`, checking the caller's loop in the first iterations, at powers of two, and after recoveries."""
     detector: Detector | None = None
-    restored = list(
-        PipelineGenerators(loader).found.values()
-    )  # as the cursor found them, before the first batch
+    # As the cursor found them, before the first batch.
+    restored = list(PipelineGenerators(loader).found.values())
     iteration, generation, enabled = 0, -1, True
     for step in steps:
         due = iteration < FIRST_ITERATIONS or iteration.bit_count() == 1

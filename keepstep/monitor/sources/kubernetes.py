@@ -35,9 +35,8 @@ def call_api(
     if patch is not None:
         headers["Content-Type"] = "application/merge-patch+json"
     tls = ssl.create_default_context(cafile=account / "ca.crt")
-    if (
-        not strict_tls
-    ):  # older clusters lack some certificate extensions; the chain and name are still verified
+    # Older clusters lack some certificate extensions; the chain and name are still verified.
+    if not strict_tls:
         tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return http_request("GET" if patch is None else "PATCH", url, tls, headers, patch, timeout_s)
 

@@ -135,9 +135,8 @@ def yearly(strategy: Strategy, inputs: Inputs) -> float:
 
 def best_spares(inputs: Inputs, unit_gpus: int) -> Spares:
     """Find the cheapest number of spares. Try every plausible count, as the cost may have local minima."""
-    away = (
-        inputs.resolved * inputs.lead_time_h / inputs.mttf_h
-    )  # mean number of machines in repair, if spares never ran out
+    # Mean number of machines in repair, if spares never ran out.
+    away = inputs.resolved * inputs.lead_time_h / inputs.mttf_h
     most = min(MAX_SPARES, math.ceil(away + 6 * math.sqrt(away) + 3))
     costs = [yearly(migration(inputs, count, unit_gpus), inputs) for count in range(most + 1)]
     count = costs.index(min(costs))

@@ -26,9 +26,8 @@ from keepstep.transparent.snapshot.writes import Words
 
 GROUP_REFERENCES = 2048  # per watch, which is the unit of time slicing
 MAX_CONTAINER_ITEMS = MAX_OBJECTS = 2_000_000
-_INDEX_INTERVAL = (
-    64  # steps, unless a module is imported. Until then, new watches are only compared in slices.
-)
+# Steps, unless a module is imported. Until then, new watches are only compared in slices.
+_INDEX_INTERVAL = 64
 _MAX_COMPARED_OBJECTS = 20_000  # a larger replacement counts as a change
 
 Watch = Namespace | ObjectGroup | NativeState

@@ -54,9 +54,8 @@ class Census:
         self._cursor = 0
         self._credit_s = 0.0
         self._left_s = 0.0
-        self._unconfirmed: list[
-            tuple[LibraryChange, bool]
-        ] = []  # with whether the contents have stayed equal
+        # With whether the contents have stayed equal.
+        self._unconfirmed: list[tuple[LibraryChange, bool]] = []
         self._optional: dict[Variable, list[LibraryChange]] = {}  # just adopted, for equal replacements only
         self._failure = ""
         self._withheld_reason, self._withheld_until_step = "", 0

@@ -307,9 +307,8 @@ class Interceptor:
         follow = not flags & (os.O_NOFOLLOW | os.O_EXCL)
         if (found := self._locate(path, options.get("dir_fd"), follow=follow)) is None or _is_special(found):
             return original(path, flags, mode, **options)
-        appends = (
-            flags & os.O_APPEND
-        )  # writes to a descriptor are not seen, so they count as changes in place
+        # Writes to a descriptor are not seen, so they count as changes in place.
+        appends = flags & os.O_APPEND
         with file_api.named(path):
             return self._open_at(
                 found,

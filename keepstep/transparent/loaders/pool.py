@@ -61,9 +61,8 @@ class WorkerPool:
         self._start_method, self._pin_device, self._in_order = start_method, pin_device, in_order
         self._loop: Callable[..., None] | None = None
         self._workers: list[_Worker] = []
-        self._pending: deque[tuple[int, bytes, bool]] = (
-            deque()
-        )  # worker, message, whether it asks for a batch
+        # Worker, message, whether it asks for a batch.
+        self._pending: deque[tuple[int, bytes, bool]] = deque()
         self._origin: Origin | None = None
         self._rewind: Rewind = ((), (), "")
         self._catching_up: set[int] = set()

@@ -22,9 +22,8 @@ MODULE = "datasets.iterable_dataset"
 MARK_EXAMPLES = 256  # a restore reads at most twice as many again, if it can start from a mark
 _SHUFFLE_BUFFER = "BufferShuffledExamplesIterable"  # `state_dict` leaves its contents out
 
-Mark = tuple[
-    int, int, bytes
-]  # a number of examples, their checksum, and the dataset's `state_dict` after them
+# A number of examples, their checksum, and the dataset's `state_dict` after them.
+Mark = tuple[int, int, bytes]
 
 _originals: dict[str, Callable[..., Iterator[Any]]] = {}
 in_worker = False

@@ -70,9 +70,8 @@ class _RawFiles(SnapshotRule):
     """The state is (name, mode, position, whether only this object writes the file), or None once it is closed."""
 
     def __init__(self) -> None:
-        self._shared: weakref.WeakSet[io.FileIO] = (
-            weakref.WeakSet()
-        )  # those that have once not been at the end
+        # Those that have once not been at the end.
+        self._shared: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
     def capture(self, obj: io.FileIO) -> object:
         if obj.closed:

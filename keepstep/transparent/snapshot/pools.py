@@ -29,9 +29,8 @@ _SAMPLE_ITEMS = 8
 _MAX_SAMPLE_BYTES = 256 << 20
 _MAX_FROZEN_BYTES = 1 << 30  # of a larger immutable object, only this much is compared between processes
 _MAX_DETACHED_CHUNKS = 16
-_MAX_GUARDS = (
-    8  # of one pool. A script that keeps writing equal values would otherwise pay for a new one each time.
-)
+# Of one pool. A script that keeps writing equal values would otherwise pay for a new one each time.
+_MAX_GUARDS = 8
 
 
 class UnpoolableError(Exception):

@@ -62,9 +62,8 @@ class Capturer:
         self._differences: tuple[Problem, ...] = ()  # found by the last comparison with a replica
         self._unshared: tuple[Problem, ...] = ()  # likewise; these are compared at every step
         self._uncarried = ""  # the type of a value that the last update changed, and that cannot be sent
-        self._opaque: dict[int, tuple[str, int]] | None = (
-            None  # at the last survey, unless a restore followed
-        )
+        # At the last survey, unless a restore followed.
+        self._opaque: dict[int, tuple[str, int]] | None = None
 
     def survey(self, *, updated: bool = False) -> tuple[OptimizerValues, StorageLayout]:
         """Return the optimizers' current values and storages."""

@@ -134,9 +134,8 @@ class CommitPoints:
 
     def __init__(self) -> None:
         self._decided: WeakIdKeyDictionary = WeakIdKeyDictionary()
-        self._undecided: WeakIdKeyDictionary = (
-            WeakIdKeyDictionary()
-        )  # segment and collectives at the last step
+        # Segment and collectives at the last step.
+        self._undecided: WeakIdKeyDictionary = WeakIdKeyDictionary()
         # Storages, not parameters: `torch.utils.swap_tensors` rejects tensors that have weak references.
         self._trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._stepped: dict[int, weakref.ref[Optimizer]] = {}  # by ordinal

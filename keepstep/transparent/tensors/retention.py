@@ -48,12 +48,10 @@ class Retention:
         self.uncopied: list[str] = []
         self._copies: dict[str, Tensor] = {}  # made after the update, or by `spill`
         self._buffers: dict[str, Tensor] = {}  # the memory of the former, which is reused
-        self._saved: dict[
-            Region, Tensor
-        ] = {}  # before an intercepted write; an unseen one may have come first
-        self._saves: dict[
-            str, tuple[int, int]
-        ] = {}  # by name: the update of the last one, and how many in a row
+        # Before an intercepted write; an unseen one may have come first.
+        self._saved: dict[Region, Tensor] = {}
+        # By name: the update of the last one, and how many in a row.
+        self._saves: dict[str, tuple[int, int]] = {}
         self._updates = 0
         self._plan: tuple[StorageLayout, int, list[Region]] | None = None
         self._sums: dict[Region, int] = {}

@@ -26,9 +26,8 @@ INLINE_BYTES = 64 << 20  # of storages that a replacement could not get otherwis
 SPARE_INLINE_BYTES = 4 << 20  # of those that it probably could
 _MAX_CONSTANT_BYTES = 1 << 20  # a larger constant is never inline
 _YOUNG_CAPTURES = 2  # a new storage is read in full this often, before the guard is trusted
-_UNGUARDED_READ_BYTES = (
-    4 << 20
-)  # of arrays that are read in full at each step if their pages cannot be guarded
+# Of arrays that are read in full at each step if their pages cannot be guarded.
+_UNGUARDED_READ_BYTES = 4 << 20
 _GROUP_SLOTS = 64
 
 

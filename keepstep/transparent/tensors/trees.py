@@ -61,9 +61,8 @@ class Copier:
     def __init__(self) -> None:
         self.tensors: list[Tensor] = []
         self.unsupported: list[str] = []  # types in the optimizers' state
-        self.opaque: dict[
-            int, tuple[str, int]
-        ] = {}  # by id: the type and length of other values that are not copied
+        # By id: the type and length of other values that are not copied.
+        self.opaque: dict[int, tuple[str, int]] = {}
         self._package = ""
         self._in_state = False
         self._entered: set[int] = set()

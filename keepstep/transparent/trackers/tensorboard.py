@@ -30,9 +30,8 @@ class _Writer:
         self.folder: str = arguments[0]
         self.opened = self.closed = self.changed = False
         self.size_bytes = 0  # at the last commit point
-        self.repeated: collections.Counter[Hashable] = (
-            collections.Counter()
-        )  # events that the run has already
+        # Events that the run has already.
+        self.repeated: collections.Counter[Hashable] = collections.Counter()
 
 
 class TensorBoard:

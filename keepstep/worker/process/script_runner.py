@@ -106,9 +106,8 @@ def _set_first_path(directory: str) -> None:
 
 
 def _execute(source: str | bytes, name: str, main: types.ModuleType) -> None:
-    exec(
-        compile(source, name, "exec", dont_inherit=True), vars(main)
-    )  # without this file's `__future__` import
+    # Without this file's `__future__` import.
+    exec(compile(source, name, "exec", dont_inherit=True), vars(main))
 
 
 def _reseed() -> None:

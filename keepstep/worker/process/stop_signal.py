@@ -30,9 +30,8 @@ class _Deferral:
 
     def __init__(self) -> None:
         self.handler: Any = _native.getsignal(signal.SIGTERM)
-        self.received: queue.SimpleQueue[None] = (
-            queue.SimpleQueue()
-        )  # unlike a lock, safe in a signal handler
+        # Unlike a lock, safe in a signal handler.
+        self.received: queue.SimpleQueue[None] = queue.SimpleQueue()
         self.pending = self.released = False
         self.handled_s = -math.inf
         self._install, self._installed = _native.signal, _native.getsignal

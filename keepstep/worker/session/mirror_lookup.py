@@ -34,9 +34,8 @@ class MirrorLookup:
         self._usable = usable
         self._readers: list[MirrorReader] = []
         self._found: dict[Lineage, MirrorReader] = {}
-        self._failed: set[tuple[str, Lineage]] = (
-            set()
-        )  # by node; never voted again, or recovery would not end
+        # By node; never voted again, or recovery would not end.
+        self._failed: set[tuple[str, Lineage]] = set()
         session.on_abort.append(self.close)
 
     def before_vote(self, stash_rank: int | None = None) -> None:

@@ -81,9 +81,8 @@ class ReportWriter:
         path = self._directory / f"rank-{rank}.jsonl"
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o644)
         if not _ends_a_line(path):
-            os.write(
-                self._descriptor, b"\n"
-            )  # the rank's previous worker died in mid-line, or the disk was full
+            # The rank's previous worker died in mid-line, or the disk was full.
+            os.write(self._descriptor, b"\n")
         self._rank = rank
 
 

@@ -50,9 +50,8 @@ def agent_joined(state: JobState, event: AgentJoined, now_s: float) -> None:
 
 def slots_available(state: JobState, now_s: float) -> None:
     """Schedule new spares when a node's slots become available."""
-    if (
-        state.newest is not None and not state.restarting and state.incident is None
-    ):  # else done when it closes
+    # Else done when it closes.
+    if state.newest is not None and not state.restarting and state.incident is None:
         refill_later(state, now_s)
 
 

@@ -136,9 +136,8 @@ def self_check_failed(state: JobState, event: SelfCheckFailed) -> None:
     if event.check == TORCH:  # all workers share one installation, so log it once
         known = any(TORCH in others for others in state.self_checks.values())
     announced = event.check in _CONSEQUENCES and failed_check(state, event.check) is not None
-    if (
-        state.transparent and not announced
-    ):  # ranks run the same code, so a variable is usually a problem on all
+    # Ranks run the same code, so a variable is usually a problem on all.
+    if state.transparent and not announced:
         announced = failed_check(state, event.check) == event.reason
     failing[event.check] = event.reason
     if known or event.worker not in state.members.workers:

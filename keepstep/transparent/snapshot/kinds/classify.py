@@ -114,9 +114,8 @@ _PROCESS_LOCAL = _names(
     torch.profiler torch.distributed._composable torch.distributed._composable_state
     torch.distributed.distributed_c10d torch.distributed.fsdp torch.distributed.device_mesh.DeviceMesh"""
 )
-_SCRIPT_STATE = _names(
-    "torch.nn.modules.module.Module torch.amp.grad_scaler.GradScaler"
-)  # despite their module
+# Despite their module.
+_SCRIPT_STATE = _names("torch.nn.modules.module.Module torch.amp.grad_scaler.GradScaler")
 _IN_ANOTHER_PROCESS = _names(
     """multiprocessing.connection._ConnectionBase multiprocessing.managers.BaseProxy multiprocessing.queues
     multiprocessing.pool.ApplyResult multiprocessing.pool.IMapIterator multiprocessing.shared_memory"""

@@ -436,9 +436,8 @@ def unaccounted(obj: object, description: Description) -> list[tuple[str, object
     known, found = _described(description) | {id(obj)}, []
     attributes = namespace_of(obj) if not isinstance(obj, type) else {}
     pending: list[tuple[str, Any]] = []
-    if (
-        id(attributes) not in known and description.kind == "rule"
-    ):  # pickling answers for its class's attributes
+    # Pickling answers for its class's attributes.
+    if id(attributes) not in known and description.kind == "rule":
         pending += [
             (name, value)
             for name, value in list(attributes.items())
