@@ -91,7 +91,7 @@ class StateExchange:
             session.store.set(f"serve/{session.worker}", self._server.address)
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
         except ProtectionError as error:
-            session.groups.abort(f"offering state: {error}")
+            session.groups.abort(f"serving state: {error}")
             return
         manifest, buffers = build_manifest(
             session,

@@ -40,11 +40,6 @@ class ReceiveBuffers:
                 tensor = stage
             self.views.append(DeviceBuffer(tensor) if tensor.is_cuda else memory_of(tensor))
 
-    @property
-    def staged_bytes(self) -> int:
-        """Extra memory held until `commit`, in bytes."""
-        return sum(stage.nbytes for _, stage in self._staged)
-
     def commit(self) -> None:
         """Copy the staged data into the tensors and free the staging copies."""
         while self._staged:

@@ -50,13 +50,13 @@ def test_view_rejects_unviewable_tensors_by_name() -> None:
 def test_only_noncontiguous_tensors_are_staged() -> None:
     plain, turned = torch.zeros(4), torch.zeros(3, 4).t()
     landing = ReceiveBuffers([plain, turned, torch.zeros(2, requires_grad=True)])
-    assert landing.staged_bytes == turned.nbytes
+    assert [stage.nbytes for _, stage in landing._staged] == [turned.nbytes]
     source = torch.arange(12.0).reshape(3, 4).t()
     landing.views[0][:] = outgoing(torch.ones(4))
     landing.views[1][:] = outgoing(source)
     assert not turned.any()
     landing.commit()
-    assert torch.equal(turned, source) and torch.equal(plain, torch.ones(4)) and landing.staged_bytes == 0
+    assert torch.equal(turned, source) and torch.equal(plain, torch.ones(4)) and not landing._staged
 
 
 LENGTHS = [
