@@ -122,6 +122,7 @@ def run_job(
         job.launch(
             command(run_dir, arguments, ranks=ranks, spares=spares, options=options),
             environment(KEEPSTEP_FAULTS=json.dumps(list(faults)), **(env or {})),
+            start_new_session=False,  # so that Ctrl-C reaches it
         )
         try:
             return FinishedJob(job.exit_codes()[0], job.output, run_dir)
