@@ -1,11 +1,18 @@
-"""The controller's moves: the generations it may append, and what it loses in a crash."""
+"""The controller's moves: the generations it may append, restarts of all ranks, and what it loses in a crash."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 
-from keepstep.core.state.generations import planned_generation, replacement_generation, vacant_ranks
+from keepstep.core.checkpoints.types import StoredCheckpoint
+from keepstep.core.state.generations import (
+    fresh_generation,
+    planned_generation,
+    replacement_generation,
+    vacant_ranks,
+)
+from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.types import Generation
 from keepstep.core.worker.phase import WorkerPhase as P
 from tests.model.workers import Workers
@@ -22,7 +29,7 @@ class Controller(Workers):
             return (label, new, fault)
 
         if not state.up:
-            yield go("the controller restarts", self.restart)
+            yield go("the controller restarts", self.restart_controller)
             return
         if state.budget["controller"]:
             yield go("CONTROLLER CRASH", lambda s: self.lose_controller(s, 0), True)
@@ -45,6 +52,13 @@ class Controller(Workers):
             for x in g.members
             if (not state.processes[x].alive or state.processes[x].fenced) and x not in retired
         ]
+        waiting = [x for x, p in enumerate(state.processes) if p.alive and p.machine.phase is P.WAIT]
+        numbers = {x: state.processes[x].machine.generation.number for x in waiting}  # type: ignore[union-attr]
+        failed = any(numbers[x] == g.number and x in g.members for x in waiting)
+        if self.reports_rollback(state, g) or (state.loading and (bad or failed)):
+            yield go(f"controller restarts all ranks in g{g.number + 1}", self.restart_all_ranks)
+        if state.loading:  # no rank is replaced during setup
+            return
         for count in range(1, len(bad) + 1):
             for gone in combinations(bad, count):
                 need = len(vacant_ranks(g, gone, retired))
@@ -56,9 +70,6 @@ class Controller(Workers):
                             f"controller appends g{new.number}: {g.ranks} -> {new.ranks}",
                             lambda s, new=new, gone=gone: self.append(s, new, gone),
                         )
-        waiting = [x for x, p in enumerate(state.processes) if p.alive and p.machine.phase is P.WAIT]
-        numbers = {x: state.processes[x].machine.generation.number for x in waiting}  # type: ignore[union-attr]
-        failed = any(numbers[x] == g.number and x in g.members for x in waiting)
         if self.rules.failure_report and not bad and failed:
             new = replacement_generation(g, (), (), "", retired)
             yield go(
@@ -85,6 +96,35 @@ class Controller(Workers):
     def settled(self, state: State, g: Generation) -> bool:
         machines = [state.processes[x].machine for x in g.members]
         return all(m.generation is g and m.phase in RESUMED for m in machines)
+
+    def reports_rollback(self, state: State, g: Generation) -> bool:
+        """Return whether a member has learned that the recovery plan of `g` is a rollback."""
+        members = (state.processes[x] for x in g.members)
+        return any(
+            p.alive and not p.fenced and p.machine.generation is g and p.machine.phase is P.LOAD
+            for p in members
+        )
+
+    def restart_all_ranks(self, state: State) -> None:
+        """Kill the members, and start new workers in a fresh generation that names the newest checkpoint.
+
+        Workers that were fenced earlier live on, and may still write their part of a checkpoint. Idle spares
+        stand for their own successors, since neither holds any state.
+        """
+        generations = [entry.generation for entry in state.ledger[: state.known + 1]]
+        for x in generations[-1].members:
+            if not state.processes[x].fenced:
+                process = state.process(x)
+                process.alive, process.content = False, None
+        workers = [self.start_worker(state) for _ in self.world.shards]
+        checkpoint = None
+        if name := next(reversed(self.checkpoints(state)), ""):
+            checkpoint = StoredCheckpoint(
+                name=name, step=self.world.checkpoint, world_size=len(workers), mode=MODEL_AWARE
+            )
+        fresh = fresh_generation(generations, workers, "", checkpoint)
+        self.append(state, fresh, generations[-1].members)
+        state.published, state.loading = fresh.start_step, frozenset(workers)
 
     def append(self, state: State, generation: Generation, gone: Sequence[int]) -> None:
         for x in gone:
@@ -114,7 +154,7 @@ class Controller(Workers):
             state.entry(i).announced = False  # messages in flight are lost
         state.known -= lost_writes
 
-    def restart(self, state: State) -> None:
+    def restart_controller(self, state: State) -> None:
         state.up = True
         if self.rules.resend:
             state.entry(state.known).announced = True

@@ -4,6 +4,9 @@ Workers are the production WorkerMachine, and rank maps come from `core.generati
 faults and the controller's timing are modelled. Mutants use `Rules` to disable a controller rule, and
 `machine` and `decide` to replace the worker and the recovery planner.
 
+A rollback is a restart: the controller kills all ranks, and new workers load the checkpoint that their fresh
+generation names.
+
 Every protocol move increases (generation, step, phase), and the fault budgets bound the generations. So if
 every non-goal state has a move, training always resumes.
 """
@@ -65,6 +68,16 @@ class Model(Controller):
         go = partial(self.move, state)
         if state.budget["crash"] and not (process.fenced and generation is None):
             yield go(f"CRASH {name}", lambda s: self.crash(s, x), True)
+        newest = state.ledger[state.known]
+        known = not process.fenced and x in newest.generation.members
+        has_rank = generation is not None and x in generation.ranks
+        if has_rank and state.budget["zombie"] and state.up and known:
+            yield go(f"SUSPECT {name}: fenced but alive", lambda s: self.suspect(s, x), True)
+        if phase is P.LOAD:
+            # Its thread only waits to be killed. If the controller has moved on, it ignores the rollback.
+            if not process.fenced and newest.generation is not generation:
+                yield go(f"{name} stops waiting for a restart", lambda s: self.stop_waiting(s, x))
+            return
         for j, entry in enumerate(state.ledger):
             newer = generation is None or entry.generation.number > generation.number
             removed = entry.generation.planned and generation is not None and not process.fenced
@@ -75,10 +88,8 @@ class Model(Controller):
             ):
                 continue
             if entry.announced:
-                yield go(
-                    f"{name} is interrupted, connects and votes in g{j}",
-                    lambda s, j=j: self.interrupt(s, x, j),
-                )
+                verb = "starts" if entry.generation.fresh else "is interrupted, connects and votes"
+                yield go(f"{name} {verb} in g{j}", lambda s, j=j: self.interrupt(s, x, j))
             elif entry.generation.planned and phase is P.IDLE and x in entry.generation.ranks:
                 plan = PlanAnnounced(generation=entry.generation)
                 yield go(f"{name} connects ahead to g{j}", lambda s, plan=plan: self.take(s, x, plan))
@@ -91,15 +102,10 @@ class Model(Controller):
             return
         entry = state.ledger[generation.number]
         step = machine.step_count
-        has_rank = x in generation.ranks
 
         def full(kind: int) -> bool:
             return all(entry.position.get(y, 0) >= 2 * step + kind for y in generation.ranks)
 
-        newest = state.ledger[state.known]
-        known = not process.fenced and x in newest.generation.members
-        if has_rank and state.budget["zombie"] and state.up and known:
-            yield go(f"SUSPECT {name}: fenced but alive", lambda s: self.suspect(s, x), True)
         if newest.generation.planned and not newest.announced and state.up:
             base = generation.number == state.known - 1
             if (

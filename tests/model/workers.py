@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from keepstep.core.types import Checkpoint, Generation, Vote
+from keepstep.core.types import Generation, Lineage, Vote
 from keepstep.core.worker.events import (
     ApplyUpdate,
     BarrierPassed,
     BlockEnded,
     CastVote,
-    CheckpointLoaded,
     CollectiveFailed,
     Connect,
     Connected,
@@ -18,7 +17,6 @@ from keepstep.core.worker.events import (
     GradientsCompleted,
     Interrupted,
     Leave,
-    LoadCheckpoint,
     Publish,
     RedoStep,
     SafePointReached,
@@ -50,8 +48,6 @@ class Workers(Invariants):
                     process.stage = "passed"
                 case RedoStep():
                     process.gradients = -1
-                case LoadCheckpoint():
-                    self.load(state, x)
                 case Publish() if not process.fenced:
                     state.published = max(state.published, action.step)
                 case Leave():
@@ -99,14 +95,13 @@ class Workers(Invariants):
         """Connect and vote in one move, since a member's state cannot change in between."""
         process = state.process(x)
         process.machine.shard = self.world.shards[generation.rank_of(x) or 0]
-        process.machine.checkpoint = self.newest_checkpoint(state)
         process.stage = ""
         base = state.ledger[generation.number - 1].generation if generation.number else None
         if generation.planned and base is not None and x in base.members:
             state.entry(generation.number).announced = True  # its progress report triggers the announcement
         self.take(state, x, Connected(generation=generation.number))
         if generation.fresh:
-            process.content, process.shard = (), process.machine.shard
+            self.load(state, x, generation)
             self.begin(state, x)
 
     def vote(self, state: State, x: int, vote: Vote) -> None:
@@ -186,6 +181,18 @@ class Workers(Invariants):
             process.content = (*process.content, process.late)
         process.late = -1
 
+    def start_worker(self, state: State) -> int:
+        """Add an idle process, and return its number."""
+        x = len(state.processes)
+        state.processes.append(Process(self.machine(x)))
+        return x
+
+    def stop_waiting(self, state: State, x: int) -> None:
+        """End a worker whose wait for a restart has timed out, and start a spare on its slot."""
+        process = state.process(x)
+        process.alive, process.content = False, None
+        self.start_worker(state)
+
     # ---- checkpoints ----------------------------------------------------------------------------
 
     def save(self, state: State, process: Process) -> None:
@@ -197,41 +204,30 @@ class Workers(Invariants):
             kept = frozenset(shard for shard in kept if shard[0] != process.shard)
         state.saved = kept | {(process.shard, process.content)}
 
-    def complete_contents(self, state: State) -> list[dict[str, Content]]:
-        """Return the contents by shard of every checkpoint that looks complete, newest last."""
-        shards = set(self.world.shards)
-        if not self.rules.cktag:
-            mixed = dict(state.saved)
-            return [mixed] if set(mixed) == shards else []
-        by_content: dict[Content, set[str]] = {}
-        for shard, content in state.saved:
-            by_content.setdefault(content, set()).add(shard)
-        whole = sorted(content for content, having in by_content.items() if having == shards)
-        return [dict.fromkeys(shards, content) for content in whole]
+    def checkpoints(self, state: State) -> dict[str, dict[str, Content]]:
+        """Return the contents by shard of every checkpoint that looks complete, newest last.
 
-    def newest_checkpoint(self, state: State) -> Checkpoint | None:
-        """Return the checkpoint as a voter sees it: the step and the tag of the first shard's file."""
-        if not (contents := self.complete_contents(state)):
-            return None
-        lineage = lineage_of(contents[-1][self.world.shards[0]])
-        return Checkpoint(step=lineage.step, lineage=lineage.digest)
+        A checkpoint's name is the lineage digest in its manifest, which is that of the first shard.
+        """
+        shards, first = set(self.world.shards), self.world.shards[0]
+        if self.rules.cktag:
+            contents = sorted({content for _, content in state.saved})
+            found = [{shard: part for shard, part in state.saved if part == content} for content in contents]
+        else:
+            found = [dict(state.saved)]
+        return {lineage_of(parts[first]).digest: parts for parts in found if set(parts) == shards}
 
-    def load(self, state: State, x: int) -> None:
-        """Load the checkpoint named in the recovery plan, or restart from step 0 if there is none."""
-        process = state.process(x)
-        assert process.machine.recovery_plan is not None
-        named = process.machine.recovery_plan.checkpoint
-        shard = process.machine.shard
-        process.content = ()
-        for contents in self.complete_contents(state):
-            lineage = lineage_of(contents[self.world.shards[0]])
-            if not self.rules.cknamed or (named is not None and lineage.digest == named.lineage):
-                process.content = contents[shard]
-        process.shard, process.gradients = shard, -1
-        process.torn = process.destroyed = False
-        if not process.fenced:
-            state.published = named.step if named is not None else 0
-        self.take(state, x, CheckpointLoaded())
+    def load(self, state: State, x: int, generation: Generation) -> None:
+        """Load the checkpoint that a fresh generation names, or start at step 0 if it names none."""
+        process, checkpoints = state.process(x), self.checkpoints(state)
+        name = generation.checkpoint if self.rules.cknamed else next(reversed(checkpoints), "")
+        process.content, process.shard = (), process.machine.shard
+        state.loading -= {x}
+        if name:
+            process.content, step = checkpoints[name][process.shard], self.world.checkpoint
+            self.take(state, x, StateAdopted(step=step, lineage=Lineage(name, step)))
+
+    # ---- state transfers ------------------------------------------------------------------------
 
     def first_byte(self, state: State, x: int) -> None:
         process = state.process(x)

@@ -21,7 +21,8 @@ Content = tuple[int, ...]  # generations whose gradients were applied, one per s
 class World:
     """The bounds of a search: the shard of each rank, spares, steps, and a budget for each kind of fault.
 
-    `checkpoint` is the step at which every worker saves its shard (0 for never).
+    `checkpoint` is the step at which every worker saves its shard (0 for never). A restart of all ranks starts
+    new processes, so it needs no `spares`.
 
     If `fine`, every phase of a step is a separate move. Otherwise phases are merged where interrupts are
     masked, since no other process can distinguish them.
@@ -50,8 +51,8 @@ class Rules:
     donor: bool = True
     pending: bool = True
     announce: bool = True
-    cktag: bool = True
-    cknamed: bool = True
+    cktag: bool = True  # a checkpoint is complete only if all of its parts have one lineage
+    cknamed: bool = True  # the ranks load the checkpoint that their fresh generation names
 
 
 @dataclass
@@ -138,12 +139,12 @@ class Entry:
                 v.lineage.digest if v.lineage else "",
                 v.attempt.generation if v.attempt else -1,
                 v.held_shard,
-                v.checkpoint,
                 v.mirrored,
             )
             for w, v in sorted(self.votes.items())
         )
-        return (*head, tuple(sorted(self.position.items())), tuple(sorted(self.gates.items())), votes)
+        position, gates = tuple(sorted(self.position.items())), tuple(sorted(self.gates.items()))
+        return (*head, g.checkpoint, position, gates, votes)
 
 
 class State:
@@ -157,6 +158,7 @@ class State:
         self.budget: dict[str, int] = {}
         self.published = 0
         self.saved: frozenset[tuple[str, Content]] = frozenset()  # shards on the disk
+        self.loading: frozenset[int] = frozenset()  # restarted ranks that have not loaded their state yet
         self.bad = ""
         self._own: set[tuple[str, int]] = set()
 
@@ -204,6 +206,7 @@ class State:
                 tuple(self.budget.values()),
                 self.published,
                 self.saved,
+                self.loading,
             )
         )
 

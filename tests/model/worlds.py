@@ -134,9 +134,7 @@ def without_fallback(votes: Sequence[Vote]) -> RecoveryPlan:
     decided = compute_plan(votes)
     if steps and decided.target is not None and decided.target < max(steps):
         back = {vote.worker: Course.ROLLBACK for vote in votes}
-        return RecoveryPlan(
-            target=None, lineage=None, courses=back, checkpoint=None, reason="not the maximum"
-        )
+        return RecoveryPlan(target=None, lineage=None, courses=back, reason="not the maximum")
     return decided
 
 
@@ -154,9 +152,7 @@ def without_tag(votes: Sequence[Vote]) -> RecoveryPlan:
         elif vote.step == step - 1 and vote.attempt is not None:
             course = Course.ROLL
         courses[vote.worker] = course
-    return RecoveryPlan(
-        target=step, lineage=decided.lineage, courses=courses, checkpoint=None, reason="lineage ignored"
-    )
+    return RecoveryPlan(target=step, lineage=decided.lineage, courses=courses, reason="lineage ignored")
 
 
 MUTANTS = {
@@ -218,7 +214,7 @@ MUTANTS = {
     ),
     "cknamed": Mutant(
         world=World(shards="ab", spares=3, steps=2, crash=1, zombie=1, checkpoint=1),
-        expected="but holds",
+        expected="replicas diverged",
         options={"rules": Rules(cknamed=False)},
         slow=True,
     ),

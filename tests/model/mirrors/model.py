@@ -163,6 +163,15 @@ class MirrorModel(Model):
         else:
             yield from super().copy_moves(state, x, entry, go)
 
+    def start_worker(self, state: MirrorState) -> int:
+        state.outboxes = (*state.outboxes, Outbox())
+        return super().start_worker(state)
+
+    def restart_all_ranks(self, state: MirrorState) -> None:
+        """Also drop every mirror and reject its earlier writers, as the agents do."""
+        super().restart_all_ranks(state)
+        state.mirrors = (Mirror((), fence=state.known, owed=self.groups),) * len(state.mirrors)
+
     # ---- writing --------------------------------------------------------------------------------
 
     def rank_of(self, state: State, x: int) -> int:
