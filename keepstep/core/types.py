@@ -90,14 +90,6 @@ class Generation:
         return self.donors.get(worker)
 
 
-@message("Checkpoint")
-class Checkpoint:
-    """The newest complete checkpoint that a voter can see, with the lineage it was saved with."""
-
-    step: int
-    lineage: str
-
-
 @message("Vote")
 class Vote:
     """The state that one member holds when it enters a generation.
@@ -118,7 +110,6 @@ class Vote:
     step: int | None
     lineage: Lineage | None
     attempt: Attempt | None = None
-    checkpoint: Checkpoint | None = None
     mirrored: tuple[Lineage, ...] = ()
     stale: bool = False
 
@@ -130,21 +121,19 @@ class Course(enum.StrEnum):
     ROLL = "roll"  # apply its own complete gradients, then continue
     RECEIVE = "receive"  # take state from members of its replica set
     REBUILD = "rebuild"  # no live replica holds its shard: replay its rank's mirror
-    ROLLBACK = "rollback"  # no consistent live copy: load the named checkpoint
+    ROLLBACK = "rollback"  # no consistent live copy: wait for the controller to restart all ranks
 
 
 @message("Verdict")
 class RecoveryPlan:
     """The outcome of a vote, identical on every member: training resumes from `target` committed steps.
 
-    `target` is None if and only if every course is ROLLBACK. `checkpoint` is then the one to load, or None to
-    restart the script.
+    `target` is None if and only if every course is ROLLBACK.
     """
 
     target: int | None
     lineage: Lineage | None
     courses: Mapping[int, Course]
-    checkpoint: Checkpoint | None
     reason: str
 
 

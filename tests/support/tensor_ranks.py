@@ -212,7 +212,7 @@ class Job:
         self._store = Store()
         self._make = lambda rank: Rank(lambda: script(rank, width, device), rank, self._store)
         self.survivor, self.lost = self.ranks = [self._make(0), self._make(1)]
-        self._plan = RecoveryPlan(target=0, lineage=Lineage(), courses={}, checkpoint=None, reason="")
+        self._plan = RecoveryPlan(target=0, lineage=Lineage(), courses={}, reason="")
 
     def train(self, steps: int) -> None:
         """Run until right after update `steps` - 1."""

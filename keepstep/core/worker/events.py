@@ -113,11 +113,6 @@ class CopyCompleted:
     """The transferred state is complete and verified."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CheckpointLoaded:
-    """The checkpoint named in the recovery plan has been loaded."""
-
-
 WorkerMachineEvent = (
     StepStarted
     | GradientsCompleted
@@ -134,7 +129,6 @@ WorkerMachineEvent = (
     | VotesCounted
     | CopyStarted
     | CopyCompleted
-    | CheckpointLoaded
 )
 
 # ---- actions ------------------------------------------------------------------------------------
@@ -211,7 +205,7 @@ class ServeState:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoadCheckpoint:
-    """Load the checkpoint named in the recovery plan, because no consistent live copy exists."""
+    """Wait to be killed: no consistent live copy exists, so new workers will load the newest checkpoint."""
 
     recovery_plan: RecoveryPlan
 

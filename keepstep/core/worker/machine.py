@@ -21,13 +21,15 @@ Usage
   aborted collectives return invalid results.
 - A recovery is `Connect` -> `Connected` -> CastVote -> `VotesCounted`, followed by one of: RedoStep;
   ApplyUpdate(roll=True), then `BlockEnded`; ReceiveState or RebuildState, then `CopyStarted` and
-  `CopyCompleted`; LoadCheckpoint, then `CheckpointLoaded`. After the last three, the worker continues from the
-  start of step `step_count`, with that step's state record. ServeState is returned as well if other workers
-  need this one's state. After a roll it is returned by `BlockEnded`, when the state has reached the target step.
+  `CopyCompleted`. After a roll or a copy, the worker continues from the start of step `step_count`, with that
+  step's state record. ServeState is returned as well if other workers need this one's state. After a roll it is
+  returned by `BlockEnded`, when the state has reached the target step.
+- If the plan is a rollback, `VotesCounted` returns LoadCheckpoint, and the worker waits to be killed.
 - A mirrored rank sends `GradientsCompleted` only after its mirror has acknowledged the step, or the wait has
   timed out. Before `Connected`, the owner sets `mirrored`: from a lookup if `needs_mirror`, and otherwise
   to what its own mirror has acknowledged, if it can go back to an earlier step.
-- The first generation is fresh and needs no vote: `Connect`, `Connected`, and the worker runs.
+- A fresh generation (the first, or a restart) has new workers and needs no vote: `Connect`, `Connected`,
+  `StateAdopted` if it names a checkpoint, and the worker runs.
 """
 
 from __future__ import annotations
@@ -36,14 +38,13 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from keepstep.core.types import Attempt, Checkpoint, Course, Generation, Lineage, RecoveryPlan, Vote
+from keepstep.core.types import Attempt, Course, Generation, Lineage, RecoveryPlan, Vote
 from keepstep.core.worker.events import (
     AbortGroups,
     ApplyUpdate,
     BarrierPassed,
     BlockEnded,
     CastVote,
-    CheckpointLoaded,
     CollectiveFailed,
     Connect,
     Connected,
@@ -162,13 +163,12 @@ __all__ = ["WorkerMachine", "WorkerPhase"]
 class WorkerMachine(PlannedSwitch):
     """One worker's side of the protocol. `step(event)` returns the actions to execute.
 
-    The owner sets `shard`, `held_shard`, `checkpoint` and `mirrored` no later than `Connected`, and only reads
+    The owner sets `shard`, `held_shard` and `mirrored` no later than `Connected`, and only reads
     the other attributes.
 
     Attributes:
         shard: The shard that the worker's rank needs.
         held_shard: The shard that it holds.
-        checkpoint: The newest complete checkpoint that it can see.
         mirrored: The lineages that its rank's mirror can reach. It is cleared for each generation.
         step_count: Committed steps, so k while step k is being computed.
         attempt: Complete gradients that have not been applied yet.
@@ -179,7 +179,6 @@ class WorkerMachine(PlannedSwitch):
         self.worker = worker
         self.shard: str = ""
         self.held_shard: str | None = None
-        self.checkpoint: Checkpoint | None = None
         self.mirrored: tuple[Lineage, ...] = ()
         self._current = False  # no other worker can have advanced its rank beyond its state
         self.phase = WorkerPhase.IDLE
@@ -401,7 +400,6 @@ class WorkerMachine(PlannedSwitch):
             step=self.step_count if self.has_state else None,
             lineage=self.lineage if self.has_state else None,
             attempt=self.attempt if self.has_state else None,
-            checkpoint=self.checkpoint,
             mirrored=() if self._is_donor() else self.mirrored,
             stale=self.has_state and not self._current,
         )
@@ -447,16 +445,6 @@ class WorkerMachine(PlannedSwitch):
         if self.has_state or self.recovery_plan.target is None or self.recovery_plan.lineage is None:
             raise self._invariant_error(event, "the copy was never started")
         self.step_count, self.lineage = self.recovery_plan.target, self.recovery_plan.lineage
-        return self._hold()
-
-    def _load_checkpoint(self, event: CheckpointLoaded) -> list[WorkerAction]:
-        assert self.recovery_plan is not None
-        named = self.recovery_plan.checkpoint
-        self.step_count = named.step if named else 0
-        self.lineage = Lineage(named.lineage, named.step) if named else Lineage()
-        return self._hold()
-
-    def _hold(self) -> list[WorkerAction]:
         self.has_state, self.held_shard, self.attempt = True, self.shard, None
         self._current = not self._is_donor()
         self.phase = self._training_phase()
@@ -523,7 +511,5 @@ TABLE: dict[tuple[WorkerPhase | None, type], Transition] = {
     (_P.VOTE, VotesCounted): _M._count_votes,
     (_P.RECEIVE, CopyStarted): _M._start_copy,
     (_P.RECEIVE, CopyCompleted): _M._complete_copy,
-    (_P.LOAD, CheckpointLoaded): _M._load_checkpoint,
     **{(None, late): _M._ignore for late in (Connected, VotesCounted, CopyStarted, CopyCompleted)},
-    (None, CheckpointLoaded): _M._ignore,
 }

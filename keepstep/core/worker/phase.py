@@ -18,7 +18,7 @@ class WorkerPhase(enum.StrEnum):
     CONNECT = "connect"  # waiting for all members of its generation
     VOTE = "vote"  # waiting for the other members' votes
     RECEIVE = "receive"  # receiving state from replicas, or rebuilding it from a mirror
-    LOAD = "load"  # loading the checkpoint named in the recovery plan
+    LOAD = "load"  # waiting for the controller to restart all ranks
     DONOR = "donor"  # serving state without training
     LEFT = "left"  # fenced or no longer needed; final
 

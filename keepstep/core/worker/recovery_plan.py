@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from keepstep.core.text import numbers
-from keepstep.core.types import Checkpoint, Course, Lineage, RecoveryPlan, Vote
+from keepstep.core.types import Course, Lineage, RecoveryPlan, Vote
 
 
 def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
@@ -27,16 +27,13 @@ def compute_plan(votes: Sequence[Vote]) -> RecoveryPlan:
                 target=reference.step,
                 lineage=reference,
                 courses=courses,
-                checkpoint=None,
                 reason=_explain_target(votes, reference.step, courses),
             )
-    checkpoint = _newest_checkpoint(votes)
     return RecoveryPlan(
         target=None,
         lineage=None,
         courses={vote.worker: Course.ROLLBACK for vote in votes},
-        checkpoint=checkpoint,
-        reason=_explain_rollback(votes, checkpoint),
+        reason=_explain_rollback(votes),
     )
 
 
@@ -122,11 +119,6 @@ def _has_valid_state(vote: Vote) -> bool:
     return vote.step is not None and vote.lineage is not None and vote.held_shard == vote.shard
 
 
-def _newest_checkpoint(votes: Sequence[Vote]) -> Checkpoint | None:
-    seen = [vote.checkpoint for vote in votes if vote.checkpoint is not None]
-    return max(seen, key=lambda checkpoint: (checkpoint.step, checkpoint.lineage), default=None)
-
-
 def _explain_target(votes: Sequence[Vote], step: int, courses: Mapping[int, Course]) -> str:
     words = {
         Course.KEEP: (f"retries step {step}", f"retry step {step}"),
@@ -147,18 +139,16 @@ def _explain_target(votes: Sequence[Vote], step: int, courses: Mapping[int, Cour
     return f"all shards reach {step} committed steps{below}: {'; '.join(parts)}"
 
 
-def _explain_rollback(votes: Sequence[Vote], checkpoint: Checkpoint | None) -> str:
+def _explain_rollback(votes: Sequence[Vote]) -> str:
+    """Say why no step can be reached. The controller chooses and logs where the ranks restart."""
     held = {vote.shard for vote in votes if _has_valid_state(vote)}
     lost = [vote for vote in votes if vote.shard not in held and not vote.mirrored]
     if lost:
         ranks = _ranks(sorted({vote.rank for vote in lost}))
-        why = f"no live copy of the state of {ranks} (shard {lost[0].shard or 'unnamed'})"
-    elif mirrored := sorted({vote.rank for vote in votes if vote.mirrored}):
-        why = f"there is no step that all live copies and the mirrors of {_ranks(mirrored)} can reach"
-    else:
-        why = "there is no step at which all shards have a live copy with the same lineage"
-    # Without one in the votes, the controller chooses and logs where the ranks restart.
-    return why if checkpoint is None else f"{why}: roll back to the checkpoint of step {checkpoint.step}"
+        return f"no live copy of the state of {ranks} (shard {lost[0].shard or 'unnamed'})"
+    if mirrored := sorted({vote.rank for vote in votes if vote.mirrored}):
+        return f"there is no step that all live copies and the mirrors of {_ranks(mirrored)} can reach"
+    return "there is no step at which all shards have a live copy with the same lineage"
 
 
 MAX_LISTED_RANKS = 16  # every member sends this text, so longer lists are shortened to ranges

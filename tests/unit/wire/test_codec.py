@@ -92,16 +92,14 @@ def test_events_actions_and_messages_are_registered() -> None:
 
 def test_nested_values_keep_their_types() -> None:
     vote = Vote(worker=3, rank=1, shard="s", held_shard=None, step=4, lineage=Lineage("ab", 4, (0, 0, 1, 1)))
-    plan = RecoveryPlan(target=4, lineage=vote.lineage, courses={3: Course.KEEP}, checkpoint=None, reason="r")
+    plan = RecoveryPlan(target=4, lineage=vote.lineage, courses={3: Course.KEEP}, reason="r")
     again = decode(encode(plan))
     assert again == plan and again.courses[3] is Course.KEEP and isinstance(again.lineage.tail, tuple)
     assert decode(encode(vote)) == vote
 
 
 def test_enum_member_is_encoded_as_its_value() -> None:
-    raw = json.loads(
-        encode(RecoveryPlan(target=None, lineage=None, courses={1: Course.ROLL}, checkpoint=None, reason=""))
-    )
+    raw = json.loads(encode(RecoveryPlan(target=None, lineage=None, courses={1: Course.ROLL}, reason="")))
     assert raw["courses"] == {"1": "roll"} and raw["type"] == "Verdict"
 
 
@@ -215,9 +213,7 @@ def test_random_input_yields_a_message_or_wire_error() -> None:
             Welcome(job="j", world_size=4, record_bytes=4096, orphan_timeout_s=5.0, advertise="127.0.0.1")
         ),
         encode(Announce(generation=Generation(number=2, ranks=(0, 9), donors={4: 1}), reason="why")),
-        encode(
-            RecoveryPlan(target=1, lineage=Lineage(), courses={1: Course.KEEP}, checkpoint=None, reason="")
-        ),
+        encode(RecoveryPlan(target=1, lineage=Lineage(), courses={1: Course.KEEP}, reason="")),
         encode(WorkerSuspected(worker=1, reason="", evidence={"a": [1, {"b": None}]})),
     ]
     pieces = [

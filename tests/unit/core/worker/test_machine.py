@@ -20,6 +20,7 @@ from keepstep.core.worker.events import (
     GradientsCompleted,
     Interrupted,
     Leave,
+    LoadCheckpoint,
     PlanAnnounced,
     PlanDue,
     Publish,
@@ -71,6 +72,15 @@ def test_a_fresh_generation_starts_at_step_zero_without_a_vote() -> None:
     machine = running()
     assert (machine.phase, machine.step_count, machine.lineage) == (WorkerPhase.RUN, 0, Lineage())
     assert machine.has_state
+
+
+def test_rollback_leaves_the_worker_waiting_for_a_restart() -> None:
+    machine = WorkerMachine(2)
+    machine.shard = "a"
+    machine.step(Interrupted(generation=SECOND))
+    actions = machine.step(VotesCounted(generation=1, votes=(spare_vote(0, 0), vote_of(machine))))
+    assert actions == [LoadCheckpoint(recovery_plan=machine.recovery_plan)]
+    assert machine.phase is WorkerPhase.LOAD
 
 
 def test_passed_barrier_publishes_earlier_steps_and_the_block_end_commits() -> None:

@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from keepstep.core.types import Attempt, Checkpoint, Course, Lineage, Vote
+from keepstep.core.types import Attempt, Course, Lineage, Vote
 from keepstep.core.worker.recovery_plan import compute_plan, sources_for, targets_for
 
 
@@ -75,18 +75,10 @@ def test_state_of_another_shard_does_not_count() -> None:
     assert set(result.courses.values()) == {Course.ROLLBACK}
 
 
-def test_lost_shard_rolls_back_to_the_newest_checkpoint() -> None:
-    old, new = Checkpoint(step=2, lineage="x"), Checkpoint(step=4, lineage="y")
-    result = compute_plan(
-        [vote(0, (0,), shard="a", checkpoint=old), vote(9, None, rank=1, shard="b", checkpoint=new)]
-    )
-    assert (result.target, result.checkpoint) == (None, new)
-    assert "rank 1" in result.reason and "checkpoint of step 4" in result.reason
-
-
-def test_rollback_without_a_voted_checkpoint_does_not_say_where_the_ranks_restart() -> None:
-    result = compute_plan([vote(9, None, shard="a")])
-    assert result.checkpoint is None and result.reason.endswith("(shard a)")
+def test_rollback_names_the_rank_and_shard_without_a_live_copy() -> None:
+    result = compute_plan([vote(0, (0,), shard="a"), vote(9, None, rank=1, shard="b")])
+    assert result.target is None
+    assert result.reason == "no live copy of the state of rank 1 (shard b)"
 
 
 def test_the_order_of_the_votes_does_not_matter() -> None:
