@@ -221,7 +221,7 @@ def test_communicating_post_hook_trains_unprotected_and_a_failure_ends_the_job(t
 
 LATE_GROUP = """
 from keepstep.core import timeouts
-timeouts.RULES["connect"] = timeouts.Rule(1.0)
+timeouts.RULES["connect"] = timeouts.TimeoutRule(1.0)
 time.sleep(2 * run.rank)
 dist.barrier(dist.new_group())
 assert not run.is_protected
