@@ -52,7 +52,7 @@ help:
 	@echo "make demo    train a small GPT, kill a rank, prove that nothing was lost (DEMO_FLAGS='--mode model-aware')"
 	@echo "make demo-network  make one uplink lose packets, watch the monitor name it and the rank migrate (root)"
 	@echo "make test    quick unit tests and a few real jobs in both modes (about five minutes on two cores)"
-	@echo "make test-all  make test and these lanes (about an hour; durations in $(JUNIT)):"
+	@echo "make test-all  make test and these lanes (about 70 minutes; durations in $(JUNIT)):"
 	@echo "  make test-slow         slow unit tests, the simulator and the model check"
 	@echo "  make test-recovery     model-aware recovery, training features and checkpoints"
 	@echo "  make test-cluster      launchers, agents and several nodes"

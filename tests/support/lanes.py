@@ -8,6 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 SLOW_LIST = Path(__file__).with_name("slow.txt")  # written by durations.py
+NOT_IN_CI_LIST = Path(__file__).with_name("not_in_ci.txt")
 SLOW_MARKERS = frozenset({"slow", "integration", "chaos"})
 
 # The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
@@ -63,7 +64,16 @@ def may_have_tests(path: str, lanes: Collection[str]) -> bool:
     return not possible.isdisjoint(lanes)
 
 
-@functools.cache
+def runs_in_ci(nodeid: str) -> bool:
+    """Return False for a test, or a test of a class, that is in not_in_ci.txt."""
+    return listed(NOT_IN_CI_LIST).isdisjoint((nodeid, nodeid.partition("[")[0].rpartition("::")[0]))
+
+
 def slow_tests() -> frozenset[str]:
     """Return the files and functions that are slow without being marked."""
-    return frozenset(line for line in SLOW_LIST.read_text().splitlines() if not line.startswith("#"))
+    return listed(SLOW_LIST)
+
+
+@functools.cache
+def listed(path: Path) -> frozenset[str]:
+    return frozenset(line for line in path.read_text().splitlines() if not line.startswith("#"))

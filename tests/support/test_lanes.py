@@ -27,11 +27,11 @@ def test_test_all_runs_every_lane_once() -> None:
     assert sorted(" ".join(stages).split()) == sorted(lanes.PATHS)
 
 
-@pytest.mark.parametrize("nodeid", lanes.SMOKE)
-def test_smoke_test_exists(nodeid: str) -> None:
+@pytest.mark.parametrize("nodeid", [*lanes.SMOKE, *sorted(lanes.listed(lanes.NOT_IN_CI_LIST))])
+def test_listed_test_exists(nodeid: str) -> None:
     path, _, name = nodeid.partition("::")
     source = (lanes.ROOT / path).read_text()
-    assert not name or f"def {name.partition('[')[0]}(" in source, "update SMOKE in tests/support/lanes.py"
+    assert not name or re.search(rf"(def|class) {name.partition('[')[0]}\b", source), "update its list"
 
 
 def test_a_lane_imports_the_file_of_each_of_its_tests() -> None:
