@@ -53,7 +53,9 @@ def test_every_kind_and_rule_captures_or_lists_all_that_its_objects_refer_to(tmp
         sys.executable, ["STANDARD", "UNCOPYABLE", "NUMPY", "NUMPY_UNCOPYABLE"], tmp_path
     )
     assert not found, "\n".join(found)
-    built_in = [type(rule) for rule in rules._rules.values() if ".snapshot." in type(rule).__module__]
+    built_in = [
+        cls for cls in map(type, rules._rules.values()) if cls.__module__.startswith(rules.__package__)
+    ]
     # See test_library_rules.py and tests/cuda/test_transparent.py for these.
     built_in = [cls for cls in built_in if not cls.__module__.endswith(("library_rules", "cuda_rules"))]
     assert {*KINDS, *(cls.__name__ for cls in built_in)} - set(described) <= WITHOUT_SPECIMEN
