@@ -184,22 +184,12 @@ def _incidents_are_complete() -> bool:
     return len(incidents) == 2 and all(one["state"] == "closed" and one.get("gathered") for one in incidents)
 
 
-def live() -> Iterator[str]:
+def live(job_name: str) -> Iterator[str]:
     """Run train.py of the working directory through two kills, and query it before and after it finishes."""
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     faults = json.dumps(["rank=1,step=4,at=backward", "rank=0,step=8,at=gate"])
-    command = [
-        sys.executable,
-        "-m",
-        "keepstep",
-        "run",
-        "--job",
-        "example",
-        "--metrics-port",
-        str(port),
-        "train.py",
-    ]
+    command = [sys.executable, *f"-m keepstep run --job {job_name} --metrics-port {port} train.py".split()]
     with subprocess.Popen(command, env={**os.environ, "KEEPSTEP_FAULTS": faults}) as job:
         try:
             deadline_s = time.monotonic() + TIMEOUT_S
@@ -227,7 +217,7 @@ def live() -> Iterator[str]:
 if __name__ == "__main__":
     items = {
         *static(),
-        *live(),
+        *live("example"),
         *json_keys("finished", FINISHED_COMMANDS),
         *json_keys("files", FILE_COMMANDS),
         *json_keys("transparent", TRANSPARENT_COMMANDS),

@@ -106,7 +106,8 @@ def test_controller_resumes_a_released_run_directory() -> None:
 @pytest.mark.usefixtures("prefork")
 def test_released_script_and_settings_run_with_the_same_outputs() -> None:
     released = read_reports(Path("run").rename("released"))
-    assert_nothing_removed("live", interface.live())
+    # Both releases' jobs may run at once, and jobs on one machine need different names.
+    assert_nothing_removed("live", interface.live(f"example-{secrets.token_hex(4)}"))
     assert_nothing_removed("finished", interface.json_keys("finished", interface.FINISHED_COMMANDS))
     current = read_reports(Path("run"))
     for rank in (0, 1):
