@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from dataclasses import dataclass
 from types import FrameType
-from typing import cast
+from typing import Any, cast
 
 from torch.optim import Optimizer
 
@@ -16,7 +16,7 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
-from keepstep.transparent.tensors import NoReplica, TensorState
+from keepstep.transparent.tensors import NoReplica, TensorState, traits
 
 MAX_WAYPOINTS = 64
 
@@ -87,7 +87,9 @@ class ScriptState:
         """Capture the state at commit point `step`."""
         stack = point.stack()
         self.tensors.before_capture(point.optimizer)
-        snapshot = self.heap.capture(stack, (point.loss, trackers.capture()))
+        snapshot = self.heap.capture(
+            stack, (point.loss, trackers.capture(), *self.tensors.optimizer_traits())
+        )
         pages, tensor_problems = self.tensors.after_capture()
         site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
         if site not in self._sites:
@@ -115,7 +117,8 @@ class ScriptState:
             extra, inexact_reason = self.heap.restore(image, point.stack()), ""
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
             extra, inexact_reason = error.extra, str(error)
-        loss, runs = cast(tuple[object, object], extra)
+        loss, runs, *optimizer_traits = cast(tuple[Any, ...], extra)
+        traits.adopt(optimizer_traits)
         if not sandbox.active():
             trackers.restore(runs)
         self.collectives.load_state(state.groups)

@@ -23,10 +23,11 @@ from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
-from keepstep.transparent.tensors import Alone, NoReplica, StateReports
+from keepstep.transparent.tensors import Alone, NoReplica, StateReports, traits
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore
+from keepstep.worker.session.checks import SUCCESSES_TO_PASS
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import report_assumed, report_inexact, report_resumed
@@ -40,10 +41,11 @@ MISALIGNED = (
     "the ranks call optimizer.step() different numbers of times, so they have no common step to recover to. "
     "Give every rank the same number of batches."
 )
-COMMUNICATES_IN_UPDATE = (
-    "the optimizer communicates during its update, where a failure could not be repaired. "
-    "Use an optimizer whose update is local."
+COMMUNICATES_LATE = (
+    "the optimizer communicates in an update although it did not in its first, so a failure there could not be "
+    "repaired. Move these collectives out of optimizer.step()."
 )
+FIRST_COMMUNICATION = "the first update of an optimizer that communicates cannot be repeated"
 UNCOVERED = "no other rank holds its parameters and optimizer state, and no mirror does: {why}"
 ENDED_EARLY = (
     "the script has ended on this rank while other ranks still train. If it caught an exception, let that end "
@@ -53,6 +55,8 @@ INTERNAL = "Keepstep could not capture the script's state ({error}). Please repo
 # The periods are powers of two, so that ranks with different ones still capture together.
 MIN_PERIOD_STEPS, MAX_PERIOD_STEPS, CAPTURES_PER_PERIOD = 8, 256, 3
 _FAILING_RANKS = "failing-ranks"
+_UPDATE_CHECK = "update"
+_MIN_PASS_INTERVAL_STEPS = 5  # a check that fails more often than this would flood the ledger
 
 
 class CaptureBackoff:
@@ -62,6 +66,11 @@ class CaptureBackoff:
         self._session = session
         self._passed_step = 0
         self._counted_in: AgentStore | None = None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this rank has told the others that it needs no captures of them."""
+        return self._counted_in is not None
 
     def may_skip(self, step: int) -> bool:
         """Call at each commit point, before its capture."""
@@ -120,6 +129,8 @@ class CommitCoordinator:
         self._is_paused = False  # the last commit point had no capture, because the job is unprotected
         self._backoff = CaptureBackoff(session)
         self._collectives_before_update = 0
+        self._is_unrepeatable = False  # the last update issued collectives within its commit point
+        self._earliest_pass_step = 0
         self._committed_ns = 0
         faults.at("setup")
         faults.begin_block()
@@ -177,10 +188,9 @@ class CommitCoordinator:
         """Count the step, also if the update raised an exception that the script may handle."""
         session = self._session
         self._faults.end_block()
-        if session.groups.collectives != self._collectives_before_update:
-            session.unsupported(COMMUNICATES_IN_UPDATE)
         if self._captures:
             self._script.tensors.after_update(optimizer)
+        self._check_communication(optimizer)
         self._faults.at("block_end")
         if not self._uses_barriers:
             session.segment.step += 1
@@ -202,6 +212,21 @@ class CommitCoordinator:
         self._drills.updated(covered=self._mirror.covered)
         self._mirror.after_update(described=self._state_reports.described)
         self._begin_segment()
+
+    def _check_communication(self, optimizer: Optimizer) -> None:
+        """Defer the later updates if this one has issued collectives. No replacement could issue these again."""
+        session, was_unrepeatable = self._session, self._is_unrepeatable
+        self._is_unrepeatable = session.groups.collectives != self._collectives_before_update
+        if not self._is_unrepeatable:
+            if was_unrepeatable:
+                session.checks.passed(_UPDATE_CHECK)
+        elif not (self._captures and self._script.tensors.is_first_update):
+            session.unsupported(COMMUNICATES_LATE)
+        else:
+            traits.note_communication(optimizer)
+            # Otherwise this step is not protected anyway.
+            if session.machine.step_count and (self._mirror.covered or not self._script.tensors.is_alone):
+                session.checks.failed(_UPDATE_CHECK, FIRST_COMMUNICATION, session.machine.step_count)
 
     def _report_step(self) -> None:
         """Write when the step ended, for the charts of step time and goodput."""
@@ -247,6 +272,7 @@ class CommitCoordinator:
         session = self._session
         if self._collectives.wait_idle() and self._pass_barrier(point, record := self._capture(point)):
             self._store.mark_committed()
+            self._check_record()
             self._check_copies()
             self._drills.committed(record)
             self._saver.committed(record)
@@ -297,6 +323,16 @@ class CommitCoordinator:
             return None
         return record
 
+    def _check_record(self) -> None:
+        """End a brief loss of protection, as during an asynchronous save, once a step with a record is committed."""
+        checks, step = self._session.checks, self._session.machine.step_count
+        # The other ranks may be skipping captures too, and need a few steps to resume them.
+        if self._backoff.is_active:
+            self._earliest_pass_step = step + SUCCESSES_TO_PASS
+        if checks.is_recovering(RECORD_CHECK) and step >= self._earliest_pass_step:
+            self._earliest_pass_step = step + _MIN_PASS_INTERVAL_STEPS
+            checks.passed(RECORD_CHECK)
+
     def _check_copies(self) -> None:
         """Report whether a replica or a mirror holds the step that has just been committed."""
         if not self._captures or self._is_paused:
@@ -333,6 +369,8 @@ class CommitCoordinator:
         if not due:
             return
         report_inexact(session, self._script.tensors.verify_recovery())
+        if self._is_unrepeatable:  # the failure was faster than the report of that
+            report_inexact(session, FIRST_COMMUNICATION)
         plan = session.machine.recovery_plan
         rebuilt = plan is not None and Course.REBUILD in plan.courses.values()
         # Nothing can be compared with a rank that has no replica, but it ran the same code as this one.

@@ -28,7 +28,7 @@ from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.collectives import foreign
 from keepstep.transparent.snapshot import autotuning, cuda_rules
-from keepstep.transparent.tensors import zero
+from keepstep.transparent.tensors import traits, zero
 from keepstep.transparent.warmup import Restored
 from keepstep.worker.process import torch_internals
 from keepstep.worker.process.devices import gpu_of
@@ -40,6 +40,10 @@ _BACKENDS = frozenset({"gloo", "nccl"})
 OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the main thread."
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
 IN_GRAPH = "optimizer.step() is captured in a CUDA graph, whose replays Keepstep cannot see. Keep it outside."
+DEFERRED_ARGUMENTS = (
+    "the optimizer communicates, and its step() takes arguments that a replacement could not pass again. "
+    "Put them in its parameter groups."
+)
 REPEATED_CLOSURE = (
     "the optimizer evaluates its closure more than once in a step, as LBFGS does. "
     "Use an optimizer that evaluates it once."
@@ -148,19 +152,27 @@ class _Hooks:
             return original(optimizer, *args, **kwargs)
         if reason := foreign.reason():
             observer.unsupported(reason)
-        caller, committed = sys._getframe(3), False  # above this method, `step` and PyTorch's wrapper
+        caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
+        committed = in_update = False
         has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
 
         def commit(loss: object) -> object:
-            nonlocal committed
+            nonlocal committed, in_update
             if committed:
                 observer.unsupported(REPEATED_CLOSURE)
-            elif restored := observer.before_update(CommitPoint(optimizer, caller, loss, has_arguments)):
-                if not restored.update_due:
+                return loss
+            if has_arguments and traits.defers_update(optimizer):
+                observer.unsupported(DEFERRED_ARGUMENTS)
+            restored = observer.before_update(CommitPoint(optimizer, caller, loss, has_arguments))
+            committed, is_deferred = True, traits.defers_update(optimizer)
+            if restored is not None and not restored.update_due:
+                if not is_deferred:
                     raise _UpdateSkipped(restored)
-                loss = restored.loss
-            committed = True
-            return loss
+            elif is_deferred:
+                observer.after_update(optimizer)
+            else:
+                in_update = True
+            return loss if restored is None else restored.loss
 
         self._in_step = True
         restore_device = _select_gpu(optimizer)
@@ -179,7 +191,7 @@ class _Hooks:
         finally:
             zero.resume_broadcasts()
             try:
-                if committed:
+                if in_update:
                     observer.after_update(optimizer)
             finally:
                 # Only now: the mirror steps copies of the optimizer to verify its replay.

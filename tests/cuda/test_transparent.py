@@ -13,6 +13,7 @@ import torch.distributed as dist
 
 from tests.cuda.lane import Lane
 from tests.cuda.stub import control
+from tests.stacks.checks import SCRIPTS as STACK_SCRIPTS
 from tests.transparent.harness import (
     JobDescription,
     Kill,
@@ -92,6 +93,13 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
     )
     [incident] = check(tmp_path, job, [Kill(3, ranks=(1,), at="reduced")]).incidents
     assert sorted(incident["rebuilt_from_mirrors"]) == ["0", "1"]
+
+
+@pytest.mark.parametrize("pattern", ["muon", "one_group_at_a_time"])
+def test_optimizer_that_communicates_or_hides_parameters_is_rebuilt(tmp_path: Path, pattern: str) -> None:
+    job = JobDescription(STACK_SCRIPTS / "optimizer_patterns.py", [pattern, "6", "cuda"])
+    [incident] = check(tmp_path, job, [Kill(7, at="within")]).incidents
+    assert "1" in incident["rebuilt_from_mirrors"] and "inexact_reason" not in incident
 
 
 def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ PATHS = {
     "compat": ("compat", "environments/test_restricted.py"),
     "chaos": ("chaos",),
     "transparent": ("transparent",),
+    "stacks": ("stacks",),
     "schedulers": ("schedulers",),
     "wheel": ("wheel",),
     "cuda": ("cuda",),

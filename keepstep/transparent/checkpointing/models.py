@@ -18,7 +18,8 @@ from keepstep.transparent import cpython
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.snapshot.modules import namespace_of
 from keepstep.transparent.tensors import zero
-from keepstep.transparent.tensors.optimizers import parameters_of, updated_by
+from keepstep.transparent.tensors.optimizers import updated_by
+from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.worker.tensors.legacy_fsdp import parameter_groups
 from keepstep.worker.tensors.wrappers import find_wrappers, with_wrappers
 

@@ -10,9 +10,10 @@ from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.mirroring.sources import restorable
 from keepstep.transparent.mirroring.stash import stash_rank, stash_tensors
 from keepstep.transparent.tensors import TensorState, zero
+from keepstep.transparent.tensors.division import shard_of
+from keepstep.transparent.tensors.traits import defers_update
 from keepstep.worker.mirror.client import MirrorError
 from keepstep.worker.mirror.rebuild import Rebuilt
-from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.mirror_lookup import MirrorLookup
 from keepstep.worker.session.session import Session
@@ -33,7 +34,7 @@ class TransparentMirror:
         self._tensors = tensors
         self._assignment = MirrorAssignment(
             session,
-            lambda: Shard(tensors.mirrored_optimizers()),
+            lambda: shard_of(tensors.mirrored_optimizers()),
             cancelled=lambda: session.groups.aborted,
             resumes_script=True,
         )
@@ -91,7 +92,9 @@ class TransparentMirror:
         optimizer, contents = zero.local_optimizer(point.optimizer), self._tensors.mirrored_contents()
         for _ in range(_NODES_PER_STEP):
             node = self._assignment.node
-            self._mirror.log_update(lineage, optimizer, attachments=contents)
+            self._mirror.log_update(
+                lineage, optimizer, attachments=contents, deferred=defers_update(point.optimizer)
+            )
             self.covered = lineage in self._mirror.reachable
             self._note_failure()
             if self.covered or self._assignment.node == node:

@@ -10,6 +10,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.transparent.mirroring.stash import stashed_lineage
+from keepstep.transparent.tensors.division import shard_of
 from keepstep.worker.mirror.attachments import read_attachment
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.codec import CODEC
@@ -34,8 +35,8 @@ class MirrorSource:
         self._content_bytes = 0
         self.rebuilt: Rebuilt | None = None
 
-    def load_optimizers(self, optimizers: Mapping[str, Optimizer]) -> None:
-        self.rebuilt = rebuild(self._reader, self._lineage, Shard(optimizers), CODEC, before_update=True)
+    def load_shard(self, shard: Shard) -> None:
+        self.rebuilt = rebuild(self._reader, self._lineage, shard, CODEC, before_update=True)
 
     def read_content(self, fingerprint: str, into: Tensor) -> None:
         read_attachment(self._reader, fingerprint, into)
@@ -44,7 +45,7 @@ class MirrorSource:
     def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
         """Once the script has made the update, return why the result may differ from the rank's, or ""."""
         assert self.rebuilt is not None
-        return self.rebuilt.inexact or self.rebuilt.verify(Shard(optimizers))
+        return self.rebuilt.inexact or self.rebuilt.verify(shard_of(optimizers))
 
     def result(self) -> TransferResult:
         """Describe the rebuild, including the script's own update."""

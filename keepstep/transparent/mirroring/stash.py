@@ -16,11 +16,11 @@ from torch.optim import Optimizer
 from keepstep.core.types import Lineage
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState
+from keepstep.transparent.tensors.division import shard_of
 from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of
-from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.timeouts import timeout_s
 from keepstep.worker.tensors import serialization
@@ -122,7 +122,7 @@ class Stash:
 
     def verify(self, optimizers: Mapping[str, Optimizer]) -> str:
         """Return why the restored tensors differ from those right after the update, or ""."""
-        if self._digest and digest_of(Shard(optimizers).contents(), CODEC) != self._digest:
+        if self._digest and digest_of(shard_of(optimizers).contents(), CODEC) != self._digest:
             return "the script wrote to its tensors, in a way that Keepstep missed, before they were stashed"
         return ""
 

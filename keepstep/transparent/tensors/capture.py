@@ -13,11 +13,12 @@ from keepstep.transparent.tensors import findings, memory, pages
 from keepstep.transparent.tensors.division import Division, slot_of_region
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout
 from keepstep.transparent.tensors.memory import Reading
-from keepstep.transparent.tensors.optimizers import CommitPoints, parameters_of, updated_by
+from keepstep.transparent.tensors.optimizers import CommitPoints, updated_by
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
 from keepstep.transparent.tensors.served_state import ServedState
 from keepstep.transparent.tensors.slots import StorageEntry
+from keepstep.transparent.tensors.traits import note_parameters, parameters_of
 from keepstep.worker.tensors.shard import shard_identity
 
 
@@ -44,11 +45,12 @@ class Capturer:
         layout: The storages at the last survey.
         states: The names of the optimizers' `state` objects at the last survey, by id.
         stepping: The ids of the parameters that this commit point's update changes.
+        is_first_update: Whether this commit point is its optimizer's first.
         mirrored: Whether snapshots must hold what a mirror lacks.
     """
 
     def __init__(self, served_state: ServedState, commit_points: CommitPoints, peers: Peers) -> None:
-        self.active = self.mirrored = False
+        self.active = self.mirrored = self.is_first_update = False
         self.states: dict[int, Any] = {}
         self.stepping: set[int] = set()
         self._served = served_state
@@ -93,7 +95,9 @@ class Capturer:
     def begin(self, optimizer: Optimizer) -> OptimizerCapture:
         served_state = self._served
         ordinal, first = self._commit_points.note_step(optimizer)
-        self.stepping = updated_by(optimizer)
+        self.stepping, self.is_first_update = updated_by(optimizer), first
+        for member in self._commit_points.members():
+            note_parameters(member)
         if first:
             served_state.retention.check_closely()
         if not self._peers.structure:

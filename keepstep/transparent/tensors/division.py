@@ -14,7 +14,9 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage, local_of
-from keepstep.transparent.tensors.optimizers import family_of, parameters_of
+from keepstep.transparent.tensors.optimizers import family_of
+from keepstep.transparent.tensors.traits import grouped_parameters, hides_parameters, parameters_of
+from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.tensors.value_format import Segment
 
 
@@ -26,6 +28,12 @@ def mirrored_optimizers(alive: Mapping[int, Optimizer]) -> dict[str, Optimizer]:
         for position, member in enumerate(family_of(alive[ordinal]))
         if not zero.is_zero(member)
     }
+
+
+def shard_of(optimizers: Mapping[str, Optimizer]) -> Shard:
+    """Return what a mirror holds of a result of `mirrored_optimizers`."""
+    owned = {name: parameters_of(member) for name, member in optimizers.items() if hides_parameters(member)}
+    return Shard(optimizers, owned=owned)
 
 
 def slot_of_region(index: int) -> int:
@@ -44,7 +52,7 @@ class Division:
 
     def __init__(self, layout: StorageLayout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
         self._optimizers = mirrored_optimizers(alive)
-        self.logged = set(map(id, parameters_of(zero.local_optimizer(stepping))))
+        self.logged = set(map(id, grouped_parameters(zero.local_optimizer(stepping))))
         self.in_snapshot: dict[int, Region] = {}
         self.obstacle = ""
         mirrored = {id(one) for member in self._optimizers.values() for one in parameters_of(member)}
@@ -65,12 +73,12 @@ class Division:
         return sum(map(zlib.crc32, map(samples.__getitem__, self._restored)))
 
     def state_orders(self) -> dict[str, list[int]]:
-        """Return the parameters' indices in the order of each optimizer's `state`, unless that is ascending."""
+        """Return the parameters' indices in the order of each optimizer's `state`, unless a rebuild gives that."""
         orders = {}
         for name, optimizer in self._optimizers.items():
             indices = {id(one): index for index, one in enumerate(parameters_of(optimizer))}
             order = [indices[id(key)] for key in optimizer.state if id(key) in indices]
-            if order != sorted(order):
+            if order != sorted(order) or hides_parameters(optimizer):
                 orders[name] = order
         return orders
 

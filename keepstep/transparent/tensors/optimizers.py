@@ -20,6 +20,7 @@ from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
+from keepstep.transparent.tensors.traits import grouped_parameters, parameters_of
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
 _MAX_NESTED = 4096  # a longer container is searched for inner optimizers only if it starts with one
@@ -61,10 +62,6 @@ def key_of(optimizer: Optimizer) -> int:
     return _created.key(optimizer)
 
 
-def parameters_of(optimizer: Optimizer) -> list[Tensor]:
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
-
-
 def family_of(optimizer: Optimizer) -> list[Optimizer]:
     """Return an optimizer, followed by those that it holds in its attributes and may step."""
     family, known = [optimizer], {id(optimizer)}
@@ -86,7 +83,7 @@ def family_of(optimizer: Optimizer) -> list[Optimizer]:
 
 def updated_by(optimizer: Optimizer) -> set[int]:
     """Return the ids of the parameters that a step of `optimizer` may change."""
-    return {id(parameter) for member in family_of(optimizer) for parameter in parameters_of(member)}
+    return {id(parameter) for member in family_of(optimizer) for parameter in grouped_parameters(member)}
 
 
 def _wrapped_parameters() -> Iterator[tuple[str, Tensor]]:
@@ -211,6 +208,10 @@ class CommitPoints:
             else:
                 found[ordinal] = optimizer
         return found
+
+    def members(self) -> list[Optimizer]:
+        """Return the optimizers that have had a commit point, and those that they hold."""
+        return [member for optimizer in self.alive().values() for member in family_of(optimizer)]
 
     def describe(self) -> dict[str, Any]:
         """Return what `adopt` needs, as JSON values."""

@@ -15,11 +15,12 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import memory, pages
-from keepstep.transparent.tensors.division import Division, mirrored_optimizers, slot_of_region
+from keepstep.transparent.tensors.division import Division, mirrored_optimizers, shard_of, slot_of_region
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole, local_of
-from keepstep.transparent.tensors.optimizers import parameters_of
 from keepstep.transparent.tensors.restore import TensorRestore
+from keepstep.transparent.tensors.traits import parameters_of
+from keepstep.worker.mirror.shard import Shard
 
 MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complements the mirror
 
@@ -27,8 +28,8 @@ MIRRORED = "mirrored"  # the key of a snapshot's header that says how it complem
 class MirroredTensors(Protocol):
     """A rank's mirror at one commit point."""
 
-    def load_optimizers(self, optimizers: Mapping[str, Optimizer]) -> None:
-        """Set the parameters and state of `optimizers`, and the gradients of the coming update."""
+    def load_shard(self, shard: Shard) -> None:
+        """Set the shard's parameters and optimizer state, and the gradients of the coming update."""
 
     def read_content(self, fingerprint: str, into: Tensor) -> None:
         """Fill `into` with a storage that is too large for a snapshot."""
@@ -51,9 +52,12 @@ def rebuild(
     if described is None:
         raise RestoreError("its snapshot was taken before it had a mirror")
     optimizers = mirrored_optimizers(alive)
-    logged = _load(source, optimizers)
-    for name, order in restore.record.facts["orders"].items():
-        _reorder(optimizers[name], order)
+    owned = {name: parameters_of(member) for name, member in optimizers.items()}
+    try:
+        logged = _load(source, optimizers)
+    finally:  # another attempt must find the hidden parameters too
+        for name, order in restore.record.facts["orders"].items():
+            _reorder(optimizers[name], [owned[name][index] for index in order])
     layout = _bind(restore, alive)
     division = Division(layout, alive, restore.optimizer)
     if [one.name for one in division.in_snapshot.values()] != described["regions"]:
@@ -87,7 +91,8 @@ def rebuild(
 
 def _load(source: MirroredTensors, optimizers: Mapping[str, Optimizer]) -> dict[int, Tensor]:
     """Load the optimizers, and return the mirror's gradients by the parameter's id. `.grad` stays as it is."""
-    parameters = {id(one): one for member in optimizers.values() for one in parameters_of(member)}
+    shard = shard_of(optimizers)
+    parameters = {id(parameter): parameter for parameter in shard.tensors.values()}
     own = {key: parameter.grad for key, parameter in parameters.items()}
     keys = {key: key for state in _states(optimizers) for key in state}
     for member in optimizers.values():
@@ -95,7 +100,7 @@ def _load(source: MirroredTensors, optimizers: Mapping[str, Optimizer]) -> dict[
     try:
         for parameter in parameters.values():
             parameter.grad = None
-        source.load_optimizers(optimizers)
+        source.load_shard(shard)
         for state in _states(optimizers):
             _share_keys(state, keys)
         return {key: one.grad for key, one in parameters.items() if one.grad is not None}
@@ -118,11 +123,10 @@ def _share_keys(state: dict[Any, Any], own: Mapping[Any, Any]) -> None:
     state.update((own.get(key, sys.intern(key)) if type(key) is str else key, value) for key, value in items)
 
 
-def _reorder(optimizer: Optimizer, order: Sequence[int]) -> None:
+def _reorder(optimizer: Optimizer, parameters: Sequence[Tensor]) -> None:
     """Restore the order of `state`, which shows in `state_dict()` and decides the order of the regions."""
-    parameters = parameters_of(optimizer)
-    for index in order:
-        optimizer.state[parameters[index]] = optimizer.state.pop(parameters[index], {})
+    for parameter in parameters:
+        optimizer.state[parameter] = optimizer.state.pop(parameter, {})
 
 
 def _bind(restore: TensorRestore, alive: Mapping[int, Optimizer]) -> StorageLayout:

@@ -27,6 +27,7 @@ from keepstep.transparent.tensors.layout import (
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.served_state import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
 from keepstep.transparent.tensors.slots import Slots, StorageEntry
+from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.transparent.tensors.trees import Merger
 from keepstep.worker.tensors import rng
 from keepstep.worker.transfer import TransferManifest
@@ -252,7 +253,7 @@ class TensorRestore:
             member = family[position]
             if isinstance(encoded, str):
                 raise RestoreError(f"the update of {type(member).__name__} has stored a {encoded}")
-            parameters = optimizers.parameters_of(member)
+            parameters = parameters_of(member)
             if len(parameters) != len(encoded["params"]):
                 raise RestoreError(f"the replica's {type(member).__name__} has another number of parameters")
             for description, parameter in zip(encoded["params"], parameters, strict=True):

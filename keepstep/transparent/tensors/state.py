@@ -20,7 +20,7 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.tensors import interception, memory, optimizers, pages
+from keepstep.transparent.tensors import interception, memory, optimizers, pages, traits
 from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
@@ -122,6 +122,8 @@ class TensorState:
         self._generators: dict[str, Any] = {}
         self._restore: TensorRestore | None = None
         self._received = False
+        # Ids of the last capture's tensors that have a gradient and only share a parameter's storage, as in FSDP1.
+        self._aliases: set[int] = set()
         self._missing: Sequence[str] = ()  # gradients for which zeros stand in, from a rebuild to its update
         self._unverified: tuple[int, str, list[str]] | None = None  # source, its address, and regions
         self._on_chunk: Callable[[], None] = lambda: None
@@ -143,6 +145,15 @@ class TensorState:
     def optimizer_key(self, optimizer: Optimizer) -> int:
         """Return the optimizer's creation order."""
         return optimizers.key_of(optimizer)
+
+    def optimizer_traits(self) -> list[traits.OptimizerTraits]:
+        """Return what the heap must capture for `traits.adopt`. Call after `before_capture`."""
+        return traits.describe(self._commit_points.members())
+
+    @property
+    def is_first_update(self) -> bool:
+        """Whether the last capture was at its optimizer's first commit point."""
+        return self._capturer.is_first_update
 
     def shard(self) -> str:
         """Return a string that is equal exactly on replicas. Any thread."""
@@ -180,7 +191,7 @@ class TensorState:
     def before_capture(self, optimizer: Optimizer) -> None:
         """Call before each `Heap.capture`."""
         self._leave_waypoint()
-        self._restore = None
+        self._restore, self._aliases = None, set()
         with self._served.lock:
             self._capture = self._capturer.begin(optimizer)
             stand_ins = self._served.gradients.stand_ins(self._capturer.stepping)
@@ -233,10 +244,22 @@ class TensorState:
         update.generators = used_generators(self._generators)
         with self._served.lock:
             update.after, layout = self._capturer.survey(updated=True)
+            if traits.defers_update(optimizer):
+                self._expect_update(optimizer, layout)
             self._served.retain(update, layout, self._capturer.stepping, self._missing)
         self._missing = ()
         self.peers.poll()
         self.peers.contribute(layout, update.digests["update"])
+
+    def _expect_update(self, optimizer: Optimizer, layout: StorageLayout) -> None:
+        """Keep copies of what a deferred update uses. Its collectives and kernels may write unseen."""
+        ordinals = {ordinal for ordinal, alive in self._commit_points.alive().items() if alive is optimizer}
+        self._served.retention.volatile.update(
+            region.name for region in layout.regions if region.ordinal in ordinals
+        )
+        self._served.gradients.needed.update(
+            name for name, parameter in layout.parameters.items() if id(parameter) in self._capturer.stepping
+        )
 
     def stop(self) -> None:
         """Let go of all tensors, because protection is off for good."""
@@ -288,12 +311,17 @@ class TensorState:
 
     def owns_gradient(self, tensor: Tensor) -> bool:
         """Return whether the heap must leave `tensor.grad` alone. Other gradients are ordinary heap state."""
-        if self._restore is None:
-            layout = self._capturer.layout
-            return layout is not None and id(tensor) in layout.parameter_ids
+        layout = self._capturer.layout
+        if self._restore is None and layout is not None and id(tensor) in layout.parameter_ids:
+            return True
         local = local_of(tensor)
-        if not (has_storage(local) and tensor.requires_grad):
+        if not (has_storage(local) and tensor.requires_grad) or id(tensor) in self._aliases:
             return False
+        if self._restore is None:
+            if layout is not None and id(local.untyped_storage()) in layout.by_storage:
+                self._aliases.add(id(tensor))
+            return False
+        # The optimizers' groups may not be restored yet, so the storage has to tell.
         description = self._restore.binder.descriptions.get(id(local.untyped_storage()))
         return description is not None and f"/{StorageRole.PARAMETER.value}/" in description[1]
 

@@ -20,6 +20,7 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.pages import is_interned
+from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
@@ -69,7 +70,7 @@ class Copier:
 
     def optimizer(self, optimizer: Optimizer) -> dict[str, Any]:
         self._package = type(optimizer).__module__.partition(".")[0]
-        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        parameters = parameters_of(optimizer)
         self.tensors += parameters
         self._in_state = True
         state = self._mapping(optimizer.state, 0)
@@ -106,6 +107,8 @@ class Copier:
         kind = type(value)
         if kind in _ATOMS:
             return value
+        if self._in_state and hasattr(kind, "__tensor_unflatten__") and not issubclass(kind, DTensor):
+            return self._flatten(value, depth)
         if isinstance(value, Tensor):
             self.tensors.append(value)
             return value
@@ -130,6 +133,13 @@ class Copier:
         else:
             self.opaque[id(value)] = (kind.__qualname__, 0)
         return value
+
+    def _flatten(self, wrapper: Any, depth: int) -> TreeNode:
+        """Copy a tensor subclass, such as quantized state, as the arguments of its `__tensor_unflatten__`."""
+        names, context = wrapper.__tensor_flatten__()
+        inner = {name: getattr(wrapper, name) for name in names}
+        parts = {"inner": inner, "context": context, "shape": wrapper.shape, "stride": wrapper.stride()}
+        return TreeNode(type(wrapper), self._mapping(parts, depth))
 
     def _is_helper(self, value: Any) -> bool:
         """Return whether an object is part of the optimizer, such as a preconditioner, and not just known to it."""
@@ -313,6 +323,8 @@ class Merger:
                 return existing
             case ("object", module, name, pairs):
                 found = _find_class(module, name)
+                if issubclass(found, Tensor):
+                    return self._unflatten(found, pairs, existing)
                 existing = existing if type(existing) is found else object.__new__(found)
                 self.fill(vars(existing), pairs)
                 return existing
@@ -324,6 +336,13 @@ class Merger:
         merged = [(key, self.merge(item, mapping.get(key))) for key, item in items]
         mapping.clear()
         mapping.update(merged)
+
+    def _unflatten(self, cls: Any, pairs: Sequence[tuple[Any, Any]], existing: Any) -> Tensor:
+        """Invert `Copier._flatten`, into the inner tensors of `existing` where they fit."""
+        names = existing.__tensor_flatten__()[0] if type(existing) is cls else ()
+        parts = {"inner": {name: getattr(existing, name) for name in names}}
+        self.fill(parts, pairs)
+        return cls.__tensor_unflatten__(*parts.values())
 
     def _patch(self, existing: Any, patch: Sequence[tuple[Any, Any]], removed: Sequence[Any]) -> None:
         target: Any = existing if isinstance(existing, (dict, list, deque)) else vars(existing)

@@ -18,6 +18,25 @@ from keepstep.worker.mirror.uplink import Uplink
 _PIECE_BYTES = 64 << 20
 
 
+class AttachmentCost:
+    """The most that attachments have taken in one step.
+
+    Attributes:
+        traffic_bytes: Of those that were new. The first step, which also sends the constant ones, does not count.
+    """
+
+    def __init__(self) -> None:
+        self.memory_bytes = self.traffic_bytes = 0
+        self._previous: set[str] | None = None
+
+    def note(self, attachments: Mapping[str, Tensor]) -> None:
+        """Account for a step."""
+        new = () if self._previous is None else attachments.keys() - self._previous
+        self.traffic_bytes = max(self.traffic_bytes, sum(attachments[name].nbytes for name in new))
+        self.memory_bytes = max(self.memory_bytes, sum(data.nbytes for data in attachments.values()))
+        self._previous = set(attachments)
+
+
 def _pieces(name: str, data: Tensor) -> Iterator[tuple[str, Tensor]]:
     return ((f"{name}+{index}", piece) for index, piece in enumerate(data.split(_PIECE_BYTES)))
 

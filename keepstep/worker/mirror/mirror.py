@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.worker.mirror import fingerprints, sizing, structure
+from keepstep.worker.mirror.attachments import AttachmentCost
 from keepstep.worker.mirror.client import MirrorClient
 from keepstep.worker.mirror.gradients import GradientLog
 from keepstep.worker.mirror.layout import ShardLayout
@@ -93,9 +94,10 @@ class ShardMirror:
         self._retired: list[GradientLog] = []
         self._hooked: list[Optimizer] = []
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
+        self._deferred: set[int] = set()  # those that the last deferred update changes
         self._estimate = sizing.Estimate(0, 0, 0)
         self._estimated_for: object = None
-        self._attached_bytes = 0
+        self._attached = AttachmentCost()
         self._unsupported = ""
         self._closed = False
 
@@ -156,6 +158,7 @@ class ShardMirror:
         extra: bytes = b"",
         *,
         attachments: Mapping[str, Tensor] | None = None,
+        deferred: bool = False,
     ) -> bool:
         """Send the update that leads to `lineage`, and wait for the mirror. Returns whether the rank is covered.
 
@@ -163,14 +166,14 @@ class ShardMirror:
             optimizer: The first to step. None if the step has no update.
             extra: Returned by `extras`, if the rank dies before it begins the next step.
             attachments: Flat uint8 tensors by checksum, which stay while `lineage` is reachable.
+            deferred: The optimizer runs only after `begin_step`. The logged update then changes nothing, and only
+                holds the gradients. Requires `resumes_script`.
         """
         self._next = None
-        self._attached_bytes = max(
-            self._attached_bytes, sum(one.nbytes for one in (attachments or {}).values())
-        )
+        self._attached.note(attachments or {})
         self._unhook()
         if self._lineage is not None and lineage.step == self._lineage.step + 1:
-            self._guarded(lambda: self._log_update(lineage, optimizer, extra, attachments or {}))
+            self._guarded(lambda: self._log_update(lineage, optimizer, extra, attachments or {}, deferred))
         return bool(self.coverage.covered_on) and self._next is not None
 
     def before_optimizer(self, optimizer: Optimizer) -> None:
@@ -245,7 +248,11 @@ class ShardMirror:
         due = self._start(log)
         assert log.working is not None
         period = self._estimate.period
-        due |= {group for group in log.working.logged_groups() if (lineage.step - group) % period == 0}
+        due |= {
+            group
+            for group in log.working.logged_groups() - self._deferred
+            if (lineage.step - group) % period == 0
+        }
         log.publish()  # makes room for the new bases
         log.send_bases(layout, contents, due | layout.groups_of(wrong or ()))
         self._send_state(log, shard, contents)
@@ -293,27 +300,36 @@ class ShardMirror:
     # ---- the update -----------------------------------------------------------------------------
 
     def _log_update(
-        self, lineage: Lineage, optimizer: Optimizer | None, extra: bytes, attachments: Mapping[str, Tensor]
+        self,
+        lineage: Lineage,
+        optimizer: Optimizer | None,
+        extra: bytes,
+        attachments: Mapping[str, Tensor],
+        deferred: bool,
     ) -> None:
         shard = self._shard()
         contents, observer = shard.contents(), self._observer
         changed = observer.changes(contents)
         layout = self._prepare(shard, contents)
-        prediction = observer.predict(shard, optimizer, alone=self._resumes_script)
+        prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
         self._promised = observer.is_reliable(prediction)
         owner = None if optimizer is None else shard.owner_of(optimizer)
         if (log := self._log) is not None:
             is_new = log.working is None or log.working.layout != layout.digest
             if is_new:
                 log.working = None
-            if is_new or changed:
-                log.send_bases(layout, contents, self._start(log) if is_new else layout.groups_of(changed))
+            stale, self._deferred = layout.groups_of(changed) | self._deferred, set()
+            if is_new or changed or stale:
+                log.send_bases(layout, contents, self._start(log) if is_new else stale)
                 self._send_state(log, shard, contents)
             if is_new and not self._resumes_script and log.working is not None:
                 log.offer(log.working)
             names = [name for names in prediction.gradients.values() for name in names]
-            if self._resumes_script and optimizer is not None and not prediction.complete:
-                names = list(shard.names.values()) if owner is None else shard.parameters[owner]
+            if self._resumes_script and optimizer is not None and (deferred or not prediction.complete):
+                names = list(shard.names.values()) if owner is None else shard.stepping(owner)
+            if deferred:
+                self._deferred = layout.groups_of(gradients_of(shard, names))
+                self._resent |= self._deferred
             assert self._gradients is not None
             pending = log.send_update(
                 lineage,
@@ -327,9 +343,9 @@ class ShardMirror:
                 log.offer(pending)
             log.publish()
         self._next = lineage
-        if owner is not None:
+        if owner is not None and not deferred:
             self._observe(shard, owner, contents, check=False)
-        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached_bytes)
+        flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached.memory_bytes)
         self._uplink.recycle()
         self._report(flushed=flushed)
 
@@ -369,13 +385,13 @@ class ShardMirror:
         if self._layout is None or not self._layout.fits(shard, contents):
             if self._gradients is not None:
                 self._gradients.close()
-            self._layout, self._resent = ShardLayout(shard, contents), set()
+            self._layout, self._resent, self._deferred = ShardLayout(shard, contents), set(), set()
             self._gradients = GradientLog(self._layout, self._uplink, self._guarded)
             self._update_estimate(shard, contents)
         assert self._lineage is not None
         assert self._gradients is not None
         self._uplink.step = self._lineage.step
-        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached_bytes)
+        inherited = self._uplink.connect(lambda: self._estimate.memory_bytes + self._attached.memory_bytes)
         if inherited is not None:
             self._log = RebuildPlanLog(
                 self._uplink, lambda: self._observer.findings, read_index(inherited)[0]
@@ -423,8 +439,8 @@ class ShardMirror:
             "" if failure else covered_on,
             failure,
             reason,
-            cost.memory_bytes + self._attached_bytes,
-            cost.traffic_bytes,
+            cost.memory_bytes + self._attached.memory_bytes,
+            cost.traffic_bytes + self._attached.traffic_bytes,
             cost.period,
         )
         if uplink.node and coverage != self.coverage:

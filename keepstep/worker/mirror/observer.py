@@ -72,7 +72,7 @@ class ReplayObserver:
         logged = [owner for owner in owners if owner not in unreplayable]
         self.prediction = Prediction(
             shard,
-            {owner: replay.settings_of(shard.optimizers[owner], self._codec) for owner in logged},
+            {owner: replay.settings_of(shard, owner, self._codec) for owner in logged},
             {owner: _with_gradients(shard, owner) for owner in logged},
             complete=logged == owners and (optimizer is None or first is not None),
         )
@@ -186,7 +186,7 @@ class ReplayObserver:
         return (
             not differences(expected, state.read())
             and gradients.read() == prediction.inputs[owner].read()
-            and replay.settings_of(shard.optimizers[owner], self._codec) == prediction.settings[owner]
+            and replay.settings_of(shard, owner, self._codec) == prediction.settings[owner]
         )
 
     def _gradient_checksums(self, owner: str) -> Checksums:
@@ -200,4 +200,4 @@ def gradients_of(shard: Shard, names: list[str]) -> dict[str, Tensor]:
 
 
 def _with_gradients(shard: Shard, owner: str) -> list[str]:
-    return [name for name in shard.parameters[owner] if shard.tensors[name].grad is not None]
+    return [name for name in shard.stepping(owner) if shard.tensors[name].grad is not None]

@@ -54,12 +54,15 @@ def obstacle(shard: Shard, owner: str) -> str:
     return ""
 
 
-def settings_of(optimizer: Optimizer, codec: Codec) -> bytes:
-    """Serialize the inputs of the next update, other than gradients and state."""
+def settings_of(shard: Shard, owner: str, codec: Codec) -> bytes:
+    """Serialize the inputs of an optimizer's next update, other than gradients and state."""
+    optimizer = shard.optimizers[owner]
     groups = [
         {key: _localized(value) for key, value in group.items() if key not in ("params", "param_names")}
         for group in optimizer.param_groups
     ]
+    if owner in shard.owned:
+        groups = [group | {"params": names} for group, names in zip(groups, shard.groups(owner), strict=True)]
     scaler = {key: _localized(vars(optimizer)[key]) for key in _SCALER_ATTRIBUTES if key in vars(optimizer)}
     try:
         return codec.encode((groups, scaler))
@@ -93,11 +96,15 @@ def apply_update(
     for name, parameter in parameters.items():
         if state := contents.states[name].get(owner):
             stand_in.state[parameter] = state
-    stand_in.param_groups = []
-    for group, logged in zip(optimizer.param_groups, groups, strict=True):
-        names = [shard.names[id(parameter)] for parameter in group["params"]]
-        present = [parameters[name] for name in names if name in parameters]
-        stand_in.param_groups.append({**group, **logged, "params": present})
+    if not any("params" in group for group in groups):  # the optimizer still has the groups of that update
+        groups = [
+            {**group, **logged, "params": names}
+            for group, logged, names in zip(optimizer.param_groups, groups, shard.groups(owner), strict=True)
+        ]
+    stand_in.param_groups = [
+        group | {"params": [parameters[name] for name in group["params"] if name in parameters]}
+        for group in groups
+    ]
     gpus = {tensor.device for tensor in contents.tensors.values() if tensor.is_cuda}
     with _without_global_hooks(), _keeping_random_state(gpus):
         stand_in.step()

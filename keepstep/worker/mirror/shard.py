@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -63,19 +63,28 @@ class Shard:
 
     Names must be equal in a rank and its replacement. Tensors that are also parameters of an optimizer, or
     that were listed before, are ignored.
+
+    Attributes:
+        owned: All parameters of those optimizers whose groups change from step to step, in a stable order.
     """
 
     def __init__(
-        self, optimizers: Mapping[str, Optimizer], tensors: Mapping[str, Tensor] | None = None
+        self,
+        optimizers: Mapping[str, Optimizer],
+        tensors: Mapping[str, Tensor] | None = None,
+        *,
+        owned: Mapping[str, Sequence[Tensor]] | None = None,
     ) -> None:
+        self.owned = dict(owned or {})
         self.optimizers = dict(optimizers)
         self.tensors: dict[str, Tensor] = {}
         self.parameters: dict[str, list[str]] = {}  # the names of each optimizer's parameters
         self.names: dict[int, str] = {}  # by id
         for owner, optimizer in self.optimizers.items():
             own = self.parameters[owner] = []
-            for number, group in enumerate(optimizer.param_groups):
-                for index, parameter in enumerate(group["params"]):
+            groups = [group["params"] for group in optimizer.param_groups]
+            for number, parameters in enumerate([self.owned[owner]] if owner in self.owned else groups):
+                for index, parameter in enumerate(parameters):
                     own.append(self.names.setdefault(id(parameter), f"{owner}[{number}][{index}]"))
                     self.tensors[own[-1]] = parameter
         if tensors:
@@ -87,6 +96,17 @@ class Shard:
 
     def owner_of(self, optimizer: Optimizer) -> str | None:
         return next((owner for owner, one in self.optimizers.items() if one is optimizer), None)
+
+    def groups(self, owner: str) -> list[list[str]]:
+        """Return the names in each of an optimizer's present groups."""
+        groups = self.optimizers[owner].param_groups
+        return [[self.names[id(parameter)] for parameter in group["params"]] for group in groups]
+
+    def stepping(self, owner: str) -> list[str]:
+        """Return the names of the parameters that an optimizer would update now."""
+        if owner not in self.owned:
+            return self.parameters[owner]
+        return [name for names in self.groups(owner) for name in names]
 
     def trained(self) -> list[str]:
         """Return the names of the optimizers' parameters that are not frozen."""

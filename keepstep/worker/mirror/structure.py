@@ -35,8 +35,8 @@ def describe(shard: Shard, contents: ShardContents) -> Description:
     state_layout = {
         "tensors": {name: _state_layout(one) for name, one in contents.tensors.items()},
         "groups": {
-            owner: [[shard.names[id(one)] for one in group["params"]] for group in optimizer.param_groups]
-            for owner, optimizer in shard.optimizers.items()
+            owner: [names] if owner in shard.owned else shard.groups(owner)
+            for owner, names in shard.parameters.items()
         },
         "state": rows,
     }

@@ -61,6 +61,10 @@ class Checks:
         """Whether some check has had no success since its last failure."""
         return 0 in self._successes.values()
 
+    def is_recovering(self, check: str) -> bool:
+        """Return whether `check` has succeeded since its last failure, but does not count as passed yet."""
+        return bool(self._successes.get(check))
+
     def failed(self, check: str, reason: str, step: int) -> None:
         """Record a failure. It is reported only once until the check passes."""
         if check not in self._successes:

@@ -103,6 +103,13 @@ def test_large_tensors_come_from_the_mirror_and_a_constant_is_sent_once(monkeypa
         job.assert_continues(job.replace())
 
 
+def test_reported_traffic_counts_the_large_tensor_that_changes_and_not_the_constant(monkeypatch):
+    monkeypatch.setattr(slots, "INLINE_BYTES", 1 << 20)
+    with mirrored_job(HoldsPrivateTensors) as job:
+        job.train(6)
+        assert 2 << 20 < job.mirror.coverage.step_bytes < 3 << 20
+
+
 class NudgesOnce(Script):
     """Neither the version counter nor the sample shows this write."""
 

@@ -1,0 +1,44 @@
+"""The checks that the stacks share."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+
+from tests.transparent.harness import (
+    JobDescription,
+    Kill,
+    Outcome,
+    Stop,
+    assert_continues,
+    check,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.drills import DRILLS, Drills
+
+SCRIPTS = Path(__file__).with_name("scripts")
+MARKS = [pytest.mark.integration, pytest.mark.timeout(900)]  # the harness has its own deadlines
+
+
+def check_exact_recoveries(folder: Path, job: JobDescription, *kills: Kill) -> Outcome:
+    """Assert that the job passes its drills, and that after these kills it is bit-exact and equals its baseline."""
+    job = dataclasses.replace(job, options=(*job.options, *DRILLS))
+    outcome = check(folder, job, [Drills(step=6), *kills])
+    assert [incident["bit_exact"] for incident in outcome.incidents] == [True] * len(kills), (
+        outcome.describe()
+    )
+    return outcome
+
+
+def check_resume(folder: Path, job: JobDescription) -> None:
+    """Assert that the job equals its baseline after a power cut, a resume from its checkpoint and a kill."""
+    baseline = run_baseline(folder / "baseline", job)
+    options = (*job.options, "--checkpoint-every", "8steps")
+    job = dataclasses.replace(job, options=options, checkpoints=folder / "checkpoints")
+    first = run_protected(folder / "first", job, [Stop(8, saved=True)])
+    second = run_protected(folder / "second", job, [Kill(36, at="reduced")], after=first)
+    assert second.announcements[0].step >= 8, second.describe()
+    assert_continues(baseline, first, second)

@@ -1,0 +1,51 @@
+"""DeepSpeed's ZeRO with two parameter groups, bf16 and its own checkpoints: `deepspeed_zero.py STAGE STEPS`."""
+
+import sys
+
+import deepspeed
+import torch
+from torch import nn
+
+from tests.transparent.scripts.marks import mark
+
+STAGE, STEPS = map(int, sys.argv[1:])
+WIDTH = 16
+
+deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled, and would bypass gloo
+deepspeed.init_distributed("gloo")
+rank = torch.distributed.get_rank()
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(WIDTH, 257), nn.GELU(), nn.Dropout(0.1), nn.Linear(257, WIDTH))
+groups = [
+    {"params": [model[0].weight, model[3].weight]},
+    {"params": [model[0].bias, model[3].bias], "weight_decay": 0.0},
+]
+config = {
+    "train_micro_batch_size_per_gpu": 4,
+    "gradient_accumulation_steps": 2,
+    "gradient_clipping": 0.5,
+    "bf16": {"enabled": True},
+    "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.01, "warmup_num_steps": 10}},
+    "zero_optimization": {
+        "stage": STAGE,
+        "reduce_bucket_size": 10_000,
+        "allgather_bucket_size": 10_000,
+        "stage3_param_persistence_threshold": 100,
+        "sub_group_size": 1_000,
+    },
+}
+engine, *_ = deepspeed.initialize(model=model, optimizer=torch.optim.AdamW(groups), config=config)
+torch.manual_seed(rank)
+losses = []
+for step in range(1, 2 * STEPS + 1):
+    batch = torch.randn(4, WIDTH).bfloat16()
+    loss = (engine(batch) - batch.flip(1)).float().square().mean()
+    engine.backward(loss)
+    mark("reduced")
+    engine.step()
+    losses.append(loss.item())
+    if step == 2 * STEPS - 4:
+        engine.save_checkpoint("saved")
+        mark("saved")
+with open(f"losses-{rank}.txt", "w") as file:
+    file.write(f"{losses}\n")

@@ -1,0 +1,159 @@
+"""Ways to shard and step an optimizer: `optimizer_patterns.py PATTERN STEPS [cuda]`. Each function below is a pattern."""
+
+import os
+import sys
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.fsdp.wrap import ModuleWrapPolicy
+from torch.nn.parallel import DistributedDataParallel
+
+from tests.transparent.scripts.marks import mark
+
+PATTERN, STEPS, DEVICE = sys.argv[1], int(sys.argv[2]), (*sys.argv[3:], "cpu")[0]
+WIDTH, HIDDEN = 32, int(os.environ.get("HIDDEN", "129"))  # shards of an odd size are padded
+
+
+def matrices_and_vectors(model):
+    return [[parameter for parameter in model.parameters() if parameter.ndim == ndim] for ndim in (2, 1)]
+
+
+def sharded(model, *shape):
+    mesh = init_device_mesh(DEVICE, shape, mesh_dim_names=("replicate", "shard")[-len(shape) :])
+    for module in (model[0], model[2], model):
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def one_group_at_a_time(model):
+    matrices, vectors = matrices_and_vectors(sharded(model, ranks))
+    optimizer = torch.optim.AdamW([{"params": matrices}, {"params": vectors, "lr": 0.05}], foreach=False)
+    groups = optimizer.param_groups
+
+    def step():
+        for group in groups:
+            optimizer.param_groups = [group]
+            optimizer.step()
+            mark("within")
+        optimizer.param_groups = groups
+
+    return model, step
+
+
+def one_parameter_at_a_time(model):
+    """With replicas. The vectors have no optimizer state."""
+    model = DistributedDataParallel(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, foreach=False)
+
+    def step():
+        for parameter in model.parameters():
+            optimizer.param_groups[0].update(params=[parameter], momentum=0.9 * (parameter.ndim - 1))
+            optimizer.step()
+            optimizer.param_groups[0]["params"] = []
+            mark("within")
+
+    return model, step
+
+
+def fsdp1(model, use_orig_params=False):
+    device = torch.empty(0, device=DEVICE).device
+    model = FullyShardedDataParallel(
+        model,
+        device_id=device,
+        auto_wrap_policy=ModuleWrapPolicy([nn.Linear]),
+        use_orig_params=use_orig_params,
+    )
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+
+    def step():
+        model.clip_grad_norm_(0.1)
+        optimizer.step()
+        mark("within")
+
+    return model, step
+
+
+def fsdp1_original_parameters(model):
+    return fsdp1(model, use_orig_params=True)
+
+
+def muon(model):
+    """FSDP2 with two ranks, and HSDP with four. The optimizer that communicates is not the first."""
+    matrices, vectors = matrices_and_vectors(sharded(model, *[2] * (ranks // 2)))
+    first, second = torch.optim.AdamW(vectors, foreach=False), torch.optim.Muon(matrices, ns_steps=2)
+
+    def step():
+        first.step()
+        second.step()
+        mark("within")
+
+    return model, step
+
+
+class ShardedMomentum(torch.optim.Optimizer):
+    """Each rank keeps the momentum of a slice of each parameter. It reduces and gathers by itself."""
+
+    @torch.no_grad()
+    def step(self, closure):
+        with torch.enable_grad():
+            closure()
+        for parameter in self.param_groups[0]["params"]:
+            dist.all_reduce(parameter.grad)
+            pieces = parameter.view(-1).tensor_split(ranks)
+            momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(pieces[rank]))
+            torch.add(momentum * 0.9, parameter.grad.view(-1).tensor_split(ranks)[rank], out=momentum)
+            pieces[rank].sub_(momentum, alpha=0.01)
+            mark("within")
+            for work in [dist.broadcast(piece, owner, async_op=True) for owner, piece in enumerate(pieces)]:
+                work.wait()
+
+
+def own_zero(model):
+    optimizer = ShardedMomentum(model.parameters(), {})
+    return model, lambda: optimizer.step(backward)
+
+
+def eight_bit(model):
+    import bitsandbytes
+    import torchao.optim
+
+    first = torchao.optim.AdamW8bit(model[0].parameters())
+    second = bitsandbytes.optim.AdamW8bit(model[2].parameters())
+
+    def step():
+        first.step()
+        mark("within")
+        second.step()
+        assert first.state[model[0].weight]["exp_avg"].codes.dtype == torch.uint8
+        assert second.state[model[2].weight]["state1"].dtype == torch.uint8
+
+    return DistributedDataParallel(model), step
+
+
+def backward():
+    batch = torch.randn(4, WIDTH).to(DEVICE)
+    loss = (model(batch) - batch.flip(1)).square().mean()
+    loss.backward()
+    losses.append(loss.item())
+
+
+if DEVICE == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if DEVICE == "cuda" else "gloo")
+rank, ranks = dist.get_rank(), dist.get_world_size()
+torch.manual_seed(0)
+layers = nn.Sequential(nn.Linear(WIDTH, HIDDEN), nn.GELU(), nn.Linear(HIDDEN, WIDTH))
+model, step = globals()[PATTERN](layers.to(DEVICE))
+torch.manual_seed(rank)
+losses = []
+for _ in range(STEPS):
+    backward()
+    mark("reduced")
+    step()
+    model.zero_grad()
+with open(f"losses-{rank}.txt", "w") as file:
+    file.write(f"{losses}\n")
+dist.destroy_process_group()

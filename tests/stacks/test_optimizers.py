@@ -1,0 +1,36 @@
+"""Optimizers that hide parameters, update views, communicate or quantize their state recover exactly."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
+from tests.transparent.harness import JobDescription, Kill
+
+pytestmark = MARKS
+SCRIPT = SCRIPTS / "optimizer_patterns.py"
+LARGE = {"HIDDEN": "17001"}  # smaller models are copied after every update anyway
+JOBS = {
+    "one_group_at_a_time": JobDescription(SCRIPT, ["one_group_at_a_time", "22"]),
+    "one_parameter_at_a_time": JobDescription(SCRIPT, ["one_parameter_at_a_time", "12"], environment=LARGE),
+    "fsdp1": JobDescription(SCRIPT, ["fsdp1", "40"]),
+    "fsdp1_original_parameters": JobDescription(SCRIPT, ["fsdp1_original_parameters", "40"]),
+    "muon_fsdp2": JobDescription(SCRIPT, ["muon", "22"], options=("--require-protection",)),
+    "muon_hsdp": JobDescription(SCRIPT, ["muon", "22"], ranks=4, baseline="torchrun"),
+    "own_zero": JobDescription(SCRIPT, ["own_zero", "40"], environment=LARGE),
+    "eight_bit": JobDescription(
+        SCRIPT,
+        ["eight_bit", "22"],
+        preload=("torchao.optim", "bitsandbytes"),
+        environment={"HIDDEN": "128", "TORCHDYNAMO_DISABLE": "1"},  # torchao would compile its update
+    ),
+}
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_optimizer_recovers_exactly(tmp_path, name):
+    check_exact_recoveries(tmp_path, JOBS[name], Kill(21, ranks=(0,), at="within"), Kill(26, at="reduced"))
+
+
+def test_optimizer_that_communicates_resumes_from_a_checkpoint(tmp_path):
+    check_resume(tmp_path, JobDescription(SCRIPT, ["muon", "30"]))
