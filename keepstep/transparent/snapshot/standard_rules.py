@@ -279,6 +279,21 @@ class _Unfinished(SnapshotRule):
         )
 
 
+class _Futures(_Unfinished):
+    """A finished future keeps its callbacks, but never calls them again. They often hold its executor."""
+
+    def applies(self, obj: Any) -> bool:
+        return super().applies(obj) or bool(obj._done_callbacks)
+
+    def capture(self, obj: Any) -> object:
+        if super().applies(obj):
+            return super().capture(obj)
+        return {**namespace_of(obj), "_done_callbacks": (None,)}  # not empty, so that the rule still applies
+
+    def restore(self, obj: Any, state: Any) -> None:
+        vars(obj).update(state)
+
+
 class _FastTokenizers(SnapshotRule):
     """The vocabulary is constant and slow to read, but each call may change the padding and truncation."""
 
@@ -377,7 +392,7 @@ def register() -> None:
         "_csv.reader": _CsvReaders(),
         **dict.fromkeys((ctypes._SimpleCData, ctypes.Array, ctypes.Structure), _SharedValues()),
         **dict.fromkeys((*_ITERATORS, _ORDERED_ITERATOR), _ContainerIterators()),
-        "concurrent.futures._base.Future": _Unfinished(
+        "concurrent.futures._base.Future": _Futures(
             lambda future: future["_state"] not in ("PENDING", "RUNNING")
         ),
         "subprocess.Popen": _Unfinished(lambda process: process.get("returncode") is not None),

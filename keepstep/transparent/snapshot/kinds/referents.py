@@ -85,6 +85,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         ("_wrapper", "builtins.memoryview", "builtins.dict"),
         "the description has the bytes, and a replacement has memory of its own",
     ),
+    "concurrent.futures._base.Future": {"_done_callbacks": "a finished future has called them"},
     "_io.FileIO": {"name": "the description has the path"},
     "_io.TextIOWrapper": {
         "mode": "the description has it",

@@ -5,6 +5,7 @@ is compared by `observe`. Import `STANDARD` without NumPy or torch: the other in
 """
 
 import abc, argparse, array, ast, base64, bisect, bz2, codecs, collections, configparser, contextlib, contextvars  # noqa
+import concurrent.futures  # noqa
 import copy, csv, ctypes, dataclasses, datetime, decimal, difflib, enum, fractions, functools, gzip, hashlib, heapq  # noqa
 import inspect, io, ipaddress, itertools, json, logging, lzma, math, mmap, multiprocessing, numbers, operator, os  # noqa
 import pathlib, pickle, queue, random, re, sched, select, shlex, socket, sqlite3, statistics, string, struct, sys  # noqa
@@ -488,6 +489,7 @@ NUMPY = """
     torch.ones(2).max(0)
     did(torch.futures.Future(), lambda x: x.set_result([torch.ones(2)])) => x.wait()
     did(torch.futures.Future(), lambda x: x.set_result(1)).then(lambda x: [x.value()]) => x.wait()
+    did(did(concurrent.futures.Future(), lambda x: x.add_done_callback(id)), lambda x: x.set_result([1])) => x.result()
     torch.Size([1, 2])
     torch.device("cpu")
     torch.float16
