@@ -111,8 +111,18 @@ class Patches:
 
         own = vars(cls).get(name)
         static = isinstance(inspect.getattr_static(cls, name), staticmethod)
-        setattr(cls, name, staticmethod(patched) if static else patched)
-        self._undo.append(lambda: delattr(cls, name) if own is None else setattr(cls, name, own))
+        replacement = staticmethod(patched) if static else patched
+        setattr(cls, name, replacement)
+
+        def undo() -> None:
+            if vars(cls).get(name) is not replacement:  # a later patch, perhaps the script's, must stay
+                return
+            if own is None:
+                delattr(cls, name)
+            else:
+                setattr(cls, name, own)
+
+        self._undo.append(undo)
 
     def on_import(self, callbacks: Mapping[str, Callable[[ModuleType], None]]) -> None:
         """Call each callback with its module, now or as soon as the script has imported it."""
