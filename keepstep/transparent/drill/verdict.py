@@ -28,11 +28,13 @@ _MEASUREMENT = re.compile(
 _TIMINGS = re.compile(
     r"(^|[^a-z])(elapsed|duration|latenc(y|ie)|timing|throughput|(step|iter|batch|data)_?time)s?($|[^a-z])"
 )
+# A meter has the name, and keeps its readings in an attribute: `meters['train/time'].history`.
+_METER_NAME = re.compile(r"([A-Za-z_]\w*)(?:'\])?\.\w+$")
 _LAST_NAME = re.compile(r"[A-Za-z_]\w*(?=[\W\d]*$)")
 _NUMBER = re.compile(r"\s*[-+]?\d[\d.,:]*(e[-+]?\d+)?")
 _CLOCK_TYPES = ("datetime.", "time.struct_time")
 # The drill writes to its own copies of files. What it reads shows in its tensors, and read-ahead may differ.
-_FILE_TYPES = ("_io.",)
+_FILE_TYPES = ("_io.", "pyarrow.lib.NativeFile")
 _FLOAT_TYPES = ("numpy.float",)
 # Consoles and trackers, as for the census; and the loaders' checkpoints, which depend on timing.
 _EXEMPT_OWNERS = tuple(f"{name}." for name in NAMES if not name.startswith(("__", "torch", "tqdm")))
@@ -110,7 +112,18 @@ def matters(
     name = _LAST_NAME.search(difference.path)
     if name is not None and (_MEASUREMENT if is_plain else _TIMINGS).search(name.group().lower()):
         return False
-    return not is_plain or not _equivalent(difference.left, difference.right, is_local)
+    if not is_plain:
+        return not _is_in_time_meter(difference)
+    return not _equivalent(difference.left, difference.right, is_local)
+
+
+def _is_in_time_meter(difference: Difference) -> bool:
+    """Return whether the difference is in a NumPy array of an object that is named after a timing."""
+    meter = _METER_NAME.search(difference.path)
+    if meter is None or difference.owners[-1] != "numpy.ndarray":
+        return False
+    name = meter.group(1).lower()
+    return name.rpartition("_")[2] in ("time", "timer") or _TIMINGS.search(name) is not None
 
 
 def listed(differences: Sequence[Difference]) -> str:

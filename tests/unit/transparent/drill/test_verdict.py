@@ -4,7 +4,9 @@ import collections
 import datetime
 import io
 import random
+import types
 
+import numpy as np
 import pytest
 from tqdm import tqdm
 
@@ -62,3 +64,18 @@ def test_timings_and_progress_bars_do_not_matter(left, right):
 )
 def test_counters_positions_and_generators_matter(left, right):
     assert True in verdicts(left, right)
+
+
+@pytest.mark.parametrize(
+    ("name", "is_timing"),
+    [
+        ("train/time", True),
+        ("data_time", True),
+        ("latency", True),
+        ("train/loss", False),
+        ("time_series", False),
+    ],
+)
+def test_array_in_a_meter_is_judged_by_the_name_of_the_meter(name, is_timing):
+    left, right = ({name: types.SimpleNamespace(history=np.full(3, value))} for value in (0.1, 0.2))
+    assert (True in verdicts(left, right)) != is_timing
