@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from torch._utils import ExceptionWrapper
+from torch.utils.data import IterableDataset
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
 from keepstep.transparent.loaders import streams
@@ -57,7 +58,7 @@ class _Channel:
         self._checksum = 0
         self._started_s = time.monotonic()
         self._unsaved_s = self._rationed_s = 0.0
-        self._unsaved_messages = 0
+        self._unsaved_messages = self._epoch_batches = 0
 
     def get(self, timeout: float | None = None) -> Any:
         frame = sys._getframe(1)
@@ -90,6 +91,7 @@ class _Channel:
         work_s = time.monotonic() - self._started_s
         self._unsaved_s += work_s
         self._unsaved_messages += 1
+        self._epoch_batches = self._epoch_batches + 1 if isinstance(key, int) else 0
         if self._repeated is None:
             checkpoint, self._checkpoint = self._checkpoint, None
             omission = "" if self._checkpoints is None else self._checkpoints.omission
@@ -142,10 +144,13 @@ class _Channel:
             message, _ResumeIteration
         ):  # an earlier epoch may depend on shared memory that has changed
             return True
-        if self._unsaved_s < self._rationed_s:
-            return False
         # The loop ignores requests after the end of a stream, and only a new epoch can clear that state.
         if not isinstance(message, tuple) or self._ended or self._opening_ended:
+            return False
+        # A stream's first batch often cannot be repeated, because it seeds a shuffle from the clock.
+        if self._epoch_batches == 1 and isinstance(self._roots["dataset"], IterableDataset):
+            return True
+        if self._unsaved_s < self._rationed_s:
             return False
         return self._unsaved_s >= CHECKPOINT_S or self._unsaved_messages >= CHECKPOINT_MESSAGES
 

@@ -196,3 +196,10 @@ class Logged:
         with open(self.log, "ab") as log:
             log.write(b".")
         return row
+
+
+class SelfSeeded(IterableDataset):
+    def __iter__(self):
+        generator, remaining = random.Random(), list(range(20))
+        while remaining:
+            yield remaining.pop(generator.randrange(len(remaining)))

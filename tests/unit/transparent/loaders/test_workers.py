@@ -121,6 +121,16 @@ def test_unrepeatable_batches_are_reported_and_training_continues():
     assert "DataLoader of Unseeded" in doubts[0] and "came out differently" in doubts[0]
 
 
+@pytest.mark.parametrize("persistent", [False, True])
+def test_stream_that_seeds_itself_continues_its_order_early_in_an_epoch(persistent):
+    with patched():
+        make = lambda: DataLoader(samples.SelfSeeded(), 2, num_workers=1, persistent_workers=persistent)  # noqa: E731
+        batches, doubts = read(make, restore_at=(2, 15))
+    assert not doubts
+    for epoch in (batches[:10], batches[10:]):
+        assert sorted(index for batch, _ in epoch for index in batch) == list(range(20))
+
+
 def test_workers_that_write_to_shared_memory_are_reported():
     with patched():
         _, doubts = read(loader_of(samples.SharedCounter), epochs=1, restore_at=(5,), limit=6)
