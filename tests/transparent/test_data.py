@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.transparent.harness import CATCH_UP, JobDescription, Kill, check, random_kills
+from tests.transparent.harness.drills import DRILLS, Drills
 
 STREAM_INPUTS = {
     "corpus.txt": "".join(f"line {n} é {'x' * (n % 7)}\n" for n in range(40)).encode(),
@@ -40,3 +41,16 @@ def test_generators_files_and_streaming_datasets(tmp_path):
     cache = {"HF_HOME": str(tmp_path / "cache")}
     job = JobDescription("streams.py", inputs=STREAM_INPUTS, preload=["datasets"], environment=cache)
     assert_loaders_were_exact(check(tmp_path, job, random_kills(4, steps=44, ranks=2)))
+
+
+def test_arrow_and_parquet_readers(tmp_path):
+    arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    for shard in range(2):
+        table = arrow.table({"x": [shard + row / 16 for row in range(14)]})
+        parquet.write_table(table, tmp_path / f"{shard}.parquet", row_group_size=4)
+        for suffix, create in (("arrow", arrow.ipc.new_file), ("stream", arrow.ipc.new_stream)):
+            with create(tmp_path / f"{shard}.{suffix}", table.schema) as writer:
+                writer.write_table(table, max_chunksize=4)
+    job = JobDescription("arrow_readers.py", [str(tmp_path)], preload=["datasets"], options=DRILLS)
+    outcome = check(tmp_path, job, [Drills(), Kill(21, ranks=(0,)), Kill(35, ranks=(1,))])
+    assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()

@@ -53,6 +53,7 @@ JOBS = [
     JobDescription("weight_writes.py"),
 ]
 NOT_DRILLED_HERE = {
+    "arrow_readers.py": "drilled in test_data.py",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "drill_results.py": "fails its drills on purpose",

@@ -12,7 +12,7 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from keepstep.transparent.loaders import streams
+from keepstep.transparent.loaders import arrow, streams
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
@@ -36,6 +36,7 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
     register_rule(Handle, HandleRule())
     register_rule("multiprocessing.context.BaseContext", ContextRule())
     Patches().on_import({streams.MODULE: lambda module: streams.patch(module, applies)})
+    arrow.install(lambda: streams.in_worker or applies())
 
     def on_subclass(cls: type, /, **options: Any) -> None:
         super(_BaseDataLoaderIter, cls).__init_subclass__(**options)  # type: ignore[misc]

@@ -9,6 +9,7 @@ the chunk's items are walked like any other objects. A pool with many such chunk
 from __future__ import annotations
 
 import gc
+import sys
 import time
 from array import array
 from collections.abc import Iterator, Set
@@ -65,6 +66,25 @@ def _is_flat(items: list[Any]) -> bool:
             return False
         items = gc.get_referents(*items)
     return False
+
+
+def _compacted(obj: Any) -> Any:
+    """Copy Arrow data that a snapshot can store, because the pickle of a slice has all that it was cut from."""
+    arrow = sys.modules.get("pyarrow.lib")
+    if arrow is None or not isinstance(
+        obj, arrow.Array | arrow.ChunkedArray | arrow.RecordBatch | arrow.Table
+    ):
+        return obj
+    try:
+        if not 0 < obj.nbytes <= _MAX_STORED_BYTES:
+            return obj
+        if isinstance(obj, arrow.Array):
+            return arrow.concat_arrays([obj])
+        if isinstance(obj, arrow.ChunkedArray):
+            return arrow.chunked_array(list(map(_compacted, obj.chunks)), obj.type)
+        return obj.from_arrays(list(map(_compacted, obj.columns)), schema=obj.schema)
+    except arrow.ArrowException:  # not implemented for every type
+        return obj
 
 
 class Bulk:
@@ -144,7 +164,10 @@ class Bulk:
         """Return a pool that holds only `obj`."""
         key = id(obj)
         if not self.holds(obj) or key in self.exact:
-            pool = self._encode(ItemPool(content, [obj], 1))
+            # The digests of a rank's setup data are in stored checkpoints, so its pickles must stay as they are.
+            is_setup_data = self.in_setup and self.reducer is not None
+            pool = self._encode(ItemPool(content, [obj if is_setup_data else _compacted(obj)], 1))
+            pool.items[0] = obj
             pool.checks = FULL_CHECKS
             self.tracked[key] = Tracked([Column(pool.items, pool)])
             if content is Content.SEALED and self.reducer is None:

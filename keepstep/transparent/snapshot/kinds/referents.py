@@ -138,7 +138,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "tokenizers.Tokenizer": {REST: "the replacement has built the same tokenizer"},
     "keepstep.transparent.collectives": {REST: "a work is complete, so only its result matters"},
     "keepstep.transparent.loaders": {
-        REST: "workers and their queues are started again at the recorded position"
+        REST: "workers, queues and readers are started again at the recorded position"
     },
     "keepstep.transparent.trackers": {
         REST: "a tracker's connection and buffers never feed back into training"

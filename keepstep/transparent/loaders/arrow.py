@@ -1,0 +1,215 @@
+"""Restorable readers of Arrow and Parquet files, and of the rows of a `datasets.Dataset`.
+
+Their state is in C++, but it follows from the call that made the reader and from the number of batches read since.
+The patches note both, and a restore repeats the call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import os
+from collections.abc import Callable, Iterator
+from types import ModuleType
+from typing import Any
+
+from keepstep.transparent.sandbox.patches import Patches
+from keepstep.transparent.snapshot.modules import load, type_name
+from keepstep.transparent.snapshot.rules import SnapshotRule, UncopyableError, register_rule, ruled_base
+
+_CALL = "_keepstep_call"  # a reader's attribute: its source, the source's position, and the other arguments
+_FILE_READER = "pyarrow.ipc.RecordBatchFileReader"
+_STREAM_READER = "pyarrow.ipc.RecordBatchStreamReader"
+_PARQUET_FILE = "pyarrow.parquet.core.ParquetFile"
+_OPENERS = {"pyarrow.lib.MemoryMappedFile": "memory_map", "pyarrow.lib.OSFile": "OSFile"}
+_TABLE_ITER = "table_iter"
+_KEEP_FILE_FIX = "Read from a regular file, and keep it for as long as the reader."
+
+_originals: dict[str, Callable[..., Any]] = {}
+
+
+def install(applies: Callable[[], bool]) -> None:
+    """Patch pyarrow and `datasets` whenever they are imported. `applies` is asked per iterator."""
+
+    def patch_ipc(module: ModuleType) -> None:
+        _note_calls(module.RecordBatchFileReader)
+        _note_calls(module.RecordBatchStreamReader)
+
+    def patch_parquet(module: ModuleType) -> None:
+        _note_calls(module.ParquetFile)
+        _count_batches(module.ParquetFile, "iter_batches", applies)
+
+    register_rule(ArrowBatches, _Iterations())
+    for name in (_FILE_READER, _STREAM_READER, _PARQUET_FILE):
+        register_rule(name, _Readers())
+    register_rule("pyarrow.lib.NativeFile", _NativeFiles())
+    Patches().on_import(
+        {
+            "pyarrow.ipc": patch_ipc,
+            "pyarrow.parquet.core": patch_parquet,
+            "datasets.arrow_dataset": lambda module: _count_batches(module, _TABLE_ITER, applies),
+        }
+    )
+
+
+def _note_calls(cls: Any) -> None:
+    original = cls.__init__
+
+    @functools.wraps(original)
+    def init(self: Any, source: Any, *args: Any, **kwargs: Any) -> None:
+        start = None
+        if type_name(cls) == _STREAM_READER:
+            with contextlib.suppress(Exception):  # a path, a buffer or a pipe
+                start = source.tell()
+        original(self, source, *args, **kwargs)
+        vars(self)[_CALL] = source, start, args, kwargs
+
+    cls.__init__ = init
+
+
+def _count_batches(owner: Any, name: str, applies: Callable[[], bool]) -> None:
+    if not hasattr(owner, name):  # in an unknown version, snapshots report the native iterator
+        return
+    original = _originals[name] = getattr(owner, name)
+
+    @functools.wraps(original)
+    def start(source: Any, *args: Any, **kwargs: Any) -> Any:
+        # An argument that is an iterator could not be passed again.
+        if not applies() or any(isinstance(value, Iterator) for value in (*args, *kwargs.values())):
+            return original(source, *args, **kwargs)
+        batches = ArrowBatches((name, source, *copy.deepcopy((args, kwargs))))
+        batches.resume()
+        return batches
+
+    setattr(owner, name, start)
+
+
+class ArrowBatches:
+    """One iteration over a table or a Parquet file.
+
+    Args:
+        call: The name of the function that starts it, the table or file, and the other arguments.
+    """
+
+    def __init__(self, call: Any = None) -> None:
+        self._call = call
+        self._iterator: Any = None
+        self._rows = 0
+
+    def __iter__(self) -> ArrowBatches:
+        return self
+
+    def __next__(self) -> Any:
+        if self._call is None:
+            raise StopIteration
+        self.resume()
+        try:
+            batch = next(self._iterator)
+        except BaseException:  # which ends a generator
+            self.close()
+            raise
+        self._rows += len(batch)
+        return batch
+
+    def close(self) -> None:
+        self._call = self._iterator = None
+
+    def resume(self) -> None:
+        """Start the native iterator at the recorded row, unless it is running."""
+        if self._iterator is not None:
+            return
+        name, source, args, kwargs = self._call
+        rows = self._rows
+        if name == _TABLE_ITER and rows:
+            source, rows = source.table.slice(rows), 0
+        iterator = _originals[name](source, *args, **kwargs)
+        while rows > 0 and (batch := next(iterator, None)) is not None:
+            rows -= len(batch)
+        if rows:
+            raise OSError(f"a Parquet file has changed: none of its batches ends at row {self._rows}")
+        self._iterator = iterator
+
+
+class _Iterations(SnapshotRule):
+    """An `ArrowBatches`. It catches up during the restore, because that may take longer than a step is allowed to."""
+
+    restores_last = True
+
+    def capture(self, obj: ArrowBatches) -> object:
+        return obj._call, obj._rows
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        return cls()
+
+    def restore(self, obj: ArrowBatches, state: Any) -> None:
+        obj._call, obj._rows = state
+        if obj._call is not None and not getattr(obj._call[1], "closed", False):
+            obj.resume()
+
+
+class _Readers(SnapshotRule):
+    """The state is the constructor's call, the number of batches that a stream has given, and whether it is closed."""
+
+    def applies(self, obj: Any) -> bool:
+        return _CALL in vars(obj)
+
+    def capture(self, obj: Any) -> object:
+        call = source, _, _, kwargs = vars(obj)[_CALL]
+        if isinstance(source, str | os.PathLike):
+            if kwargs.get("filesystem") is None and "://" not in str(source):
+                _require_file(os.path.expanduser(source))
+        elif getattr(source, "closed", False):
+            raise UncopyableError("the file of this Arrow reader is closed", "Delete the variable.")
+        name = type_name(ruled_base(type(obj)) or object)
+        batches = obj.stats.num_record_batches if name == _STREAM_READER else 0
+        return call, batches, name == _PARQUET_FILE and obj.closed
+
+    def create(self, cls: Any, state: Any, existing: Any) -> object:
+        return cls.__new__(cls)
+
+    def restore(self, obj: Any, state: Any) -> None:
+        (source, start, args, kwargs), batches, is_closed = state
+        base: Any = ruled_base(type(obj))
+        if start is not None:
+            source.seek(start)
+        base.__init__(obj, source, *args, **kwargs)
+        vars(obj)[_CALL] = state[0]  # the sandbox may have passed on another path
+        for _ in range(batches):
+            base.read_next_batch(obj)
+        if is_closed:
+            base.close(obj)
+
+
+class _NativeFiles(SnapshotRule):
+    """A local file. The state is the function that opens it, its path, and its position or None once it is closed."""
+
+    def applies(self, obj: Any) -> bool:
+        return type_name(type(obj)) in _OPENERS
+
+    def recorded_type(self, obj: Any) -> type:
+        return type(obj).__mro__[1]  # in the sandbox, the name `OSFile` leads to a stand-in
+
+    def capture(self, obj: Any) -> object:
+        opener = _OPENERS[type_name(type(obj))]
+        if obj.closed:
+            return opener, os.devnull, None
+        path = os.readlink(f"/proc/self/fd/{obj.fileno()}")
+        if obj.writable():
+            raise UncopyableError(f"{path} is open for writing", "Close it before optimizer.step().")
+        _require_file(path)
+        return opener, path, obj.tell()
+
+    def create(self, cls: type, state: Any, existing: Any) -> object:
+        opener, path, position = state
+        file = load("pyarrow", opener)(path)
+        if position is None:
+            file.close()
+        else:
+            file.seek(position)
+        return file
+
+
+def _require_file(path: str) -> None:
+    if not os.path.isfile(path):
+        raise UncopyableError(f"{path} cannot be opened again", _KEEP_FILE_FIX)
