@@ -1,6 +1,6 @@
 """All access to CPython's private memory layout: frames, generators, containers and text files.
 
-The offsets are those of 64-bit CPython 3.11 to 3.13 with a GIL. Call `self_test` before anything else.
+The offsets are those of 64-bit CPython 3.11 to 3.14 with a GIL. Call `self_test` before anything else.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ import functools
 import gc
 import io
 import itertools
+import mmap
+import os
 import sys
 import sysconfig
 import types
@@ -19,7 +21,7 @@ import weakref
 import zlib
 from array import array
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -27,10 +29,15 @@ _MINOR = sys.version_info[1]
 _WORD = 8
 _FRAME_DATA = 24  # PyFrameObject.f_frame
 _PREVIOUS, _GLOBALS = (48, 8) if _MINOR == 11 else (8, 24)  # _PyInterpreterFrame
-_INSTRUCTION, _STACK_TOP, _IS_ENTRY, _OWNER, _SLOTS = 56, 64, 68, 70, 72
+_INSTRUCTION, _STACK_TOP, _IS_ENTRY = 56, 64, 68
+_OWNER, _SLOTS = (70, 72) if _MINOR < 14 else (74, 80)
+# From 3.14 on, the low bits of a frame's slot mark a reference that is not counted, or an integer without an object.
+_UNCOUNTED, _INTEGER = (0 if _MINOR < 14 else 1), 3
+_RAW_INTEGER = "<tagged integer>"
 _OWNED_BY_C = 3
 _GENERATOR_EXCEPTION, _GENERATOR_STATE, _GENERATOR_FRAME = (48, 75, 80) if _MINOR == 11 else (40, 67, 72)
-_ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyTupleObject.ob_item, PyDictObject.ma_version_tag
+_ITEMS = _DICT_VERSION = 24  # PyListObject.ob_item, PyDictObject.ma_version_tag or _ma_watcher_tag
+_TUPLE_HASH, _TUPLE_ITEMS = 24, (24 if _MINOR < 14 else 32)
 _SET_FILL, _SET_MASK, _SET_TABLE, _SET_FINGER, _SET_SMALL_TABLE, _SET_SMALL_SLOTS = 16, 32, 40, 56, 64, 8
 _DICT_VALUES, _MANAGED_DICT, _HAS_MANAGED_DICT = 40, -24, 1 << 4
 _REFERENT = 16  # PyWeakReference.wr_object
@@ -143,11 +150,18 @@ def is_struct_sequence(cls: type) -> bool:
 
 def read_tuple_item(items: tuple[Any, ...], index: int) -> Any:
     """Return an item, which in a struct sequence may lie beyond the length."""
-    return _read(id(items) + _ITEMS + _WORD * index)
+    return _read(id(items) + _TUPLE_ITEMS + _WORD * index)
 
 
 def write_tuple_item(items: tuple[Any, ...], index: int, value: object) -> None:
-    _write(id(items) + _ITEMS + _WORD * index, value)
+    _write(id(items) + _TUPLE_ITEMS + _WORD * index, value)
+
+
+def forget_tuple_hashes(objects: Iterable[object]) -> None:
+    """Have the tuples among `objects` compute their hashes again, which they cache from 3.14 on."""
+    for obj in objects if _MINOR >= 14 else ():
+        if issubclass(type(obj), tuple):
+            _word(id(obj) + _TUPLE_HASH).value = -1
 
 
 def ordered_iterator_kind(iterator: object) -> tuple[str, bool]:
@@ -196,15 +210,6 @@ def write_pairwise(pairs: object, source: object, last: object) -> None:
     _write(id(pairs) + 3 * _WORD, last)
 
 
-def dict_version_address(dictionary: dict[Any, Any]) -> int:
-    """Return the address of a 64-bit number that changes whenever the dict does."""
-    return id(dictionary) + _DICT_VERSION
-
-
-def dict_version(dictionary: dict[Any, Any]) -> int:
-    return _word(id(dictionary) + _DICT_VERSION).value
-
-
 def size_address(container: list[Any] | set[Any]) -> int:
     """Return the address of the length of a list or set."""
     return id(container) + (_SET_FILL + _WORD if type(container) is set else 2 * _WORD)
@@ -213,7 +218,7 @@ def size_address(container: list[Any] | set[Any]) -> int:
 def state_offsets(cls: type) -> Sequence[int] | None:
     """Return the offsets of the words that change with an instance or container, apart from its `item_memory`.
 
-    Returns None if the place of its attribute dict varies.
+    Returns None if the place of its attribute dict varies. A dict also needs `enable_dict_versions`.
     """
     if cls is dict:
         return (_DICT_VERSION,)
@@ -257,12 +262,151 @@ def holds_items(address: int, items: list[Any]) -> bool:
 def same_items(sequence: Any, items: list[Any]) -> bool:
     """Return whether a list or tuple holds the very objects of `items`, which no other thread uses."""
     if issubclass(type(sequence), tuple):
-        return tuple.__len__(sequence) == len(items) and holds_items(id(sequence) + _ITEMS, items)
+        return tuple.__len__(sequence) == len(items) and holds_items(id(sequence) + _TUPLE_ITEMS, items)
     compare = _api("memcmp", ctypes.c_int, _SIZE, _SIZE, _SIZE)
     theirs, ours, length = _word(id(sequence) + _ITEMS), _word(id(items) + _ITEMS), len(items)
     size = ctypes.c_ssize_t.from_address(id(sequence) + 2 * _WORD)
     # Threads switch only at calls and loops, so none can resize the list between these reads and the comparison.
     return size.value == length and not compare(theirs.value, ours.value, length * _WORD)
+
+
+# ---- dict versions ------------------------------------------------------------------------------
+
+# Python 3.14 has no version tag, but leaves bits 12 to 63 of its word unused. A dict watcher counts writes there:
+#
+#     int count_write(int event, PyDictObject *dict, ...) { dict->_ma_watcher_tag += 1 << 12; return 0; }
+#
+# It cannot be a Python function, which would let signal handlers and other threads run in the middle of a write.
+_COUNT_WRITE = {
+    # endbr64; add qword ptr [rsi + 24], 4096; xor eax, eax; ret
+    "x86_64": "f30f1efa 4881461800100000 31c0 c3",
+    # ldr x9, [x1, 24]; add x9, x9, 4096; str x9, [x1, 24]; mov w0, 0; ret
+    "aarch64": "290c40f9 29054091 290c00f9 00008052 c0035fd6",
+}
+# The upper half of each dict's first version. They lie far apart, because a dict may get the address of another.
+_first_versions = itertools.count(1, 0x9E3779B1)
+
+
+@functools.cache
+def _dict_watcher() -> int:
+    """Register the watcher for the life of the process, and return its number."""
+    code, integer = bytes.fromhex(_COUNT_WRITE[os.uname().machine]), ctypes.c_int
+    allocate = _api("mmap", ctypes.c_ssize_t, _SIZE, _SIZE, integer, integer, integer, _SIZE)
+    page = allocate(0, len(code), mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1, 0)
+    if page == -1:
+        raise MemoryError
+    ctypes.memmove(page, code, len(code))
+    if _api("mprotect", integer, _SIZE, _SIZE, integer)(page, len(code), mmap.PROT_READ | mmap.PROT_EXEC):
+        raise PermissionError("this system forbids executable memory: use Python 3.13 or earlier")
+    return _api("PyDict_AddWatcher", integer, _SIZE)(page)
+
+
+def enable_dict_versions(dictionaries: Iterable[dict[Any, Any]]) -> None:
+    """Make sure that each dict's version changes with every write from now on."""
+    if _MINOR < 14:
+        return
+    watcher, watch = _dict_watcher(), _api("PyDict_Watch", ctypes.c_int, ctypes.c_int, _SIZE)
+    for dictionary in dictionaries:
+        version = id(dictionary) + _DICT_VERSION
+        if not _word(version).value >> watcher & 1:
+            watch(watcher, id(dictionary))
+            ctypes.c_uint32.from_address(version + _WORD // 2).value = next(_first_versions)
+
+
+def dict_version_address(dictionary: dict[Any, Any]) -> int:
+    """Return the address of a 64-bit number that changes whenever the dict does."""
+    enable_dict_versions((dictionary,))
+    return id(dictionary) + _DICT_VERSION
+
+
+def dict_version(dictionary: dict[Any, Any]) -> int:
+    return _word(dict_version_address(dictionary)).value
+
+
+# ---- itertools ----------------------------------------------------------------------------------
+
+# The C fields of the types that Python 3.14 no longer pickles, one word each:
+#   O  an object or NULL            n  a size or a long      i  an int
+#   T  a tuple that may hold NULL   m  the module's state    -  a pointer that starts as NULL
+#   A  an array with an index for each item of the first field
+#   R  an array with an index for each item of a result, whose length is the last field but one
+_ITERTOOLS_FIELDS = {
+    **dict.fromkeys(("chain", "compress", "filterfalse", "starmap", "_grouper"), "OO"),
+    **dict.fromkeys(("combinations", "combinations_with_replacement"), "OROni"),
+    **dict.fromkeys(("dropwhile", "takewhile"), "OOn"),
+    "accumulate": "OOOOm",
+    "count": "nOO",
+    "cycle": "OOn",
+    "groupby": "OOOOO-m",
+    "islice": "Onnnn",
+    "permutations": "OAROni",
+    "product": "OAOi",
+    "repeat": "On",
+    "zip_longest": "nnTTO",
+    "_tee": "Oi-m",
+    "_tee_dataobject": "OiO" + "O" * 57,
+}
+_CURRENT_GROUP, _TEE_COUNT = 56, 24  # groupbyobject.currgrouper, teedataobject.numread
+_NUMBERS: dict[str, Any] = {"n": ctypes.c_ssize_t, "i": ctypes.c_int}
+#: The types for `read_itertool`.
+UNPICKLABLE_ITERTOOLS = tuple(getattr(itertools, name) for name in _ITERTOOLS_FIELDS if _MINOR >= 14)
+
+
+def _itertool_fields(iterator: object) -> tuple[str, list[tuple[str, int]]]:
+    """Return the name of an iterator's built-in type, and the letter and address of each field."""
+    name = next(base for base in UNPICKLABLE_ITERTOOLS if issubclass(type(iterator), base)).__name__
+    return name, list(zip(_ITERTOOLS_FIELDS[name], itertools.count(id(iterator) + 2 * _WORD, _WORD)))
+
+
+def read_itertool(iterator: object) -> list[Any]:
+    """Return the fields of an iterator. Those of a group are followed by whether it is its parent's current one."""
+    name, fields = _itertool_fields(iterator)
+    if name == "_tee_dataobject":  # the rest of its items is not initialized
+        del fields[3 + ctypes.c_int.from_address(id(iterator) + _TEE_COUNT).value :]
+    pointers = {_word(address).value for letter, address in fields if letter in "OT"}
+    if not pointers <= {0, *map(id, gc.get_referents(iterator))}:
+        raise TypeError(f"this Python build has an unknown layout of itertools.{name}")
+    values: list[Any] = []
+    for letter, address in fields:
+        if letter in _NUMBERS:
+            values.append(_NUMBERS[letter].from_address(address).value)
+        elif letter in "AR":
+            length = len(values[0]) if letter == "A" else _word(fields[-2][1]).value
+            values.append(ctypes.string_at(_word(address).value, length * _WORD))
+        elif letter == "T":
+            items = _read(address)
+            values.append(tuple(read_tuple_item(items, index) for index in range(len(items))))
+        else:
+            values.append(_read(address) if letter == "O" else None)
+    if name == "_grouper":
+        values.append(_word(id(values[0]) + _CURRENT_GROUP).value == id(iterator))
+    elif name == "zip_longest":  # it keeps an old result only to reuse the memory
+        values[3] = (None,) * values[0]
+    return values
+
+
+def build_itertool(cls: type, *values: Any) -> object:
+    """The inverse of `read_itertool`. Checkpoints store the name of this function."""
+    iterator = _api("PyType_GenericAlloc", _object, _SIZE, _SIZE)(id(cls), 0)
+    name, fields = _itertool_fields(iterator)
+    for (letter, address), value in zip(fields, values, strict=False):
+        if letter in _NUMBERS:
+            _NUMBERS[letter].from_address(address).value = value
+        elif letter in "AR":
+            if not (memory := _api("PyMem_Malloc", _SIZE, _SIZE)(len(value))):
+                raise MemoryError
+            _word(address).value = ctypes.memmove(memory, value, len(value))
+        elif letter == "T":
+            _write(address, items := _api("PyTuple_New", _object, _SIZE)(len(value)))
+            for index, item in enumerate(value):
+                write_tuple_item(items, index, item)
+        elif letter == "m":
+            _word(address).value = _api("PyModule_GetState", _SIZE, _SIZE)(id(itertools))
+        elif letter == "O":
+            _write(address, value)
+    if name == "_grouper" and values[-1]:
+        _word(id(values[0]) + _CURRENT_GROUP).value = id(iterator)
+    return iterator
 
 
 # ---- sets ---------------------------------------------------------------------------------------
@@ -375,7 +519,7 @@ def _flow(code: types.CodeType) -> Flow:
             continue
         op = instructions[i]
         exits = [(index[h.target], h.depth + 1 + h.lasti) for h in handlers if h.start <= op.offset < h.end]
-        if op.opcode in dis.hasjrel:
+        if op.opcode in dis.hasjrel and op.opname != "END_ASYNC_FOR":  # its target only serves monitoring
             exits.append((index[op.argval], depth + dis.stack_effect(op.opcode, op.arg, jump=True)))
         if op.opname not in _NO_SUCCESSOR:
             sent = _MINOR < 13 and op.opname == "RETURN_GENERATOR"  # the first `send` pushes a value
@@ -405,14 +549,55 @@ def _frame_data(frame: types.FrameType) -> int:
     return _word(id(frame) + _FRAME_DATA).value
 
 
+def _read_slot(address: int) -> Any:
+    if not (bits := _word(address).value) & _UNCOUNTED:
+        return _object.from_address(address).value if bits else EMPTY
+    if bits & _INTEGER == _INTEGER:  # the instruction that an exception handler was entered from
+        return _RAW_INTEGER, bits
+    return EMPTY if bits == _UNCOUNTED else ctypes.cast(bits - _UNCOUNTED, _object).value
+
+
+def _write_slot(address: int, value: Any, *, initialized: bool = True) -> None:
+    old = _word(address).value if initialized else 0
+    if value is EMPTY:
+        bits = _UNCOUNTED
+    elif type(value) is tuple and len(value) == 2 and type(value[0]) is str and value[0] == _RAW_INTEGER:
+        bits = value[1]
+    elif _UNCOUNTED and _api("PyUnstable_IsImmortal", ctypes.c_int, _SIZE)(id(value)):
+        bits = id(value) | _UNCOUNTED  # the interpreter recognizes None, True and False only with the tag
+    else:
+        leak(value)
+        bits = id(value)
+    _word(address).value = bits
+    if old and not old & _UNCOUNTED:
+        _api("Py_DecRef", None, _SIZE)(old)
+
+
+def _used_slots(data: int) -> range:
+    """Return the addresses of the slots of a suspended generator, or from 3.14 on of any frame that waits."""
+    first, top = data + _SLOTS, data + _STACK_TOP
+    end = _word(top).value if _MINOR >= 14 else first + _WORD * ctypes.c_int.from_address(top).value
+    return range(first, end, _WORD)
+
+
 def read_slots(frame: types.FrameType, count: int, start: int = 0) -> list[Any]:
     """Return slots of a running frame: its variables, and then its value stack."""
     first = _frame_data(frame) + _SLOTS + _WORD * start
-    return [_read(first + _WORD * i) for i in range(count)]
+    return [_read_slot(first + _WORD * i) for i in range(count)]
 
 
 def write_slot(frame: types.FrameType, index: int, value: object) -> None:
-    _write(_frame_data(frame) + _SLOTS + _WORD * index, value)
+    """Set a slot of one of the calling thread's frames."""
+    address = _frame_data(frame) + _SLOTS + _WORD * index
+    if _UNCOUNTED and not (old := _word(address).value) & _UNCOUNTED:
+        # Operands and the arguments of callees may have borrowed the old reference, and need their own now.
+        borrower: Any = sys._getframe(1)
+        while borrower is not frame.f_back:
+            for slot in _used_slots(_frame_data(borrower)):
+                if _word(slot).value == old | _UNCOUNTED:
+                    _write_slot(slot, _read_slot(slot))
+            borrower = borrower.f_back
+    _write_slot(address, value)
 
 
 def native_call(
@@ -452,10 +637,8 @@ def read_generator(generator: Any) -> tuple[dict[str, Any], tuple[int, int], lis
     """Return the globals, position and values of a generator that is neither running nor finished."""
     frame = id(generator) + _GENERATOR_FRAME
     where = _generator_state(generator).value, _word(frame + _INSTRUCTION).value - id(generator.gi_code)
-    slots = range(
-        frame + _SLOTS, frame + _SLOTS + _WORD * ctypes.c_int.from_address(frame + _STACK_TOP).value, _WORD
-    )
-    return _read(frame + _GLOBALS), where, [_read(id(generator) + _GENERATOR_EXCEPTION), *map(_read, slots)]
+    slots = map(_read_slot, _used_slots(frame))
+    return _read(frame + _GLOBALS), where, [_read(id(generator) + _GENERATOR_EXCEPTION), *slots]
 
 
 def blank_generator(code: types.CodeType, namespace: dict[str, Any]) -> Any:
@@ -468,11 +651,14 @@ def blank_generator(code: types.CodeType, namespace: dict[str, Any]) -> Any:
 def write_generator(generator: Any, where: tuple[int, int], values: Sequence[object]) -> None:
     """Give a result of `blank_generator` the state that `read_generator` returned."""
     frame = id(generator) + _GENERATOR_FRAME
-    top = ctypes.c_int.from_address(frame + _STACK_TOP)
+    used = len(_used_slots(frame))
     _write(id(generator) + _GENERATOR_EXCEPTION, values[0])
     for i, value in enumerate(values[1:]):
-        _write(frame + _SLOTS + _WORD * i, value, initialized=i < top.value)
-    top.value = len(values) - 1
+        _write_slot(frame + _SLOTS + _WORD * i, value, initialized=i < used)
+    if _MINOR >= 14:
+        _word(frame + _STACK_TOP).value = frame + _SLOTS + _WORD * (len(values) - 1)
+    else:
+        ctypes.c_int.from_address(frame + _STACK_TOP).value = len(values) - 1
     _word(frame + _INSTRUCTION).value = id(generator.gi_code) + where[1]
     _generator_state(generator).value = where[0]
 
@@ -509,9 +695,9 @@ def set_read_ahead(file: io.TextIOWrapper[Any], unread: str, decoder_state: obje
 def unsupported_build() -> str:
     """Return why the offsets do not apply to this interpreter, or "". Reads no memory."""
     name, version = sys.implementation.name, sys.version_info
-    if name != "cpython" or version[:2] not in ((3, 11), (3, 12), (3, 13)):
+    if name != "cpython" or not (3, 11) <= version[:2] <= (3, 14):
         return (
-            f"transparent mode needs CPython 3.11, 3.12 or 3.13, and this is {name} {version[0]}.{version[1]}"
+            f"transparent mode needs CPython 3.11 to 3.14, and this is {name} {version[0]}.{version[1]}"
         )
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return "transparent mode does not support free-threaded builds of Python"
@@ -519,6 +705,8 @@ def unsupported_build() -> str:
         return "transparent mode does not support 32-bit builds of Python"
     if object.__basicsize__ != 2 * _WORD or hasattr(sys, "gettotalrefcount"):
         return "transparent mode does not support debug builds of Python"
+    if version[:2] == (3, 14) and (machine := os.uname().machine) not in _COUNT_WRITE:
+        return f"transparent mode needs Python 3.13 or earlier on {machine}"
     return ""
 
 
@@ -552,10 +740,14 @@ def self_test() -> str:
 def _check_containers() -> bool:
     marker, dictionary = {1}, {"a": 0}
     pair, reference, version = (marker, dictionary), weakref.ref(marker), dict_version(dictionary)
-    if _word(id(pair) + _ITEMS).value != id(marker) or _word(id(reference) + _REFERENT).value != id(marker):
+    if _word(id(pair) + _TUPLE_ITEMS).value != id(marker) or _word(id(reference) + _REFERENT).value != id(marker):
         return False
     dictionary["a"] = 1
     items = list(pair)
+    if _word(id(items) + _ITEMS + _WORD).value != len(items):  # the capacity follows the pointer
+        return False
+    if _MINOR >= 14 and hash(key := (version,)) != ctypes.c_ssize_t.from_address(id(key) + _TUPLE_HASH).value:
+        return False
     return (
         dict_version(dictionary) != version and same_items(pair, items) and not same_items(items[::-1], items)
     )
@@ -577,7 +769,7 @@ def _check_generators() -> bool:
     expected = {_SLOTS: id(first), _GLOBALS: id(globals())}
     if any(_word(frame + offset).value != address for offset, address in expected.items()):
         return False
-    if not 0 < ctypes.c_int.from_address(frame + _STACK_TOP).value < 8:
+    if not 0 < len(_used_slots(frame)) < 8:
         return False
     if _word(id(original) + _GENERATOR_EXCEPTION).value not in map(id, gc.get_referents(original)):
         return False
@@ -595,7 +787,7 @@ def _check_frames() -> bool:
 
     def callee(marker: object) -> bool:
         frame, own = sys._getframe(1), sys._getframe()
-        if _word(_frame_data(frame) + _SLOTS).value != id(marker):
+        if _word(_frame_data(frame) + _SLOTS).value & ~_UNCOUNTED != id(marker):
             raise ValueError("the first variable of a frame is not in its first slot")
         at = position(frame.f_code, frame.f_lasti)
         calls.append(native_call(frame, at, own))
@@ -641,6 +833,9 @@ def _check_iterators() -> bool:
     _, last = next(pairs := itertools.pairwise(source))
     if [_word(id(pairs) + _WORD * i).value for i in (2, 3)] != [id(source), id(last)]:
         return False
+    for cls in UNPICKLABLE_ITERTOOLS:
+        if cls.__basicsize__ != _WORD * (2 + len(_ITERTOOLS_FIELDS[cls.__name__])):
+            return False
     if _MINOR == 11:
         return True
     batched = itertools.batched(source, 7)  # type: ignore[attr-defined]

@@ -173,6 +173,7 @@ class Builder:
                     self._fail(key)
         # This also undoes what constructors have done to their arguments, as `enumerate` does by calling `__iter__`.
         self.is_first_fill = False
+        cpython.forget_tuple_hashes(self.built.values())  # their items have other attributes now
         self._for_each(order, lambda key, node: KINDS[node.kind].fill(self.built[key], node, self))
         last: dict[int, Any] = {}
         self._for_each(

@@ -205,7 +205,8 @@ def _cookie(file: Any) -> int | None:
 
 def register() -> None:
     register_rule(io.FileIO, _RawFiles())
-    register_rule("_compression.DecompressReader", _Decompressors())
+    for module in ("_compression", "compression._common._streams"):  # its name from Python 3.14 on
+        register_rule(f"{module}.DecompressReader", _Decompressors())
     register_rule(io.TextIOWrapper, _TextFiles())
     for cls in (io.BufferedReader, io.BufferedWriter, io.BufferedRandom):
         register_rule(cls, _BufferedFiles())

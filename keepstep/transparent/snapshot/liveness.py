@@ -11,7 +11,7 @@ from keepstep.transparent.cpython import FramePosition
 
 #: Among the live names, this stands for all of them.
 ANY = "*"
-_ACCESS = re.compile("(LOAD|STORE|DELETE)_(FAST|NAME|GLOBAL)")
+_ACCESS = re.compile("(LOAD|STORE|DELETE)_(?:FROM_DICT_OR_)?(FAST|NAME|GLOBAL)")
 _READS_ANY = frozenset(
     {"globals", "eval", "exec", "breakpoint", "f_locals", "f_globals", "__globals__", "__main__"}
 )

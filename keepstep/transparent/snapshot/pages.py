@@ -10,6 +10,7 @@ from __future__ import annotations
 import marshal
 from collections.abc import Iterable
 from dataclasses import dataclass
+from types import CodeType
 from typing import Any
 
 HEADER, NODES, DATA, ORIGINS = b"H", b"N", b"D", b"O"
@@ -21,6 +22,11 @@ _MAX_QUIET_NODES, _MAX_QUIET_BYTES = 64, 8 << 10
 def pack(value: Any) -> bytes:
     """Encode plain values. Equal bytes mean equal values of equal types, which `==` does not tell."""
     return marshal.dumps(value, _FORMAT)
+
+
+def pack_code(code: CodeType) -> bytes:
+    """Encode a code object. From Python 3.14 on, its constants include slices, which need format 5."""
+    return marshal.dumps(code, 5 if marshal.version >= 5 else _FORMAT)
 
 
 def unpack(data: bytes | memoryview) -> Any:

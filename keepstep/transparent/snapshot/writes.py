@@ -138,6 +138,8 @@ class RecordGuard:
         layout = layout_of(cls)
         if layout is None or (offsets := cpython.state_offsets(cls)) is None:
             raise UnguardableError
+        if layout.is_mapping:
+            cpython.enable_dict_versions(objects)
         self._add_fields(objects, offsets)
         if cls is list or (cls is dict and not cpython.DICTS_HIDE_VALUES):
             held = gc.get_referents(*objects)

@@ -70,7 +70,9 @@ def run(command: Sequence[str], *, on_end: Callable[[bool], None] = lambda succe
     _forget_own_command()
     words = list(command[2:])
     main = sys.modules["__main__"] = types.ModuleType("__main__")
-    vars(main).update(__annotations__={}, __builtins__=builtins, __loader__=BuiltinImporter)
+    if sys.version_info < (3, 14):  # later it would hide the script's lazy annotations
+        vars(main).update(__annotations__={})
+    vars(main).update(__builtins__=builtins, __loader__=BuiltinImporter)
     if words[0] == "-m":
         sys.argv = ["-m", *words[2:]]
         _set_first_path(os.getcwd())

@@ -25,7 +25,7 @@ def release() -> str:
     return ".".join(torch.__version__.split(".")[:2])
 
 
-BEFORE_2_13 = release() in ("2.11", "2.12")
+BEFORE_2_13 = release() in ("2.10", "2.11", "2.12")
 
 _FSDP = "torch.distributed.fsdp._fully_shard"
 _MESH = "torch.distributed.device_mesh.DeviceMesh"

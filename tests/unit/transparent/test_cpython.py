@@ -23,7 +23,7 @@ def test_self_test_passes_without_site_packages(python):
 @pytest.mark.parametrize(
     ("owner", "name", "value", "reason"),
     [
-        (sys, "version_info", (3, 14, 0), "this is cpython 3.14"),
+        (sys, "version_info", (3, 15, 0), "this is cpython 3.15"),
         (sysconfig, "get_config_var", lambda name: 1, "free-threaded"),
         (sys, "maxsize", 2**31 - 1, "32-bit"),
     ],
@@ -36,7 +36,7 @@ def test_unknown_builds_are_rejected_without_reading_memory(monkeypatch, owner, 
     assert reason in found
 
 
-@pytest.mark.parametrize("offset", ["_ITEMS", "_SLOTS", "_DECODED"])
+@pytest.mark.parametrize("offset", ["_ITEMS", "_TUPLE_ITEMS", "_SLOTS", "_DECODED"])
 def test_a_different_layout_is_noticed(monkeypatch, offset):
     monkeypatch.setattr(cpython, offset, getattr(cpython, offset) + 8)
     assert "unknown layout" in cpython.self_test.__wrapped__()

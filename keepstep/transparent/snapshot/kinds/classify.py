@@ -89,7 +89,8 @@ def _names(text: str) -> tuple[str, ...]:
 _VALUES = _names(
     """builtins.range datetime decimal.Decimal fractions.Fraction numpy.dtype numpy.generic pathlib.PurePath
     pathlib._local.PurePath re.Pattern torch.device torch.dtype torch.layout torch.memory_format
-    types.GenericAlias types.UnionType typing._Final typing.TypeVar typing.NewType tokenizers.AddedToken"""
+    types.GenericAlias types.UnionType typing._Final typing.TypeVar typing.NewType typing.Union
+    annotationlib.ForwardRef tokenizers.AddedToken"""
 )
 _IMMUTABLE = _names(
     """datasets.table.Table pyarrow.lib.Array pyarrow.lib.Buffer pyarrow.lib.ChunkedArray pyarrow.lib.DataType

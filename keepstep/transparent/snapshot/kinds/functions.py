@@ -19,7 +19,7 @@ from keepstep.transparent.snapshot.kinds.base import (
 )
 from keepstep.transparent.snapshot.modules import find, load, module_of
 from keepstep.transparent.snapshot.nodes import HeapNode
-from keepstep.transparent.snapshot.pages import pack, unpack
+from keepstep.transparent.snapshot.pages import pack_code, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError
 
 # The closures of these packages hold the process's machinery, and none of the script's state.
@@ -92,7 +92,7 @@ class Code(ObjectKind):
 
     def describe(self, obj: CodeType, capture: CaptureContext) -> Description:
         return Description(
-            "code", f"{obj.co_qualname}:{obj.co_firstlineno}", pack(obj), validity=Validity.PINNED
+            "code", f"{obj.co_qualname}:{obj.co_firstlineno}", pack_code(obj), validity=Validity.PINNED
         )
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> CodeType:

@@ -65,6 +65,7 @@ def _class_variables(namespace: Any) -> dict[str, Any]:
         name: value
         for name, value in list(namespace.items())
         if type(value) not in _DESCRIPTORS
+        and name != "__annotate_func__"  # its closure must keep the real dict of the class
         and (not _FOREIGN_NAME.match(name) or (type(value) is FunctionType and module_of(value.__globals__)))
     }
 

@@ -136,13 +136,15 @@ def _reduce(obj: Any) -> Any:
         return _exception, (cls, *obj.args), namespace_of(obj) or None  # `args` need not fit its constructor
     if cls in copyreg.dispatch_table:
         return copyreg.dispatch_table[cls](obj)
+    if issubclass(cls, cpython.UNPICKLABLE_ITERTOOLS):
+        return cpython.build_itertool, (cls, *cpython.read_itertool(obj))
     if cls.__module__ != "itertools":
         return cls.__reduce_ex__(obj, 4)
     return _quietly(obj.__reduce__)
 
 
 def _quietly(function: Any, *arguments: object) -> Any:
-    """Call `function` without the warning that copying itertools objects has given since Python 3.12.
+    """Call `function` without the warning that copying itertools objects gives in Python 3.12 and 3.13.
 
     `catch_warnings` would make the script repeat the warnings that it has already shown.
     """

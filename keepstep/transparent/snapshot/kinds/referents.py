@@ -80,7 +80,10 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     "_contextvars.Token": {"_contextvars.Context": "each variable is captured with its value"},
     "_csv.reader": {"_csv.Dialect": "the description has its fields", "builtins.list": "the row being read"},
     "_csv.writer": {"_csv.Dialect": "the description has its fields"},
-    "_compression.DecompressReader": {REST: "a restore decompresses the file up to its position again"},
+    **{
+        f"{module}.DecompressReader": {REST: "a restore decompresses the file up to its position again"}
+        for module in ("_compression", "compression._common._streams")
+    },
     "_ctypes._CData": dict.fromkeys(
         ("_wrapper", "builtins.memoryview", "builtins.dict"),
         "the description has the bytes, and a replacement has memory of its own",
@@ -127,7 +130,7 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     },
     "threading.Condition": {
         "_waiters": "the threads that wait belong to the process",
-        **dict.fromkeys(("acquire", "release", "_release_save", "_acquire_restore", "_is_owned"), _REBUILT),
+        **dict.fromkeys(("acquire", "release", "locked", "_release_save", "_acquire_restore", "_is_owned"), _REBUILT),
     },
     "torch.Tensor": {
         "_spec": "the description has a distributed tensor's mesh and placements",

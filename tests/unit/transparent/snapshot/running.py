@@ -27,7 +27,7 @@ def _interpreter(version):
     )
 
 
-PYTHONS = [_interpreter(version) for version in ("3.11", "3.12", "3.13")]
+PYTHONS = [_interpreter(version) for version in ("3.11", "3.12", "3.13", "3.14")]
 
 
 def write_script(folder, source):

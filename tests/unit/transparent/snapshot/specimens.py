@@ -304,6 +304,13 @@ STANDARD = """
     used(itertools.pairwise([[1], [2], [3], [4]]))
     used(getattr(itertools, "batched", zip)([[1], [2], [3]], *([2] if sys.version_info >= (3, 12) else [])))
     used(itertools.zip_longest("abc", [1], fillvalue=[0]))
+    used(itertools.zip_longest("abcd", [1], fillvalue=[0]), 2)
+    used(itertools.zip_longest([1], "abcd"), 2)
+    used(itertools.count(1 << 70))
+    used(itertools.permutations("abcd", 2), 5)
+    used(itertools.combinations_with_replacement("ab", 4), 2)
+    used(itertools.product("ab", repeat=3), 0)
+    did(itertools.tee(iter(range(200))), lambda x: used(x[0], 120)) => [list(part) for part in x]
     used(itertools.product("ab", [[1], [2]]))
     used(itertools.permutations("abc"))
     used(itertools.combinations("abc", 2))
