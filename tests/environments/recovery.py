@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -52,7 +51,9 @@ def assert_recovers(
 ) -> None:
     """Run the job of `mode` in `folder`. `wrap` and `environment` apply to Keepstep's commands."""
     script = [*COMMANDS[mode], *arguments]
-    shutil.copy(SCRIPTS / script[0], folder)
+    # From Python 3.14 on, loader workers import the script.
+    source = (SCRIPTS / script[0]).read_text()
+    (folder / script[0]).write_text(source.replace("\nmain()\n", '\nif __name__ == "__main__":\n    main()\n'))
     torchrun = "-m torch.distributed.run --nproc-per-node 2 --local-addr 127.0.0.1 --rdzv-backend c10d"
     run([sys.executable, *torchrun.split(), "--rdzv-endpoint", "127.0.0.1:0", *script], folder, {})
     baseline = _take_steps(folder)

@@ -1,9 +1,14 @@
 """The self-test passes on each supported interpreter, and turns others down before it reads any memory."""
 
+import argparse
+import asyncio
+import contextlib
 import os
 import subprocess
 import sys
 import sysconfig
+from pathlib import Path
+from types import CodeType
 
 import pytest
 
@@ -40,3 +45,30 @@ def test_unknown_builds_are_rejected_without_reading_memory(monkeypatch, owner, 
 def test_a_different_layout_is_noticed(monkeypatch, offset):
     monkeypatch.setattr(cpython, offset, getattr(cpython, offset) + 8)
     assert "unknown layout" in cpython.self_test.__wrapped__()
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        *("d['a'] = []", "d['b'] = 0", "d[0] = 0", "del d['a']", "d.pop('a')", "d.popitem()", "d.clear()"),
+        *("d.update(a=[])", "d |= {'b': 0}", "d.setdefault('b')", "exec('global a; a = []', d)"),
+    ],
+)
+def test_every_write_gives_a_dict_a_version_that_no_other_has_had(write):
+    code, versions = compile(write, "<write>", "exec"), set()
+    for _ in range(100):  # until the instructions are specialized, and addresses are reused
+        dictionary = {"a": [], "__builtins__": {}}
+        versions |= {cpython.dict_version(dictionary), cpython.dict_version(dictionary)}
+        exec(code, {"d": dictionary})
+        versions.add(cpython.dict_version(dictionary))
+    assert len(versions) == 200
+
+
+@pytest.mark.parametrize("module", [argparse, asyncio.tasks, contextlib])
+def test_stack_depths_stay_within_the_compilers_own(module):
+    source = Path(module.__file__).read_text() + "\nasync def f(a):\n async for b in a: b()\n a()"
+    codes = [compile(source, module.__name__, "exec")]
+    for code in codes:
+        codes += [inner for inner in code.co_consts if type(inner) is CodeType]
+        depths = cpython.position(code, 0).flow.depths.values()
+        assert min(depths) == 0 and max(depths) <= code.co_stacksize, code

@@ -218,6 +218,8 @@ class Reduced(ObjectKind):
             return describe_single(obj, Content.SEALED, capture)
         if function is iter:  # an iterator over a dict or set becomes one over a list of the remaining items
             name, state = "iterator", state or None
+        elif issubclass(type(obj), BaseException) and type(state) is dict:
+            state = state or None  # an empty dict only exists once a capture has asked for it
         rest = [state, None if items is None else list(items), None if pairs is None else list(pairs)]
         return Description("reduced", name, None, [*rest, function, *arguments], owning_global=owning_global)
 

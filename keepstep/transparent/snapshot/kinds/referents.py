@@ -427,6 +427,8 @@ def _has_no_state(obj: Any) -> bool:
     cls: Any = type(obj)
     if cls is FunctionType:
         return obj.__closure__ is None and not is_user_namespace(obj.__globals__)
+    if cls is tuple:  # iterating would crash on the NULL that `zip_longest` keeps for an exhausted input
+        return False
     if cls is dict:
         return "__name__" in obj and module_of(obj) is not None
     return cls in _CONSTANT_TYPES or issubclass(cls, (type, ModuleType)) or is_inline(obj)
