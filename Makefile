@@ -15,10 +15,13 @@ CUDA_TORCH := 2.14.1
 CUDA_HEADERS := nvidia-cuda-crt==13.0.88 nvidia-cuda-cccl==13.0.85
 TORCH_VENV ?= build/venv-torch-$(TORCH)
 # The builds of `make test-pythons`, and the PyTorch of each. .venv covers Python 3.11.
-PYTHONS ?= 3.12 3.13
+PYTHONS ?= 3.12 3.13 3.14
 CONDA_TORCH_3.11 := 2.13.0
 CONDA_TORCH_3.12 := 2.13.0
 CONDA_TORCH_3.13 := 2.14.1
+# Older than the supported releases, but the only build for 3.14 that CI can get. The lane uses nothing that it lacks.
+CONDA_TORCH_3.14 := 2.10.0
+RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
@@ -172,7 +175,9 @@ test-pythons: $(PYTHONS:%=test-python-%)
 test-python-%: python-%
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
-	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py
+	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py \
+	  $(foreach script,language files interpreter,'$(RESTORE_TEST)[$(script).py-$*]') \
+	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 
 test-torch:
 	$(if $(TORCH),,$(error Name a version: make test-torch TORCH=2.11.0))

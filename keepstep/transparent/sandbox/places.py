@@ -70,7 +70,9 @@ class Places:
     def release(self) -> None:
         """Remove what the sandbox has written."""
         _remove_scratch(self._scratch)
-        os.close(self._lock)
+        # Children such as a fork server still use the mounts on it, which another spare's sweep would detach.
+        if paths.status(self.stage) is None:
+            os.close(self._lock)
 
 
 def is_shared_with_job(path: str) -> bool:

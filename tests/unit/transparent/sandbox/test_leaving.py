@@ -119,6 +119,20 @@ def test_children_of_the_warm_up_follow_to_the_real_files(site):
     assert sorted(site.files()) == ["forked", "program"]
 
 
+def test_children_of_the_warm_up_keep_their_files_when_the_next_spare_starts(site):
+    site.run("""
+        code = "from keepstep.transparent.sandbox.places import Places; input(); Places().release()"
+        spare = subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE)
+        sandbox.enter()
+        program = subprocess.Popen(["sh", "-c", "read line; touch $BASE/cwd/program"], stdin=subprocess.PIPE)
+        sandbox.leave()
+        spare.communicate(b"\\n")
+        program.communicate(b"\\n")
+        assert spare.returncode == program.returncode == 0
+    """)
+    assert sorted(site.files()) == ["program"]
+
+
 @pytest.mark.parametrize("site", ["overlay"], indirect=True)
 def test_later_mounts_of_the_host_appear(site):
     site.run("""

@@ -41,8 +41,8 @@ def failures(python, lists, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("python", [python for python in PYTHONS if python.values[0] != sys.executable])
-def test_standard_types_are_restored_on_the_other_versions(tmp_path, python):
+@pytest.mark.parametrize("python", PYTHONS)
+def test_standard_types_are_restored_on_every_version(tmp_path, python):
     found, _ = failures(python, ["STANDARD", "UNCOPYABLE"], tmp_path)
     assert not found, "\n".join(found)
 
