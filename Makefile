@@ -176,7 +176,7 @@ test-python-%: python-%
 	PYTHONPATH="$(CURDIR)" CUDA_VISIBLE_DEVICES= build/python-$*/bin/python -m pytest --junitxml=$(JUNIT)/python-$*.xml \
 	  tests/environments/check_interpreter.py tests/unit/agent/workers/test_process.py \
 	  tests/unit/transparent/test_bootstrap.py tests/unit/transparent/test_cpython.py \
-	  $(foreach script,language files interpreter,'$(RESTORE_TEST)[$(script).py-$*]') \
+	  $(foreach script,language files interpreter threads,'$(RESTORE_TEST)[$(script).py-$*]') \
 	  'tests/unit/transparent/snapshot/test_types.py::test_standard_types_are_restored_on_every_version[$*]'
 
 test-torch:

@@ -586,13 +586,34 @@ def read_slots(frame: types.FrameType, count: int, start: int = 0) -> list[Any]:
     return [_read_slot(first + _WORD * i) for i in range(count)]
 
 
+class ThreadMovedError(Exception):
+    """A thread has left the instruction at which it was blocked."""
+
+
+def read_blocked_slots(frame: types.FrameType, count: int, callee: types.FrameType, offset: int) -> list[Any]:
+    """Like `read_slots`, for another thread. Raises ThreadMovedError unless `callee` is still at `offset`.
+
+    `callee` is a frame above `frame` whose code has no loop. The collector must be paused.
+    """
+    memory = (_SIZE * count).from_address(_frame_data(frame) + _SLOTS)
+    # Threads switch only at calls and loops, so none can run between either check and the read that it guards.
+    words = array("Q", memory[:] if callee.f_lasti == offset else ())
+    pointers = array(
+        "Q", [bits & ~_UNCOUNTED for bits in words if bits > _UNCOUNTED and bits & _INTEGER != _INTEGER]
+    )
+    objects, length = _OBJECTS.from_address(pointers.buffer_info()[0]), len(pointers)
+    if (_kept_alive := objects[:length] if callee.f_lasti == offset else None) is None:
+        raise ThreadMovedError
+    return [_read_slot(words.buffer_info()[0] + _WORD * i) for i in range(count)]
+
+
 def write_slot(frame: types.FrameType, index: int, value: object) -> None:
-    """Set a slot of one of the calling thread's frames."""
+    """Set a slot. If the frame is another thread's, the caller must keep the old value alive."""
     address = _frame_data(frame) + _SLOTS + _WORD * index
     if _UNCOUNTED and not (old := _word(address).value) & _UNCOUNTED:
         # Operands and the arguments of callees may have borrowed the old reference, and need their own now.
         borrower: Any = sys._getframe(1)
-        while borrower is not frame.f_back:
+        while borrower is not None and borrower is not frame.f_back:
             for slot in _used_slots(_frame_data(borrower)):
                 if _word(slot).value == old | _UNCOUNTED:
                     _write_slot(slot, _read_slot(slot))
@@ -696,9 +717,7 @@ def unsupported_build() -> str:
     """Return why the offsets do not apply to this interpreter, or "". Reads no memory."""
     name, version = sys.implementation.name, sys.version_info
     if name != "cpython" or not (3, 11) <= version[:2] <= (3, 14):
-        return (
-            f"transparent mode needs CPython 3.11 to 3.14, and this is {name} {version[0]}.{version[1]}"
-        )
+        return f"transparent mode needs CPython 3.11 to 3.14, and this is {name} {version[0]}.{version[1]}"
     if sysconfig.get_config_var("Py_GIL_DISABLED"):
         return "transparent mode does not support free-threaded builds of Python"
     if sys.maxsize < 1 << 32:
@@ -740,7 +759,9 @@ def self_test() -> str:
 def _check_containers() -> bool:
     marker, dictionary = {1}, {"a": 0}
     pair, reference, version = (marker, dictionary), weakref.ref(marker), dict_version(dictionary)
-    if _word(id(pair) + _TUPLE_ITEMS).value != id(marker) or _word(id(reference) + _REFERENT).value != id(marker):
+    if _word(id(pair) + _TUPLE_ITEMS).value != id(marker) or _word(id(reference) + _REFERENT).value != id(
+        marker
+    ):
         return False
     dictionary["a"] = 1
     items = list(pair)

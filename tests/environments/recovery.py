@@ -53,7 +53,9 @@ def assert_recovers(
     script = [*COMMANDS[mode], *arguments]
     # From Python 3.14 on, loader workers import the script.
     source = (SCRIPTS / script[0]).read_text()
-    (folder / script[0]).write_text(source.replace("\nmain()\n", '\nif __name__ == "__main__":\n    main()\n'))
+    (folder / script[0]).write_text(
+        source.replace("\nmain()\n", '\nif __name__ == "__main__":\n    main()\n')
+    )
     torchrun = "-m torch.distributed.run --nproc-per-node 2 --local-addr 127.0.0.1 --rdzv-backend c10d"
     run([sys.executable, *torchrun.split(), "--rdzv-endpoint", "127.0.0.1:0", *script], folder, {})
     baseline = _take_steps(folder)

@@ -58,6 +58,7 @@ NOT_DRILLED_HERE = {
     "corrupted.py": "corrupts a weight on purpose",
     "drill_results.py": "fails its drills on purpose",
     "example-gpt.py": "a plain DDP loop like the other examples; the demo's tests kill it",
+    "helper_threads.py": "drilled in test_heap.py",
     "hidden_state.py": "drilled in test_heap.py",
     "imports_init.py": "uses model-aware mode",
     "library_state.py": "drilled in test_verification.py",

@@ -25,3 +25,9 @@ def test_an_object_that_is_captured_in_part_is_named_before_and_after_a_failure(
 
 def test_a_late_setting_of_fsdp_and_a_kept_future(tmp_path):
     check(tmp_path, JobDescription("late_settings.py", preload=["torch.distributed.fsdp"]), [Kill(8)])
+
+
+def test_idle_threads_continue_with_their_variables(tmp_path):
+    plan = [Drills(), Kill(16), Kill(23, ranks=(0,))]
+    outcome = check(tmp_path, JobDescription("helper_threads.py", options=DRILLS), plan)
+    assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()

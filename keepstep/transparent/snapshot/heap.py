@@ -41,6 +41,7 @@ from keepstep.transparent.snapshot.process import BOOKKEEPING, ProcessState
 from keepstep.transparent.snapshot.rules import rule_for
 from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.snapshot.storages import StorageStore
+from keepstep.transparent.snapshot.threads import HelperThreads
 from keepstep.transparent.snapshot.walker import HeapWalker
 
 standard_rules.register()
@@ -119,6 +120,7 @@ class Heap:
         self._storages, self._isolated = storages, isolated
         self._walker = HeapWalker(storages, isolated=isolated)
         self._stack, self._modules, self._process = Stack(), UserModules(), ProcessState()
+        self._threads = HelperThreads(self._stack)
         self._root, self._site, self._established = 0, "", 1
         self._pages: tuple[bytes, ...] = ()
         self._image: Image | None = None
@@ -141,6 +143,7 @@ class Heap:
                 self._found_late.append(self._paths(walker.capture.bulk.check_some()))
                 self._walk(frames, extra, with_storages=True)
                 problems = [] if self._isolated else self._stack.problems(frames)
+                problems += self._threads.problems(lambda key: walker.node(key).born <= self._established)
                 where = paths(self._root, walker.node, walker.problems)
                 problems += [Problem(path, *walker.problems[key]) for key, path in where.items()][
                     :_MAX_REPORTED
@@ -270,7 +273,7 @@ class Heap:
         }
         if frames:
             roots["__main__"] = frames[0].f_globals
-        roots |= self._stack.read(frames) | {_EXTRA: extra} | self._process.capture()
+        roots |= self._stack.read(frames) | self._threads.read() | {_EXTRA: extra} | self._process.capture()
         for module, name in sorted(self.adopted):
             roots[f"{ADOPTED}{module}:{name}"] = _adopted_value(module, name)
         return roots
@@ -335,7 +338,7 @@ class Heap:
             RestoreError: If it is impossible. The process is then unusable.
         """
         try:
-            with collector_paused():
+            with collector_paused(), self._threads.held(image.table[image.header.root].meta):
                 return self._restore(image, self._stack.script_frames(stack))
         except RestoreError:
             raise
@@ -364,6 +367,7 @@ class Heap:
         _restore_held(builder, matching.own)
         if not self._isolated:
             self._stack.write(frames, roots)
+            self._threads.write(roots)
             self._process.restore(roots)
             is_assumed = self._storages.is_assumed_constant
             self.assumptions = assumptions_of(image, is_assumed, self._process.compiler.unverified)

@@ -7,7 +7,6 @@ import gc
 import hashlib
 import operator
 import sys
-import threading
 from collections.abc import Sequence
 from contextvars import Context
 from dataclasses import dataclass
@@ -15,8 +14,10 @@ from types import (
     BuiltinFunctionType,
     CodeType,
     FrameType,
+    FunctionType,
     GeneratorType,
     MethodDescriptorType,
+    MethodType,
     MethodWrapperType,
 )
 from typing import Any
@@ -29,7 +30,7 @@ from keepstep.transparent.snapshot.kinds.base import UNREAD, Scope
 from keepstep.transparent.snapshot.kinds.classify import KINDS, STAND_INS, kind_of
 from keepstep.transparent.snapshot.layout import InstanceLayout, layout_of
 from keepstep.transparent.snapshot.liveness import ANY, live_names
-from keepstep.transparent.snapshot.modules import is_user_namespace, namespace_of
+from keepstep.transparent.snapshot.modules import namespace_of
 
 _MAX_OUTPUT_FIELDS = 64
 # Native code or a library may hold such an object and use it, although the variable is never read.
@@ -40,6 +41,7 @@ _SHAREABLE = [
 # C functions that call Python code once, and so have no progress of their own.
 _CALL_ONCE = (builtins.exec, builtins.eval, builtins.__import__, operator.call, Context.run)
 _RESUME_GENERATOR = (builtins.next, GeneratorType.send, GeneratorType.__next__)
+_CALL_ITERATOR: type = type(iter(int, 0))  # as in `for task in iter(tasks.get, None)`
 _NATIVE_CALLABLES = (BuiltinFunctionType, MethodDescriptorType, MethodWrapperType, type(object.__init__))
 
 
@@ -52,6 +54,24 @@ class _Call:
     slots: tuple[str, ...]
     live: frozenset[str]
     dead: frozenset[str]
+    first_offset: int
+
+
+def _first_offset(at: cpython.FramePosition) -> int:
+    """Return the offset of an instruction, or that of its first copy in the condition of a `while` loop.
+
+    Before Python 3.14 the condition is compiled twice. A `finally` block has more copies, or two at different depths.
+    """
+    own, flow = at.instruction, at.flow
+    copies = [
+        i
+        for i, op in enumerate(flow.instructions)
+        if (op.opcode, op.positions) == (own.opcode, own.positions)
+    ]
+    has_columns = own.positions is not None and own.positions.col_offset is not None
+    if has_columns and len(copies) == 2 and flow.depths.get(copies[0]) == flow.depths.get(copies[1]):
+        return flow.instructions[copies[0]].offset
+    return own.offset
 
 
 def _is_output(value: Any) -> bool:
@@ -73,7 +93,7 @@ def _holds_autograd_nodes(container: Any, layout: InstanceLayout) -> bool:
 
 
 class Stack:
-    """Reads and writes the frames of the calling thread.
+    """Reads and writes frames.
 
     Attributes:
         unread: The addresses of the values that the last capture has kept although their variables are dead.
@@ -89,36 +109,55 @@ class Stack:
     def script_frames(stack: Sequence[FrameType]) -> list[FrameType]:
         return [frame for frame in stack if not str(frame.f_globals.get("__name__")).startswith("keepstep.")]
 
-    def site(self, frames: Sequence[FrameType]) -> str:
+    def site(self, frames: Sequence[FrameType], *, merges_copies: bool = False) -> str:
+        """Return a digest of where the frames wait. With `merges_copies`, a loop's condition is one place."""
         places = [
             (
                 frame.f_code.co_qualname,
                 frame.f_code.co_firstlineno,
-                self._call(frame).position.instruction.offset,
+                self._call(frame).first_offset
+                if merges_copies
+                else self._call(frame).position.instruction.offset,
             )
             for frame in frames
         ]
         return hashlib.sha256(repr(places).encode()).hexdigest()[:16]
 
-    def read(self, frames: Sequence[FrameType]) -> dict[str, Scope]:
-        """Return the variables and pending values of each frame, by a label that is unique."""
-        self.unread = set()
+    def read(
+        self, frames: Sequence[FrameType], blocked: tuple[FrameType, int] | None = None
+    ) -> dict[str, Scope]:
+        """Return the variables and pending values of each frame, by a label that is unique.
+
+        Read the calling thread first. For another, pass `blocked` as for `cpython.read_blocked_slots`.
+        """
+        if blocked is None:
+            self.unread = set()
         scopes = {}
         for label, frame in _labelled(frames):
             call = self._call(frame)
-            values = dict(zip(call.slots, cpython.read_slots(frame, len(call.slots)), strict=True))
+            count = len(call.slots)
+            slots = (
+                cpython.read_blocked_slots(frame, count, *blocked)
+                if blocked
+                else cpython.read_slots(frame, count)
+            )
+            values = dict(zip(call.slots, slots, strict=True))
             values.update({name: self._if_needed(values[name]) for name in call.dead})
             scopes[label] = Scope(frame.f_code.co_qualname, values)
         return scopes
 
-    def write(self, frames: Sequence[FrameType], scopes: dict[str, Scope]) -> None:
-        """The inverse of `read`."""
+    def write(
+        self, frames: Sequence[FrameType], scopes: dict[str, Scope], *, keeps_old: bool = False
+    ) -> None:
+        """The inverse of `read`. Another thread needs `keeps_old`, because its calls may still use the old values."""
         for label, frame in _labelled(frames):
             own = cpython.read_slots(frame, len(self._call(frame).slots))
             for index, (old, new) in enumerate(zip(own, scopes[label].values.values(), strict=True)):
                 if new is UNREAD:
                     new = None if old is EMPTY else old  # `del` needs it
                 if new is not old:
+                    if keeps_old or type(old) is _CALL_ITERATOR:
+                        cpython.leak(old)
                     cpython.write_slot(frame, index, new)
 
     def without_unread(self, frame: FrameType, variables: dict[str, Any]) -> dict[str, Any]:
@@ -129,27 +168,29 @@ class Stack:
         return {name: value if name in live else self._if_needed(value) for name, value in variables.items()}
 
     def problems(self, frames: Sequence[FrameType]) -> list[Problem]:
-        """Return the loops in C between the frames, and the other threads that run the user's code."""
+        """Return the loops in C between the frames."""
         callees, frame = {}, sys._getframe(1)  # this frame in its own variable would be a cycle
         while frame.f_back is not None:
             callees[id(frame.f_back)], frame = frame, frame.f_back
-        found = [
+        return [
             Problem(
                 f"{frame.f_code.co_filename}:{frame.f_lineno}",
                 "this line reaches optimizer.step() through C code, such as map() or sum(), whose progress cannot be read",
                 "Write the loop as a for statement.",
             )
             for frame in frames
-            if id(frame) in callees and self._waits_in_c(frame, callees[id(frame)])
+            if id(frame) in callees and self.waits_in_c(frame, callees[id(frame)])
         ]
-        return found + _user_threads()
 
-    def _waits_in_c(self, frame: FrameType, callee: FrameType) -> bool:
+    def waits_in_c(self, frame: FrameType, callee: FrameType) -> bool:
+        """Return whether C code with progress of its own lies between two frames."""
         at = self._call(frame).position
         if at.pending is None:
             return True
         if at.instruction.opname in ("FOR_ITER", "SEND"):
             iterator = cpython.read_slots(frame, 1, len(at.variables) + at.pending - 1)[0]
+            if type(iterator) is _CALL_ITERATOR:
+                return type(gc.get_referents(iterator)[0]) not in (FunctionType, MethodType)
             return type(iterator) is not GeneratorType and layout_of(type(iterator)) is None
         call = cpython.native_call(frame, at, callee)
         if call is None:
@@ -174,7 +215,9 @@ class Stack:
             shared = {*code.co_cellvars, *code.co_freevars}
             dead = frozenset() if ANY in live else frozenset(at.variables) - live - shared
             slots = (*at.variables, *(f"<stack {i}>" for i in range(at.pending or 0)))
-            call = self._calls[id(code), frame.f_lasti] = _Call(code, at, slots, live, dead)
+            call = self._calls[id(code), frame.f_lasti] = _Call(
+                code, at, slots, live, dead, _first_offset(at)
+            )
         return call
 
     def _if_needed(self, value: Any) -> Any:
@@ -204,23 +247,3 @@ def _labelled(frames: Sequence[FrameType]) -> list[tuple[str, FrameType]]:
         label = f"{frame.f_code.co_name}()"
         labelled[f"{label}#{depth}" if label in labelled else label] = frame
     return list(labelled.items())
-
-
-def _user_threads() -> list[Problem]:
-    problems = []
-    frames = sys._current_frames()
-    del frames[threading.get_ident()]
-    for ident, top in frames.items():
-        frame: FrameType | None = top
-        while frame is not None and not is_user_namespace(frame.f_globals):
-            frame = frame.f_back
-        if frame is not None:
-            name = next((thread.name for thread in threading.enumerate() if thread.ident == ident), ident)
-            problems.append(
-                Problem(
-                    f"thread {name}",
-                    f"it runs {frame.f_code.co_name}() of the script, and a thread cannot be copied",
-                    "Prefetch with a DataLoader's workers, and join other threads before optimizer.step().",
-                )
-            )
-    return problems

@@ -130,7 +130,9 @@ LEFT_OUT: dict[str, dict[str, str]] = {
     },
     "threading.Condition": {
         "_waiters": "the threads that wait belong to the process",
-        **dict.fromkeys(("acquire", "release", "locked", "_release_save", "_acquire_restore", "_is_owned"), _REBUILT),
+        **dict.fromkeys(
+            ("acquire", "release", "locked", "_release_save", "_acquire_restore", "_is_owned"), _REBUILT
+        ),
     },
     "torch.Tensor": {
         "_spec": "the description has a distributed tensor's mesh and placements",

@@ -75,13 +75,24 @@ def test_loops_in_c_are_reported(tmp_path, python):
     assert [int(problem.split(":")[1]) for problem in problems] == [11, 12, 13, 14]
 
 
-def test_a_thread_in_the_scripts_code_is_reported(tmp_path):
-    script = """
-        import threading
-        started = threading.Event()
+@pytest.mark.parametrize(
+    ("before", "body"),
+    [
+        ("", "time.sleep(1000)"),
+        ("", "tasks.put(0); tasks.put(1)"),
+        ("", "sum(iter(tasks.get, None))"),
+        ("commit()", "tasks.get()"),
+    ],
+    ids=["busy", "prefetching", "loop in C", "started late"],
+)
+def test_a_thread_that_cannot_be_copied_is_reported(tmp_path, before, body):
+    script = f"""
+        import queue, threading, time
+        started, tasks = threading.Event(), queue.Queue(1)
         def prefetch():
             started.set()
-            threading.Event().wait()
+            {body}
+        {before}
         threading.Thread(target=prefetch, name="feeder", daemon=True).start()
         started.wait()
         commit()

@@ -13,7 +13,7 @@ from tests.unit.transparent.snapshot.running import (
 
 
 @pytest.mark.parametrize("python", PYTHONS)
-@pytest.mark.parametrize("script", ["language.py", "files.py", "interpreter.py"])
+@pytest.mark.parametrize("script", ["language.py", "files.py", "interpreter.py", "threads.py"])
 def test_python_state_is_restored_on_every_supported_version(tmp_path, script, python):
     assert_restorable(SCRIPTS / script, tmp_path, python=python)
 

@@ -1,5 +1,7 @@
 """State that Python 3.14 stores differently: borrowed and tagged references, tuple hashes and lazy annotations."""
 
+# ruff: noqa: F821
+
 import contextlib
 import itertools
 import sys
