@@ -336,7 +336,7 @@ _ITERTOOLS_FIELDS = {
     **dict.fromkeys(("dropwhile", "takewhile"), "OOn"),
     "accumulate": "OOOOm",
     "count": "nOO",
-    "cycle": "OOn",
+    "cycle": "OOn" if itertools.cycle.__basicsize__ == 5 * _WORD else "OOn-",  # 3.14.0 has an unused flag
     "groupby": "OOOOO-m",
     "islice": "Onnnn",
     "permutations": "OAROni",
