@@ -140,7 +140,10 @@ def _reduce(obj: Any) -> Any:
         return cpython.build_itertool, (cls, *cpython.read_itertool(obj))
     if cls.__module__ != "itertools":
         return cls.__reduce_ex__(obj, 4)
-    return _quietly(obj.__reduce__)
+    function, arguments, *state = _quietly(obj.__reduce__)
+    if cls is itertools.zip_longest:  # an exhausted input is given as (), and restored as an iterator
+        arguments = tuple(iter(source) if type(source) is tuple else source for source in arguments)
+    return function, arguments, *state
 
 
 def _quietly(function: Any, *arguments: object) -> Any:
