@@ -50,6 +50,7 @@ nav:
   - Protect a script:
       - guides/unmodified-scripts.md
       - guides/torchrun.md
+      - guides/launchers.md
       - guides/verification.md
       - guides/spares.md
       - guides/sharded-models.md

@@ -1,6 +1,6 @@
 """The failover state: the job configuration that a replacement controller needs.
 
-It complements the ledger, which records only what has happened. It contains no secrets.
+It complements the ledger, which records only what has happened. It contains none of Keepstep's secrets.
 """
 
 from __future__ import annotations

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from keepstep.agent.metrics_listener import MetricsAddress
+from keepstep.agent.workers.environment import launcher_variables
 from keepstep.config.addresses import MASTER_PORT, Endpoint, is_loopback, parse_endpoint
 from keepstep.config.auth import Credentials, missing_token_error, resolve_controller, resolve_credentials
 from keepstep.config.failover_state import FailoverState
@@ -225,7 +226,8 @@ def resolve_run_options(
         network=resolve_network(settings) if node_rank == 0 else None,  # only node 0 needs the topology file
         failover_settings=failover_settings(inherited),
         signals=settings["signals_to_handle"],
-        env=exported(
+        env=launcher_variables(environ)
+        | exported(
             given,
             job=job,
             max_restarts=settings["max_restarts"],

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
 import os
 import shutil
-from collections.abc import Iterable
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
 from importlib.machinery import PathFinder, all_suffixes
 from pathlib import Path
 from typing import Literal
@@ -13,6 +15,48 @@ from typing import Literal
 from keepstep.errors import UsageError
 
 Launch = Literal["script", "module", "program"]
+LAUNCHERS = ("torchrun", "accelerate", "deepspeed", "trl", "fabric")
+_MAX_HEAD_BYTES = 256
+_ELF = b"\x7fELF"
+
+
+def is_command(script: str, given: Mapping[str, str | None]) -> bool:
+    """Return whether SCRIPT is a launcher or a shell script. A file that Python can run is neither."""
+    if script.endswith(".py") or any(given.get(key) for key in ("module", "no_python", "run_path")):
+        return False
+    if not os.path.isfile(script):
+        return shutil.which(script) is not None
+    head = _first_line(script)
+    if head.startswith(_ELF):
+        return True
+    if not (b"python" not in head if head.startswith(b"#!") else script.endswith((".sh", ".bash"))):
+        return False
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            ast.parse(Path(script).read_bytes())  # some of pip's Python programs begin with #!/bin/sh
+    except (SyntaxError, ValueError):
+        return True
+    except OSError:
+        return False
+    return script.endswith((".sh", ".bash"))
+
+
+def executable_command(words: Sequence[str]) -> list[str]:
+    """Return the arguments that run a command, whose file need be neither executable nor on PATH."""
+    if not os.path.isfile(words[0]):
+        return list(words)
+    head, command = _first_line(words[0]), [words[0] if os.sep in words[0] else f"./{words[0]}", *words[1:]]
+    if head.startswith(b"#!"):
+        return [*os.fsdecode(head[2:]).strip().split(maxsplit=1), *command]
+    return command if head.startswith(_ELF) else [shutil.which("bash") or "sh", *command]
+
+
+def _first_line(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            return file.readline(_MAX_HEAD_BYTES)
+    except OSError:
+        return b""
 
 
 def check_script(script: str, launch: Launch) -> None:
@@ -26,7 +70,8 @@ def check_script(script: str, launch: Launch) -> None:
         return
     path = Path(script)
     if not path.exists():
-        raise UsageError(f"there is no script {script}")
+        also = "" if path.suffix or os.sep in script else ", and no such program on PATH"
+        raise UsageError(f"there is no script {script}{also}")
     if not path.is_file():
         raise UsageError(f"{script} is not a file: pass the path of the training script")
     if not os.access(path, os.R_OK):

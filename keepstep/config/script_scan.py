@@ -13,8 +13,11 @@ import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
+from keepstep.config.script_check import LAUNCHERS
+
 MAX_SCRIPT_BYTES = 4 << 20
 _MAX_SHEBANG_BYTES = 256
+_READS_RANK = re.compile(rb"""RANK["'](?!\]\s*=[^=])""")
 _PYTHON = re.compile(r"python[\d.]*")
 
 
@@ -28,6 +31,21 @@ def is_python_program(program: str) -> bool:
     except OSError:
         return False
     return line.startswith(b"#!") and b"python" in line
+
+
+def launcher_warnings(script: str) -> list[str]:
+    """Return a warning if a script that is about to run as a rank seems to start ranks of its own."""
+    try:
+        with open(script, "rb") as file:
+            source = file.read(MAX_SCRIPT_BYTES)
+    except OSError:
+        return []
+    spawns = b".spawn(" in source and b"nprocs" in source and not _READS_RANK.search(source)
+    if not spawns and Path(script).name not in LAUNCHERS:
+        return []
+    return [
+        f"ranks that {script} starts itself are unprotected. To protect them, use: keepstep run python {script}"
+    ]
 
 
 def calls_init(script: Path) -> bool:

@@ -97,7 +97,7 @@ def open_run(
                 f"{run_dir.path} already holds a run that has ended (exit code {code}): choose another "
                 "--log-dir"
             )
-        stored, host, port = _read(run_dir)
+        stored, host, port = read_job_file(run_dir)
         _compare(run_dir, stored, spec, job)
         if token is None:
             token = _token(run_dir)
@@ -114,7 +114,8 @@ def has_ended(ledger: Ledger) -> bool:
     return ledger.first("end") is not None
 
 
-def _read(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
+def read_job_file(run_dir: RunDirectory) -> tuple[JobSpec, str, int]:
+    """Return the job spec, and the host and port of its controller. Raises UsageError."""
     try:
         raw: Any = json.loads(run_dir.job_file.read_text())
         spec = stored_job_spec(raw["spec"])

@@ -14,7 +14,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -49,6 +49,7 @@ from keepstep.launcher.dashboard import OnDemandDashboard
 from keepstep.launcher.node import agent_config
 from keepstep.launcher.policy_lint import network_warnings, policy_warnings
 from keepstep.launcher.restart_command import build_restart_command
+from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import RunDirectory, new_token
 from keepstep.ledger.signing import HeadRecorder
 from keepstep.ledger.store import Ledger, LedgerWriteFailed
@@ -230,7 +231,7 @@ class _Job:
         if options.node is None or options.endpoint is not None:
             log_line(f"nodes join with: keepstep agent --join {server.url} --token-file {self._token_hint()}")
         dashboard = OnDemandDashboard(self._run_dir, log_line)
-        with self._signals():
+        with handling_signals({*STOP_SIGNALS, *self._options.signals}, self._on_stop_signal):
             server.start()
             try:
                 self._run_dir.publish_address(
@@ -363,17 +364,6 @@ class _Job:
         if shown is None or slot is None or slot in shown:
             self.terminal.line(line.text, error=line.stream == "stderr")
 
-    @contextlib.contextmanager
-    def _signals(self) -> Iterator[None]:
-        loop = asyncio.get_running_loop()
-        for number in {*STOP_SIGNALS, *self._options.signals}:
-            loop.add_signal_handler(number, self._on_stop_signal, number)
-        try:
-            yield
-        finally:
-            for number in {*STOP_SIGNALS, *self._options.signals}:
-                loop.remove_signal_handler(number)
-
     def _on_stop_signal(self, number: signal.Signals) -> None:
         if self._supervisor is not None and self._supervisor.takes_signal(number):
             return
@@ -420,7 +410,7 @@ def _transparent_unsupported_reason(options: RunOptions) -> str:
     if options.launch == "program" and not is_python_program(options.script):
         return (
             f"transparent mode needs a Python script, because a spare would repeat the side effects of "
-            f"{options.script} (move keepstep run into it, in place of python or torchrun)"
+            f"{options.script} (if it starts the ranks, omit --no-python; otherwise pass its Python script)"
         )
     return ""
 

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +28,7 @@ from keepstep.launcher.console import Terminal
 from keepstep.launcher.controller_host import ControllerHost, ask_followers, moved_to
 from keepstep.launcher.health_sources import build_source_runner
 from keepstep.launcher.prober import build_prober
+from keepstep.launcher.signals import handling_signals
 from keepstep.ledger.rundir import DEFAULT_PARENT
 
 RETRY_S = 0.5
@@ -96,7 +97,7 @@ class _Node:
     async def run(self, warnings: Sequence[str]) -> int:
         for warning in warnings:
             self._terminal.log_line(warning, "warning")
-        with self._signals():
+        with handling_signals(self._caught, self._on_stop_signal):
             info = await self._find_controller()
             if info is None:
                 assert self._signal is not None
@@ -192,17 +193,6 @@ class _Node:
         self._terminal.line(line.text, error=line.stream == "stderr")
 
     # ---- signals ----------------------------------------------------------------------------------
-
-    @contextlib.contextmanager
-    def _signals(self) -> Iterator[None]:
-        loop = asyncio.get_running_loop()
-        for number in self._caught:
-            loop.add_signal_handler(number, self._on_stop_signal, signal.Signals(number))
-        try:
-            yield
-        finally:
-            for number in self._caught:
-                loop.remove_signal_handler(number)
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         again, self._signal = self._signal is not None, number

@@ -221,7 +221,10 @@ def _obstacle(options: dict[str, Any]) -> str:
     named = {part.rpartition(":")[2] for part in str(options.get("backend") or "gloo").lower().split(",")}
     if unsupported := named - _BACKENDS:
         return f"Keepstep cannot reconnect the backend {unsupported.pop()}. Use gloo or nccl."
-    if options.get("world_size", -1) not in (-1, None, int(os.environ["WORLD_SIZE"])):
+    launched = launch.original().environment["WORLD_SIZE"]  # a script may overwrite the variable
+    if (asked := options.get("world_size")) in (-1, None):
+        asked = os.environ.get("WORLD_SIZE", launched)
+    if int(asked) != int(launched):
         return "the world_size of init_process_group() differs from WORLD_SIZE."
     return ("nccl" in named and torch_internals.unavailable(torch_internals.NCCL)) or ""
 

@@ -26,7 +26,9 @@ def announce(place, weights=""):
     """Tell the harness that this process has reached `place`, and wait until it may continue."""
     variables = os.environ._data  # reading RANK through os.environ would make a spare wait for one
     address = variables.get(SOCKET_VARIABLE.encode())
-    if address is None or b"RANK" not in variables:
+    # Lightning's own launcher sets only LOCAL_RANK.
+    rank = variables.get(b"RANK", None if b"KEEPSTEP_WORKER" in variables else variables.get(b"LOCAL_RANK"))
+    if address is None or rank is None:
         return
     if "keepstep.transparent.drill.runner" in sys.modules:  # the harness may be waiting for this drill
         return
@@ -34,7 +36,7 @@ def announce(place, weights=""):
     message = {
         "place": place,
         "weights": weights,
-        "rank": int(variables[b"RANK"]),
+        "rank": int(rank),
         "pid": os.getsid(0),  # the worker, even if one of its loader processes is calling
         "worker": int(variables.get(b"KEEPSTEP_WORKER", -1)),
         "node": variables.get(b"KEEPSTEP_NODE", b"").decode(),

@@ -61,6 +61,7 @@ NOT_DRILLED_HERE = {
     "helper_threads.py": "drilled in test_heap.py",
     "hidden_state.py": "drilled in test_heap.py",
     "imports_init.py": "uses model-aware mode",
+    "launched.py": "drilled in test_launchers.py",
     "library_state.py": "drilled in test_verification.py",
     "marks.py": "a module",
     "plots.py": "drilled in test_plots.py",

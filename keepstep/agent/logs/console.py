@@ -182,6 +182,7 @@ class WorkerConsole:
         self._tee = parse_streams(tee, "--tee")
         self._redirects = parse_streams(redirects, "--redirects")
         self._followed: dict[int, _Followed] = {}
+        self._notice_due = (tee, redirects) == ("0", "0")
 
     async def run(self) -> None:
         """Print new output until cancelled."""
@@ -268,6 +269,10 @@ class WorkerConsole:
             if self._wanted(followed, stream):
                 for line in tail.lines():
                     self._emit(followed, stream, line)
+            elif self._notice_due and followed.rank is not None and any(map(bytes.strip, tail.lines())):
+                self._notice_due = False
+                notice = "keepstep: this rank prints to stdout, but only rank 0's is shown: use --tee 1 or keepstep logs"
+                self._emit(followed, "stderr", notice.encode())
 
     def _skip(self, followed: _Followed) -> None:
         for tail in followed.tails.values():

@@ -28,8 +28,16 @@ _OUTER_LAUNCHER_VARS = (
     "LOCAL_RANK",
 )
 _OUTER_LAUNCHER_PREFIX = "TORCHELASTIC_"
+# Set inside a wrapped command: the names of the variables that the command has changed on this node.
+LAUNCHER_VARIABLES = "KEEPSTEP_LAUNCHER_VARIABLES"
 # Launcher settings that workers do not inherit. Workers get the token as KEEPSTEP_TOKEN.
-_LAUNCHER_ONLY_VARS = ("KEEPSTEP_JOB_TOKEN", "KEEPSTEP_TOKEN_FILE", "KEEPSTEP_FIXED_RANK", BOOTSTRAP_VARIABLE)
+_LAUNCHER_ONLY_VARS = (
+    "KEEPSTEP_JOB_TOKEN",
+    "KEEPSTEP_TOKEN_FILE",
+    "KEEPSTEP_FIXED_RANK",
+    LAUNCHER_VARIABLES,
+    BOOTSTRAP_VARIABLE,
+)
 # The working directory is searched last while Keepstep is imported, so that its files shadow no standard module.
 _STARTER = (
     "import sys; sys.path.append(sys.path.pop(0)); from {} import main; "
@@ -158,8 +166,12 @@ def _common_environment(spec: JobSpec, inherited: Mapping[str, str]) -> dict[str
     # Iteration order of string sets depends on hashes, and a replacement must match its predecessor.
     if env.setdefault("PYTHONHASHSEED", "0") in ("random", ""):
         env["PYTHONHASHSEED"] = str(zlib.crc32(spec.job.encode()))
-    env.update(spec.env)
-    return env
+    return {**env, **spec.env, **launcher_variables(inherited)}
+
+
+def launcher_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the user's own launcher or shell script has set on this node."""
+    return {name: environ[name] for name in environ.get(LAUNCHER_VARIABLES, "").split() if name in environ}
 
 
 def backfill_environment(

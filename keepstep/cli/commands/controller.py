@@ -5,11 +5,15 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from keepstep.cli.launch_options import LaunchCommand
+from keepstep.cli.output import warn
+
+if TYPE_CHECKING:
+    from keepstep.config.options import RunOptions
 
 COMMAND: dict[str, Any] = {
     "cls": LaunchCommand,
@@ -28,27 +32,13 @@ def controller(
     Nodes join the job with `keepstep agent --join URL`. To resume a job after its controller has died, run
     the same command with the same run directory.
     """
-    from keepstep.config import options
-
     given = ctx.obj
     if "take_over" in given:
         from keepstep.launcher.successor import run_successor
 
         raise typer.Exit(run_successor(Path(given["take_over"])))
-    module, no_python = "module" in given, "no_python" in given
-    resolve = partial(
-        options.resolve_run_options,
-        given,
-        script=script,
-        args=tuple(args or ()),
-        launch="program" if no_python else "module" if module else "script",
-        both=module and no_python,
-        environ=os.environ,
-        directory=Path.cwd(),
-        controller_only=True,
-    )
+    resolve = partial(_resolve, given, script, tuple(args or ()))
     if "kubernetes_pods" in given:
-        from keepstep.cli.output import warn
         from keepstep.launcher.kubernetes.controller import run_controller_pod
 
         raise typer.Exit(run_controller_pod(given, resolve, warn))
@@ -56,3 +46,37 @@ def controller(
     from keepstep.launcher.head import launch
 
     raise typer.Exit(launch(resolved, ()))
+
+
+def _resolve(given: dict[str, str], script: str | None, args: tuple[str, ...]) -> RunOptions:
+    """Return the options. If SCRIPT is a launcher, run it instead and exit: it starts the controller."""
+    from keepstep.config import options
+    from keepstep.config.script_check import Launch, is_command
+    from keepstep.ledger.rundir import RunDirectory
+
+    module, no_python = "module" in given, "no_python" in given
+    launch: Launch = "program" if no_python else "module" if module else "script"
+    resolve = partial(
+        options.resolve_run_options, both=module and no_python, directory=Path.cwd(), controller_only=True
+    )
+    if script and is_command(script, given):
+        from keepstep.controller.resume import read_job_file
+        from keepstep.launcher.wrapping.command import run_wrapped
+
+        checked = resolve(given, script=script, args=args, launch=launch, environ=dict(os.environ))
+        run_dir = RunDirectory(checked.run_dir)
+        if not run_dir.ledger.exists():
+            raise typer.Exit(run_wrapped("controller", given, [script, *args], warn))
+        # The ranks may still be training, so the command must not repeat its side effects.
+        spec = read_job_file(run_dir)[0]
+        script, args, launch = spec.script, spec.args, spec.launch
+        chosen = {
+            "nnodes": spec.world_size // spec.ranks_per_node,
+            "nproc_per_node": spec.ranks_per_node,
+            "tee": spec.tee,
+            "redirects": spec.redirects,
+        }
+        if restarts := int(spec.env.get("TORCHELASTIC_MAX_RESTARTS", "0")):
+            chosen["max_restarts"] = restarts
+        given = {key: str(value) for key, value in chosen.items()} | given
+    return resolve(given, script=script, args=args, launch=launch, environ=os.environ)

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import functools
 import os
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
-from keepstep.cli.launch_options import LaunchCommand
+from keepstep.cli.launch_options import FLAGS, LaunchCommand
 from keepstep.cli.output import warn
+from keepstep.errors import UsageError
+from keepstep.exit_codes import EXIT_USAGE
 
 if TYPE_CHECKING:
     from keepstep.config.options import RunOptions
@@ -25,7 +28,7 @@ COMMAND: dict[str, Any] = {
 
 def run(
     ctx: typer.Context,
-    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script.")] = None,
+    script: Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")] = None,
     args: Annotated[list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")] = None,
 ) -> None:  # fmt: skip
     """Launch a training script with fault tolerance.
@@ -33,10 +36,19 @@ def run(
     Use it in place of torchrun, whose flags it accepts. When a rank fails, a spare replaces it and training
     continues from the last committed step. For several nodes, run the same command on each, or
     start it with srun, whose nodes and GPUs it then uses.
+
+    SCRIPT may also be a command that starts the ranks, such as accelerate launch, deepspeed or a shell script.
     """
     from keepstep.config import options, torchrun_flags
+    from keepstep.config.script_check import is_command
 
+    if script and "KEEPSTEP_WRAPPER" in os.environ:
+        raise typer.Exit(_run_inside_wrapper(ctx.obj, [script, *(args or ())]))
     given = torchrun_flags.with_environment(ctx.obj, os.environ)
+    if script and is_command(script, given):
+        from keepstep.launcher.wrapping.command import run_wrapped
+
+        raise typer.Exit(run_wrapped("run", ctx.obj, [script, *(args or ())], warn))
     as_script = given.get("run_path") is not None  # takes precedence, as in torchrun
     module, no_python = (given.get(key) is not None and not as_script for key in ("module", "no_python"))
     resolver = functools.partial(
@@ -56,14 +68,43 @@ def run(
             _start(resolved, given)
 
 
+def _run_inside_wrapper(chosen: Mapping[str, str], words: list[str]) -> int:
+    """Run the job that a wrapped launcher has chosen, with the subcommand and the options that the user gave."""
+    from keepstep.cli import main
+    from keepstep.launcher.wrapping.job import WrappedJob
+
+    job = WrappedJob()
+    subcommand = job.context.subcommand
+    try:
+        flags = job.flags(chosen)
+        if subcommand == "controller" and "virtual_local_rank" in flags:
+            raise UsageError("--virtual-local-rank needs keepstep run on every node")
+    except UsageError:
+        job.record_exit(EXIT_USAGE)
+        raise
+    if subcommand == "controller" and "numa_binding" in chosen:
+        warn("warning: the launcher's --numa-binding has no effect: pass it to keepstep submit or agent")
+    options = [
+        f"--{flag.name}={flags[flag.key]}" if flag.metavar else f"--{flag.name}"
+        for flag in FLAGS
+        if flag.key in flags and subcommand in flag.commands
+    ]
+    sys.argv[1:] = [subcommand, *options, "--", *words]  # the restart command is built from these
+    code = main.run(sys.argv[1:])
+    job.record_exit(code)
+    return code
+
+
 def _start(resolved: RunOptions, given: Mapping[str, str | None]) -> NoReturn:
-    from keepstep.config import torchrun_flags
+    from keepstep.config import script_scan, torchrun_flags
 
     if os.environ.get("KEEPSTEP_DISABLE") == "1":
         from keepstep.launcher.torchrun import exec_torchrun
 
         exec_torchrun(resolved)
     warnings = torchrun_flags.check(given, several_nodes=resolved.endpoint is not None)
+    if resolved.launch == "script":
+        warnings += script_scan.launcher_warnings(resolved.script)
     # Import the servers only now, so that a bad flag is reported quickly.
     if resolved.joins:
         from keepstep.launcher.node import join

@@ -24,7 +24,9 @@ from keepstep.errors import UsageError
 if TYPE_CHECKING:
     from keepstep.platforms.api import Submission
 
-Script = Annotated[str | None, typer.Argument(metavar="SCRIPT", help="Training script.")]
+Script = Annotated[
+    str | None, typer.Argument(metavar="SCRIPT", help="Training script, launcher or shell script.")
+]
 ScriptArgs = Annotated[
     list[str] | None, typer.Argument(metavar="[ARGS]...", help="Arguments for the script.")
 ]
@@ -140,7 +142,7 @@ def _parse(given: Mapping[str, str], key: str, parse: parsers.Parse, default: ob
 def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: bool) -> None:
     """Resolve the options as the job's controller will, so that a mistake does not wait in the queue."""
     from keepstep.config.options import resolve_run_options
-    from keepstep.config.script_check import Launch, check_script
+    from keepstep.config.script_check import Launch, check_script, is_command
 
     module, no_python = (key in given and "run_path" not in given for key in ("module", "no_python"))
     launch: Launch = "program" if no_python else "module" if module else "script"
@@ -154,7 +156,7 @@ def _check_run_flags(given: Mapping[str, str], script: str, *, shares_files: boo
         directory=Path.cwd() if shares_files else Path("/nonexistent"),
         controller_only=True,
     )
-    if shares_files:
+    if shares_files and not is_command(script, given):
         check_script(script, launch)
 
 

@@ -20,6 +20,7 @@ class JobDescription:
         preload: Modules that are imported once per test session, besides torch. All workers are forked from
             that process, so they share its hash seed. None starts a new interpreter for each worker, as does
             KEEPSTEP_TEST_PRELOAD=0.
+        launcher: The words before the script in a command that starts the ranks itself. It is the baseline too.
         options: More flags for `keepstep run`.
         environment: More variables, for the baseline too.
         inputs: Files that exist in the working directory before the job starts.
@@ -38,6 +39,7 @@ class JobDescription:
     spares: int = 1
     nodes: int = 1
     preload: Sequence[str] | None = ()
+    launcher: Sequence[str] = ()
     options: Sequence[str] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     inputs: Mapping[str, bytes] = field(default_factory=dict)
@@ -50,4 +52,4 @@ class JobDescription:
 
     @property
     def command(self) -> list[str]:
-        return [str(SCRIPTS / self.script), *self.arguments]
+        return [*self.launcher, str(SCRIPTS / self.script), *self.arguments]

@@ -42,6 +42,9 @@ class Launch:
         self._environment = _environment(job) | {SOCKET_VARIABLE: self.name}
 
     def start_torchrun(self) -> None:
+        if self.job.launcher:
+            self._start("launcher", self.job.command)
+            return
         # With this variable and -u, tests/prefork forks torchrun itself as it forks torchrun's workers.
         self._environment["TORCHELASTIC_RUN_ID"] = self.name
         torchrun = (
@@ -58,7 +61,9 @@ class Launch:
     def start_keepstep(self) -> None:
         job = self.job
         per_node = job.ranks // job.nodes
-        common = ("--job", self.name, "--nproc-per-node", str(per_node), "--max-restarts", "1000")
+        common = ("--job", self.name, "--max-restarts", "1000")
+        if not job.launcher:
+            common += ("--nproc-per-node", str(per_node))
         common += ("--drill-interval", "0")
         if job.checkpoints is not None:
             common += ("--checkpoint-dir", str(job.checkpoints))

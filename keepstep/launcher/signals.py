@@ -1,0 +1,38 @@
+"""Stop signal handlers for the event loop of a controller or an agent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Callable, Collection, Iterator
+
+from keepstep.agent.workers.environment import LAUNCHER_VARIABLES
+
+# Inside a wrapped command, one signal may arrive from its sender, from the wrapper and from the launcher.
+DUPLICATE_WINDOW_S = 2.0
+
+
+@contextlib.contextmanager
+def handling_signals(
+    numbers: Collection[signal.Signals], handler: Callable[[signal.Signals], None]
+) -> Iterator[None]:
+    """Call `handler` in the running loop for each of these signals."""
+    loop = asyncio.get_running_loop()
+    ignored_until_s = 0.0
+
+    def on_signal(number: signal.Signals) -> None:
+        nonlocal ignored_until_s
+        if loop.time() >= ignored_until_s:
+            handler(number)
+            if LAUNCHER_VARIABLES in os.environ:
+                ignored_until_s = loop.time() + DUPLICATE_WINDOW_S
+
+    for number in numbers:
+        loop.add_signal_handler(number, on_signal, signal.Signals(number))
+    try:
+        yield
+    finally:
+        for number in numbers:
+            loop.remove_signal_handler(number)
