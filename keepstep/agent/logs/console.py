@@ -35,6 +35,9 @@ FAILED_WARM_UP_LINES = 60
 MAX_LINE_BYTES = 2 << 20
 # How often to print a progress bar that redraws its line with carriage returns.
 BAR_INTERVAL_S = 1.0
+HIDDEN_STDOUT = (
+    "keepstep: this rank prints to stdout, but only rank 0's is shown: use --tee 1 or keepstep logs"
+)
 
 _REFUSED = REFUSED.encode()
 _STDOUT, _STDERR = 1, 2
@@ -271,8 +274,7 @@ class WorkerConsole:
                     self._emit(followed, stream, line)
             elif self._notice_due and followed.rank is not None and any(map(bytes.strip, tail.lines())):
                 self._notice_due = False
-                notice = "keepstep: this rank prints to stdout, but only rank 0's is shown: use --tee 1 or keepstep logs"
-                self._emit(followed, "stderr", notice.encode())
+                self._emit(followed, "stderr", HIDDEN_STDOUT.encode())
 
     def _skip(self, followed: _Followed) -> None:
         for tail in followed.tails.values():

@@ -201,14 +201,11 @@ def _on_popen(args: Any = (), env: dict[str, str] | None = None, cwd: Any = None
 
 def _on_start_processes(fn: Any, args: Any, nprocs: int, join: bool, start_method: str, **_: Any) -> None:
     """Replace `mp.spawn`. The parent waits for the job, and then continues."""
+    name = getattr(fn, "__name__", "")
     main, module = sys.modules["__main__"], sys.modules.get(getattr(fn, "__module__", ""))
     if not join or start_method != "spawn":
         raise _UnsupportedLaunchError("its ranks are forked, or spawned with join=False")
-    if (
-        type(fn) is not FunctionType
-        or getattr(module, fn.__name__, None) is not fn
-        or "__file__" not in vars(main)
-    ):
+    if type(fn) is not FunctionType or getattr(module, name, None) is not fn or "__file__" not in vars(main):
         raise _UnsupportedLaunchError("mp.spawn() does not run a top-level function of a file")
     is_local = os.environ.get("MASTER_ADDR", "localhost") in ("localhost", "127.0.0.1", "::1")
     if not is_local or os.environ.get("WORLD_SIZE", str(nprocs)) != str(nprocs):
@@ -228,7 +225,7 @@ def _on_start_processes(fn: Any, args: Any, nprocs: int, join: bool, start_metho
         sys.executable,
         "-m",
         RANK_ENTRY,
-        f"--call={fn.__module__}:{fn.__name__}:{values}",
+        f"--call={fn.__module__}:{name}:{values}",
         *target,
         *sys.argv[1:],
     ]

@@ -9,7 +9,7 @@ import pytest
 
 from keepstep.agent.config import ConsoleLine
 from keepstep.agent.logs import console as module
-from keepstep.agent.logs.console import WorkerConsole, parse_streams, readable
+from keepstep.agent.logs.console import HIDDEN_STDOUT, WorkerConsole, parse_streams, readable
 from keepstep.core.state.launch import WARM_UP_BEGAN, WARM_UP_ENDED
 from keepstep.errors import UsageError
 
@@ -51,6 +51,7 @@ def test_rank_0_stdout_and_all_stderr_are_shown_with_a_prefix(screen: Screen) ->
     screen.write(8, "Warning: hot\n", "stderr")
     assert screen.shown() == [
         "[rank 0 | worker 7 | gen 1] loss 0.5",
+        f"[rank 2 | worker 8 | gen 1] {HIDDEN_STDOUT}",
         "[rank 2 | worker 8 | gen 1] Warning: hot",
     ]
 
@@ -79,7 +80,7 @@ def test_a_resumes_warm_up_is_shown_only_if_it_fails(screen: Screen, failed: boo
 @pytest.mark.parametrize(
     ("tee", "redirects", "expected"),
     [
-        ("0", "0", ["out0", "err0", "err1"]),
+        ("0", "0", ["out0", "err0", HIDDEN_STDOUT, "err1"]),
         ("1", "0", ["out0", "err0", "out1", "err1"]),
         ("0", "3", []),
         ("0", "2", ["out0"]),
