@@ -14,7 +14,7 @@ from pathlib import Path
 TIMEOUT_S = 400
 ENVIRONMENT = {
     "KEEPSTEP_CHECKPOINT_SECRET": "not a secret: it signs only test data",
-    # Kernels that round alike on every x86 processor.
+    # Kernels that round alike on x86 processors, except for MKL's square root. See `record_resumed`.
     "ATEN_CPU_CAPABILITY": "default",
     "MKL_CBWR": "COMPATIBLE",
     "OMP_NUM_THREADS": "1",
@@ -85,6 +85,32 @@ def _record(name: str, job: StoredJob) -> None:
         path.unlink()
 
 
+def logged_steps(folder: Path) -> list[list[str]]:
+    """Return the lines that each rank has logged."""
+    logs = [(folder / f"steps{rank}.txt").read_text().splitlines() for rank in (0, 1)]
+    if folder.name == "model-aware":  # a survivor also logs the step that a kill interrupts
+        return [list({line.split()[0]: line for line in lines}.values()) for lines in logs]
+    return logs
+
+
+def record_resumed(path: Path) -> None:
+    """Resume each unpacked checkpoint without faults, and store the logs.
+
+    That is the reference on a processor that rounds unlike the one that recorded the baselines.
+    """
+    logs = {}
+    for name, job in JOBS.items():
+        shutil.copy(job.command[0], name)
+        shutil.rmtree(Path(name, "run"), ignore_errors=True)
+        code, console = run(Path(name), job, ("--spares", "0"), ())
+        assert code == 0, console
+        logs[name] = logged_steps(Path(name))
+    path.write_text(json.dumps(logs, indent=1) + "\n")
+
+
 if __name__ == "__main__":
-    for name in sys.argv[1:] or JOBS:
-        _record(name, JOBS[name])
+    if sys.argv[1:2] == ["--resumed"]:
+        record_resumed(Path(sys.argv[2]))
+    else:
+        for name in sys.argv[1:] or JOBS:
+            _record(name, JOBS[name])

@@ -59,15 +59,11 @@ def test_stored_checkpoint_resumes_and_survives_a_kill(
     options, fault = ("--spares", "1", "--preload", "torch"), f"rank=1,step={KILLED_STEP},at=gate"
     code, console = checkpoints.run(folder, job, options, [fault])
     assert code == 0, console
-    for rank in (0, 1):
-        baseline = (folder / f"baseline{rank}.txt").read_text().splitlines()
-        logged = (folder / f"steps{rank}.txt").read_text().splitlines()
-        if name == "model-aware":  # a survivor also logs the step that the kill interrupts
-            logged = list({line.split()[0]: line for line in logged}.values())
-        first = baseline.index(logged[0])
-        # A transparent job continues inside the optimizer.step() of the last saved step.
-        assert first == SAVED_STEP - name.startswith("transparent"), console
-        assert logged == baseline[first:], console
+    # A transparent job continues inside the optimizer.step() of the last saved step.
+    first = SAVED_STEP - name.startswith("transparent")
+    baseline = [(folder / f"baseline{rank}.txt").read_text().splitlines()[first:] for rank in (0, 1)]
+    on_other_processors = [json.loads(path.read_text())[name] for path in release.glob("resumed-*.json")]
+    assert checkpoints.logged_steps(folder) in (baseline, *on_other_processors), console
     [incident] = json.loads(cli(f"incidents --run {folder / 'run'} --json"))
     assert (incident["resolution"], incident["steps_lost"]) == ("rebuilt", 0), console
 
