@@ -308,7 +308,11 @@ class CommitCoordinator:
             self._census.at_commit_point(step)
             self._mirror.before_capture()
             captured = self._script.capture(point, step)
-            if reason := self._script.heap.why_unverified() or autotuning.reason():
+            if (
+                reason := self._script.heap.why_unverified()
+                or self._script.tensors.why_unverified()
+                or autotuning.reason()
+            ):
                 self._census.withhold(reason)
             self._census.after_capture()
             record, problems = self._routes.record(captured)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
-from tests.transparent.harness import JobDescription, Kill
+from tests.transparent.harness import JobDescription, Kill, run_protected
 
 pytestmark = MARKS
 SCRIPT = SCRIPTS / "optimizer_patterns.py"
@@ -34,3 +34,10 @@ def test_optimizer_recovers_exactly(tmp_path, name):
 
 def test_optimizer_that_communicates_resumes_from_a_checkpoint(tmp_path):
     check_resume(tmp_path, JobDescription(SCRIPT, ["muon", "30"]))
+
+
+def test_optimizer_with_a_native_module_leaves_the_job_unverified(tmp_path):
+    outcome = run_protected(tmp_path, JobDescription(SCRIPT, ["native_module", "6"], spares=0))
+    assert outcome.exit_code == 0 and "AdamW.kernels is a native module" in outcome.console, (
+        outcome.describe()
+    )

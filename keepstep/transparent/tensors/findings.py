@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from importlib.machinery import EXTENSION_SUFFIXES
+from types import ModuleType
+
+from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
@@ -63,6 +67,20 @@ def uncarried(what: str) -> NoReplica:
         f"its update changes a {what} in its attributes or groups, which cannot be copied from a replica",
         "Keep that value outside the optimizer, and change it after optimizer.step().",
     )
+
+
+def native_state(optimizers: Iterable[Optimizer]) -> str | None:
+    """Return why an optimizer may have state that no snapshot holds.
+
+    DeepSpeedCPUAdam keeps products of its betas in C++. A replacement's round differently, but too rarely for a drill.
+    """
+    for optimizer in optimizers:
+        for name, value in vars(optimizer).items():
+            if type(value) is ModuleType and str(vars(value).get("__file__")).endswith(
+                tuple(EXTENSION_SUFFIXES)
+            ):
+                return f"{type(optimizer).__name__}.{name} is a native module, whose state no snapshot holds"
+    return None
 
 
 def unsupported(path: str, type_name: str) -> Problem:

@@ -20,7 +20,7 @@ from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.tensors import interception, memory, optimizers, pages, traits
+from keepstep.transparent.tensors import findings, interception, memory, optimizers, pages, traits
 from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
@@ -154,6 +154,10 @@ class TensorState:
     def is_first_update(self) -> bool:
         """Whether the last capture was at its optimizer's first commit point."""
         return self._capturer.is_first_update
+
+    def why_unverified(self) -> str | None:
+        """Return why a replacement's optimizer might compute other results."""
+        return findings.native_state(self._commit_points.members())
 
     def shard(self) -> str:
         """Return a string that is equal exactly on replicas. Any thread."""

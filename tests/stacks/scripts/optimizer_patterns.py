@@ -116,6 +116,13 @@ def own_zero(model):
     return model, lambda: optimizer.step(backward)
 
 
+def native_module(model):
+    """Like DeepSpeedCPUAdam, which would have to be compiled."""
+    optimizer = torch.optim.AdamW(model.parameters())
+    optimizer.kernels = torch._C
+    return DistributedDataParallel(model), optimizer.step
+
+
 def eight_bit(model):
     import bitsandbytes
     import torchao.optim
