@@ -22,6 +22,8 @@ CONDA_TORCH_3.13 := 2.14.1
 # Older than the supported releases, but the only build for 3.14 that CI can get. The lane uses nothing that it lacks.
 CONDA_TORCH_3.14 := 2.10.0
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
+STACKS := build/stacks/site-packages
+STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 py-cpuinfo==9.0.0
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
@@ -31,7 +33,7 @@ BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed
 # background lanes run one test at a time and often wait, so they overlap with the second lanes.
 # tests/support/lanes.py says which tests each lane has.
 FIRST_LANES := quick slow recovery cluster operations compat chaos
-SECOND_LANES := schedulers transparent
+SECOND_LANES := schedulers transparent stacks
 BACKGROUND_LANES := wheel cuda pythons
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
@@ -63,6 +65,7 @@ help:
 	@echo "  make test-compat       released checkpoints; an ordinary user, an old kernel, other locales"
 	@echo "  make test-chaos        random and combined faults"
 	@echo "  make test-transparent  kill unmodified scripts and compare them with torchrun"
+	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, Muon and 8-bit optimizers"
 	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
 	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
 	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
@@ -129,6 +132,14 @@ test-schedulers: venv
 
 test-transparent: venv
 	$(call RUN_LANES,transparent,transparent,2)
+
+$(STACKS)/.installed: Makefile | $(STAMP)
+	DS_ACCELERATOR=cpu $(INSTALL) --no-deps --upgrade --target $(STACKS) $(STACK_PACKAGES)
+	@touch $@
+
+test-stacks: venv $(STACKS)/.installed
+	export DS_ACCELERATOR=cpu PYTHONPATH="$(abspath $(STACKS))" PATH="$(abspath $(STACKS))/bin:$$PATH"; \
+	$(call RUN_LANES,stacks,stacks,2)
 
 test-first: venv
 	$(call RUN_LANES,first,$(FIRST_LANES),3)

@@ -46,7 +46,6 @@ def launched(launcher, script="launched.py", arguments=(), **options):
         "PATH": os.pathsep.join([os.path.dirname(sys.executable), os.environ["PATH"]]),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": port,
-        "DS_ACCELERATOR": "cpu",
     }
     words = launcher.replace("PORT", port).split()
     inputs = {"train.sh": SHELL_SCRIPT, "fsdp.yaml": FSDP_CONFIG, "hosts": b"localhost slots=2\n"}
@@ -88,11 +87,6 @@ def test_accelerate_launch(tmp_path):
 @pytest.mark.parametrize(
     ("launcher", "arguments"),
     [
-        pytest.param(
-            "deepspeed --num_gpus 2 --hostfile hosts --no_ssh_check --master_addr 127.0.0.1 --master_port PORT",
-            (),
-            id="deepspeed",
-        ),
         pytest.param(
             "python -m torch.distributed.launch --nproc_per_node 2 --master_port PORT", (), id="legacy"
         ),
