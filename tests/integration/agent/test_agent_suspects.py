@@ -238,7 +238,11 @@ while (m := c.receive()):
                 "[rank 0 | worker 5 | gen 1] in 1",
                 "[rank 0 | worker 5 | gen 1] no newline at the end",
             ]
-            assert by_worker[4] == ["[rank 1 | worker 4 | gen 1] no newline at the end"]
+            assert by_worker[4] == [
+                "[rank 1 | worker 4 | gen 0] keepstep: this rank prints to stdout, but only rank 0's is shown: "
+                "use --tee 1 or keepstep logs",
+                "[rank 1 | worker 4 | gen 1] no newline at the end",
+            ]
 
     asyncio.run(scenario())
 

@@ -13,6 +13,7 @@ from typer.main import get_command
 
 from keepstep.cli.launch_options import LaunchCommand
 from keepstep.cli.main import COMMANDS, app, command_of
+from keepstep.config.script_check import LAUNCHERS
 
 ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
@@ -70,8 +71,10 @@ def test_command_lines_are_valid(path: Path) -> None:
     wrong = []
     for name, rest in re.findall(r"(?:^ *|`|')keepstep ([a-z]+)\b([^`\n#|]*)", text, re.MULTILINE):
         command = group.get_command(None, name)
-        # Arguments after a script or module belong to it, but `prove` also accepts its faults there.
-        own, script, after = re.split(r"( \S+\.py\b| -m \S+|$)", rest, maxsplit=1)
+        # Arguments after a script, module or launcher belong to it, but `prove` also accepts its faults there.
+        own, script, after = re.split(
+            rf"( \S+\.py\b| -m \S+| (?:{'|'.join(LAUNCHERS)}) |$)", rest, maxsplit=1
+        )
         if name == "prove" and "--" not in own:
             own += script + after
         flags = {*FLAG.findall(own)} - {"--help", "-h"}
