@@ -35,6 +35,8 @@ BENCHMARKS := recovery overhead acknowledgement ring transfer migration borrowed
 FIRST_LANES := quick slow recovery cluster operations compat chaos
 SECOND_LANES := schedulers transparent stacks
 BACKGROUND_LANES := wheel cuda pythons
+# If the first lanes take longer in CI, the others would not fit its time limit.
+SLOW_CI_S := 1500
 JUNIT := build/junit
 # Arguments: the name of the JUnit file, the lanes, the number of processes.
 RUN_LANES = $(WITH_KUBERNETES) CUDA_VISIBLE_DEVICES= $(RUN)/python -m pytest tests $(addprefix --lane=,$(2)) \
@@ -147,8 +149,10 @@ test-first: venv
 # A lane that fails does not stop the others.
 test-all: venv
 	@rm -rf $(JUNIT) && mkdir -p $(JUNIT)
-	@status=0; \
+	@status=0; began=$$(date +%s); \
 	$(MAKE) test-first || status=1; \
+	if [ -n "$$KEEPSTEP_TEST_CI" ] && [ $$(($$(date +%s) - began)) -gt $(SLOW_CI_S) ]; then \
+	  export KEEPSTEP_TEST_CI=slow; echo "== this machine is slow: omitting tests/support/not_in_slow_ci.txt"; fi; \
 	$(MAKE) -k $(BACKGROUND_LANES:%=test-%) >build/background-lanes.log 2>&1 & background=$$!; \
 	$(MAKE) -k $(SECOND_LANES:%=test-%) || status=1; \
 	wait $$background || status=1; \

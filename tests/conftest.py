@@ -87,7 +87,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         lane = lanes.lane_of(item.nodeid, (marker.name for marker in item.iter_markers()))
         item.user_properties += [("lane", lane), ("nodeid", item.nodeid)]  # for tests/support/durations.py
-        is_omitted = "KEEPSTEP_TEST_CI" in os.environ and not lanes.runs_in_ci(item.nodeid)
+        ci = os.environ.get("KEEPSTEP_TEST_CI")
+        is_omitted = ci is not None and not lanes.runs_in_ci(item.nodeid, is_slow=ci == "slow")
         (selected if (not wanted or lane in wanted) and not is_omitted else others).append(item)
     config.hook.pytest_deselected(items=others)
     items[:] = selected

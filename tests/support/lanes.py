@@ -9,6 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 SLOW_LIST = Path(__file__).with_name("slow.txt")  # written by durations.py
 NOT_IN_CI_LIST = Path(__file__).with_name("not_in_ci.txt")
+NOT_IN_SLOW_CI_LIST = Path(__file__).with_name("not_in_slow_ci.txt")
 SLOW_MARKERS = frozenset({"slow", "integration", "chaos"})
 
 # The folders and files of each lane, under tests/. Slow tests in those of `quick` go to `slow`.
@@ -65,8 +66,10 @@ def may_have_tests(path: str, lanes: Collection[str]) -> bool:
     return not possible.isdisjoint(lanes)
 
 
-def runs_in_ci(nodeid: str) -> bool:
-    """Return False for a test, or a test of a class, that is in not_in_ci.txt."""
+def runs_in_ci(nodeid: str, *, is_slow: bool = False) -> bool:
+    """Return False for a test, or a test of a class, that CI omits. It omits more on a machine that `is_slow`."""
+    if is_slow and nodeid in listed(NOT_IN_SLOW_CI_LIST):
+        return False
     return listed(NOT_IN_CI_LIST).isdisjoint((nodeid, nodeid.partition("[")[0].rpartition("::")[0]))
 
 

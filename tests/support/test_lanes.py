@@ -27,7 +27,10 @@ def test_test_all_runs_every_lane_once() -> None:
     assert sorted(" ".join(stages).split()) == sorted(lanes.PATHS)
 
 
-@pytest.mark.parametrize("nodeid", [*lanes.SMOKE, *sorted(lanes.listed(lanes.NOT_IN_CI_LIST))])
+@pytest.mark.parametrize(
+    "nodeid",
+    [*lanes.SMOKE, *sorted(lanes.listed(lanes.NOT_IN_CI_LIST) | lanes.listed(lanes.NOT_IN_SLOW_CI_LIST))],
+)
 def test_listed_test_exists(nodeid: str) -> None:
     path, _, name = nodeid.partition("::")
     source = (lanes.ROOT / path).read_text()
