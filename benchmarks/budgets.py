@@ -102,6 +102,7 @@ BUDGETS = {
     "sharded": (
         Budget("step_ratio", 1.10, "Step time with mirrors, relative to plain FSDP2", RATIO, tolerance=1.1),
         Budget("mirror_memory_ratio", 3, "Peak mirror memory, relative to the shard's state", RATIO, tolerance=1.2),
+        Budget("zero_traffic_ratio", 2, "Mirror traffic of ZeRO-2, relative to its gradient shard", RATIO, tolerance=1.1),
     ),
     "replica_check": (
         Budget("check_share_0p8m", 0.005, "Replica verification's share of step time, 0.8M parameters", SHARE),
@@ -172,7 +173,7 @@ REQUIRED_FIGURES = {
     "transparent": ("step_ratio", "snapshot_ms", "snapshot_10x_ms", "recovery_speedup", "late_recovery_s"),
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
-        *("step_ratio", "async_save_ratio", "mirror_memory_ratio"),
+        *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),
     ),
     "transfer": ("fraction_of_tcp", "extra_memory_fraction"),
     "cuda_path": (

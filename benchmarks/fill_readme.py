@@ -62,6 +62,7 @@ TABLES = {
         "Step time of plain FSDP2 (median)": "{step_s:.2f} s",
         "Step time relative to that: Keepstep; `dcp.async_save` at every step": "{step_ratio:.3f}; {async_save_ratio:.3f}",
         "Peak mirror memory, relative to the shard's state": "{mirror_memory_ratio:.2f} × {state_mb:.0f} MB",
+        "Mirror traffic of ZeRO-2, relative to its gradient shard": "{zero_traffic_ratio:.2f}",
         "Committed steps lost": "{committed_steps_lost:.0f} in {kills:.0f} worker and {nodes_lost:.0f} node failures",
         "Jobs bit-identical to plain FSDP2": "{identical_runs:.0f} of {runs:.0f}",
     },

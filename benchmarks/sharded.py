@@ -6,6 +6,8 @@ background work has finished during the pause. All threads use SCHED_BATCH.
 
 Two more jobs, with a hot spare on a third node, lose workers and whole nodes at random points of a step. Every
 Keepstep job is compared with plain FSDP2: each rank's loss at each step, and its final shard.
+
+A last job, in transparent mode, counts what the mirrors of DeepSpeed's ZeRO-2 receive.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import json
 import os
 import random
 import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -27,7 +30,7 @@ from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
-from benchmarks.support.common import Options, schedule_equally, start, table, write_results
+from benchmarks.support.common import ROOT, Options, schedule_equally, start, table, write_results
 from benchmarks.support.permit import permit_steps
 from benchmarks.support.prefork import prefork_servers
 from keepstep.client.step_reports import kill_to_next_new_step_s, recomputation
@@ -35,6 +38,8 @@ from keepstep.tools.local_job import JobFailed
 from tests.support.cluster import Cluster, Node, Process
 
 JOB = Path(__file__).resolve().parent / "workloads" / "sharded_job.py"
+STACKS = "build/stacks/site-packages"
+ZERO_WIDTH, QUICK_ZERO_WIDTH = 3072, 1024
 RANKS = 2
 SETTLED = 4  # steps before the first timed step or fault
 TURN = 7  # steps; the timed ones cover a whole period of the rolling snapshot
@@ -226,6 +231,26 @@ def inject_faults(job: Protected, choice: random.Random, step_s: float, *, whole
     return times_s
 
 
+def zero_traffic_ratio(folder: Path, width: int) -> float:
+    """Return the most that a ZeRO-2 rank sends to its mirror per step, relative to its float32 gradient shard."""
+    if not (ROOT / STACKS / ".installed").exists():
+        subprocess.run(["make", "-sC", str(ROOT), f"{STACKS}/.installed"], check=True)
+    folder.mkdir()
+    command = [sys.executable, "-m", "keepstep", "run", "--nproc-per-node", str(RANKS)]
+    environment = os.environ | {"DS_ACCELERATOR": "cpu", "PYTHONPATH": f"{ROOT / STACKS}:{ROOT}"}
+    process = Process([*command, str(JOB.with_name("zero_job.py")), str(width)], folder, "zero", environment)
+    deadline_s = time.monotonic() + LIMIT_S
+    try:
+        while process.exit_code is None and time.monotonic() < deadline_s:
+            time.sleep(0.1)
+        if process.exit_code != 0:
+            raise JobFailed(f"the ZeRO job did not finish:\n{process.output[-4000:]}")
+    finally:
+        process.end()
+    ranks = (json.loads((folder / f"traffic-{rank}.json").read_text()) for rank in range(RANKS))
+    return max(rank["step_bytes"] / rank["gradient_bytes"] for rank in ranks)
+
+
 def main(options: Options) -> None:
     schedule_equally()
     os.environ["OMP_NUM_THREADS"] = "1"
@@ -259,6 +284,9 @@ def main(options: Options) -> None:
             "committed_steps_lost": sum(job.steps_lost() for job in runs),
             "state_mb": shard["state_bytes"] / 1e6,
             "mirror_memory_ratio": max(job.peak_bytes for job in runs) / shard["state_bytes"],
+            "zero_traffic_ratio": zero_traffic_ratio(
+                folder / "zero", QUICK_ZERO_WIDTH if options.quick else ZERO_WIDTH
+            ),
         }
     print(table(("figure", "value"), list(figures.items())))
     write_results(options, figures, {"choice": SEED})

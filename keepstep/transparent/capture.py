@@ -86,7 +86,7 @@ class ScriptState:
     def capture(self, point: CommitPoint, step: int) -> Captured:
         """Capture the state at commit point `step`."""
         stack = point.stack()
-        self.tensors.before_capture(point.optimizer)
+        self.tensors.before_capture(point.optimizer, stack)
         snapshot = self.heap.capture(
             stack, (point.loss, trackers.capture(), *self.tensors.optimizer_traits())
         )

@@ -23,7 +23,7 @@ from keepstep.transparent.problems import RECORD_CHECK, REPLICA_CHECK, Problem
 from keepstep.transparent.records import CommitRecord, RecordStore
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.snapshot import autotuning
-from keepstep.transparent.tensors import Alone, NoReplica, StateReports, traits
+from keepstep.transparent.tensors import Alone, NoReplica, StateReports, Unshared, traits
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.groups.store import AgentStore
@@ -46,7 +46,7 @@ COMMUNICATES_LATE = (
     "repaired. Move these collectives out of optimizer.step()."
 )
 FIRST_COMMUNICATION = "the first update of an optimizer that communicates cannot be repeated"
-UNCOVERED = "no other rank holds its parameters and optimizer state, and no mirror does: {why}"
+UNCOVERED = "no other rank holds {state}, and no mirror does: {why}"
 ENDED_EARLY = (
     "the script has ended on this rank while other ranks still train. If it caught an exception, let that end "
     "the job. Otherwise give every rank the same number of batches."
@@ -225,7 +225,9 @@ class CommitCoordinator:
         else:
             traits.note_communication(optimizer)
             # Otherwise this step is not protected anyway.
-            if session.machine.step_count and (self._mirror.covered or not self._script.tensors.is_alone):
+            if session.machine.step_count and (
+                self._mirror.covered or not self._script.tensors.peers.is_alone
+            ):
                 session.checks.failed(_UPDATE_CHECK, FIRST_COMMUNICATION, session.machine.step_count)
 
     def _report_step(self) -> None:
@@ -343,12 +345,14 @@ class CommitCoordinator:
             return
         checks, problems = self._session.checks, self._unreplicated
         step, alone = self._session.machine.step_count, any(isinstance(one, Alone) for one in problems)
+        needs_mirror = alone or all(isinstance(problem, Unshared) for problem in problems)
         if not problems:
             checks.held(REPLICA_CHECK)
-        elif alone and self._mirror.covered:
+        elif needs_mirror and self._mirror.covered:
             checks.passed(REPLICA_CHECK)
-        elif alone and (why := self._mirror.why_uncovered()):
-            checks.failed(REPLICA_CHECK, UNCOVERED.format(why=why), step)
+        elif needs_mirror and (why := self._mirror.why_uncovered()):
+            state = "its parameters and optimizer state" if alone else problems[0].path
+            checks.failed(REPLICA_CHECK, UNCOVERED.format(state=state, why=why), step)
         else:
             checks.failed(REPLICA_CHECK, _listed(problems), step)
 

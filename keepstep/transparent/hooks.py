@@ -57,7 +57,8 @@ class ScriptObserver(Protocol):
         self, original: Callable[..., None], backend: str | None, **options: Any
     ) -> None: ...
 
-    def is_commit_point(self, optimizer: Optimizer) -> bool: ...
+    @property
+    def tensor_state(self) -> tensors.TensorState: ...
 
     def unsupported(self, reason: str) -> None: ...
 
@@ -138,7 +139,7 @@ class _Hooks:
             self._in_step
             or self._ended
             or os.getpid() != self._pid
-            or not observer.is_commit_point(optimizer)
+            or not observer.tensor_state.is_commit_point(optimizer)
         ):
             return original(optimizer, *args, **kwargs)
         if threading.current_thread() is not threading.main_thread():
@@ -155,6 +156,8 @@ class _Hooks:
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
         committed = in_update = False
         has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
+        has_closure = any(map(callable, (*args, *kwargs.values())))
+        is_continuation = not has_closure and observer.tensor_state.continues_step(optimizer)
 
         def commit(loss: object) -> object:
             nonlocal committed, in_update
@@ -183,7 +186,7 @@ class _Hooks:
                 args = (lambda *a, **k: _uncompiled(commit, closure(*a, **k)), *args[1:])
             elif callable(closure := kwargs.get("closure")):
                 kwargs = {**kwargs, "closure": lambda *a, **k: _uncompiled(commit, closure(*a, **k))}
-            else:
+            elif not is_continuation:
                 _uncompiled(commit, None)
             result = original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
@@ -198,6 +201,7 @@ class _Hooks:
                 self._in_step = False
                 restore_device()
         zero.broadcast(optimizer)
+        observer.tensor_state.step_returned(optimizer, is_continuation=is_continuation)
         return result
 
     def script_ended(self, *, succeeded: bool) -> None:

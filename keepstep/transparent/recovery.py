@@ -185,6 +185,9 @@ class RecoveryThread:
         self._collectives.abort_old_communicators()
         with session.lock:
             serving, session.serving = session.serving, None
+        is_peer = not receives and Course.REBUILD in recovery_plan.courses.values()
+        if serving is None and is_peer and self._tensors.held_for_peers():
+            serving = ServeState(targets=(), recovery_plan=recovery_plan)
         if serving is not None:
             self._tensors.offer(serving)
         if self.receiver is not None and receives:

@@ -25,6 +25,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.recovery import RecoveryThread
 from keepstep.transparent.session import TransparentSession
+from keepstep.transparent.tensors.rebuild import exceeds_replica
 from keepstep.transparent.warmup import Restored, WarmUp
 from keepstep.worker.groups.status import ScriptPlace
 from keepstep.worker.session.fetch import fetch_newest_record, fetch_record, retry_lookup
@@ -179,7 +180,9 @@ class Replacement:
             session.dispatch(CopyStarted())
         try:
             if (result := self._rebuilder.result) is None:
-                if isinstance(action, RebuildState):
+                # A migration's source has all of its rank's tensors.
+                is_private = not generation.planned and exceeds_replica(planned[1].state.tensors)
+                if isinstance(action, RebuildState) or (is_private and self._rebuilder.reaches(lineage)):
                     result = self._rebuilder.rebuild(lineage)
                 else:
                     result = self._script.tensors.receive(action)

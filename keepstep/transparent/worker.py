@@ -169,9 +169,10 @@ class TransparentWorker:
         if isinstance(fabric := self._session.fabric, NcclFabric) and fabric.device.index is None:
             fabric.device = gpu
 
-    def is_commit_point(self, optimizer: Optimizer) -> bool:
-        """Return whether the optimizer's steps are commit points."""
-        return self._script.tensors.is_commit_point(optimizer)
+    @property
+    def tensor_state(self) -> TensorState:
+        """The state that decides which calls of `step()` are commit points."""
+        return self._script.tensors
 
     def unsupported(self, reason: str) -> None:
         """Let the job continue without protection."""

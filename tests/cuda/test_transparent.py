@@ -95,11 +95,25 @@ def test_fsdp_is_rebuilt_from_mirrors(tmp_path: Path) -> None:
     assert sorted(incident["rebuilt_from_mirrors"]) == ["0", "1"]
 
 
-@pytest.mark.parametrize("pattern", ["muon", "one_group_at_a_time"])
+@pytest.mark.parametrize("pattern", ["muon", "one_group_at_a_time", "container"])
 def test_optimizer_that_communicates_or_hides_parameters_is_rebuilt(tmp_path: Path, pattern: str) -> None:
-    job = JobDescription(STACK_SCRIPTS / "optimizer_patterns.py", [pattern, "6", "cuda"])
+    job = JobDescription(
+        STACK_SCRIPTS / "optimizer_patterns.py", [pattern, "6" if pattern == "muon" else "10", "cuda"]
+    )
     [incident] = check(tmp_path, job, [Kill(7, at="within")]).incidents
     assert "1" in incident["rebuilt_from_mirrors"] and "inexact_reason" not in incident
+
+
+def test_average_of_one_rank_is_rebuilt(tmp_path: Path) -> None:
+    job = JobDescription(STACK_SCRIPTS / "private_average.py", ["17", "cuda"])
+    [incident] = check(tmp_path, job, [Kill(21, ranks=(0,), at="reduced")]).incidents
+    assert "0" in incident["rebuilt_from_mirrors"] and "inexact_reason" not in incident
+
+
+def test_equal_tensors_come_from_a_peer_that_restarts(tmp_path: Path) -> None:
+    job = JobDescription(STACK_SCRIPTS / "gathered_weights.py", ["7", "-1", "cuda"])
+    [incident] = check(tmp_path, job, [Kill(5, at="reduced")]).incidents
+    assert incident["restarted_in_place"] == [0] and "inexact_reason" not in incident
 
 
 def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:

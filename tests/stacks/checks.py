@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,12 @@ def check_exact_recoveries(folder: Path, job: JobDescription, *kills: Kill) -> O
         outcome.describe()
     )
     return outcome
+
+
+def reported_step_bytes(outcome: Outcome) -> float:
+    """Return the console's last figure for a rank's mirror traffic."""
+    number, unit = re.findall(r"up to ([\d.]+) (kB|MB) per (?:rank and )?step", outcome.console)[-1]
+    return float(number) * {"kB": 1e3, "MB": 1e6}[unit]
 
 
 def check_resume(folder: Path, job: JobDescription) -> None:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
+from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume, reported_step_bytes
 from tests.transparent.harness import JobDescription, Kill, run_protected
 
 pytestmark = MARKS
 SCRIPT = SCRIPTS / "optimizer_patterns.py"
 LARGE = {"HIDDEN": "17001"}  # smaller models are copied after every update anyway
 JOBS = {
-    "one_group_at_a_time": JobDescription(SCRIPT, ["one_group_at_a_time", "22"]),
-    "one_parameter_at_a_time": JobDescription(SCRIPT, ["one_parameter_at_a_time", "12"], environment=LARGE),
+    "one_group_at_a_time": JobDescription(SCRIPT, ["one_group_at_a_time", "32"]),
+    "one_parameter_at_a_time": JobDescription(SCRIPT, ["one_parameter_at_a_time", "32"], environment=LARGE),
+    "lookahead": JobDescription(SCRIPT, ["lookahead", "32"]),
     "fsdp1": JobDescription(SCRIPT, ["fsdp1", "40"]),
     "fsdp1_original_parameters": JobDescription(SCRIPT, ["fsdp1_original_parameters", "40"]),
     "muon_fsdp2": JobDescription(SCRIPT, ["muon", "22"], options=("--require-protection",)),
@@ -30,6 +31,14 @@ JOBS = {
 @pytest.mark.parametrize("name", JOBS)
 def test_optimizer_recovers_exactly(tmp_path, name):
     check_exact_recoveries(tmp_path, JOBS[name], Kill(21, ranks=(0,), at="within"), Kill(26, at="reduced"))
+
+
+@pytest.mark.parametrize("pattern", ["container", "shared_state"])
+def test_wrapper_is_replayed_through_its_optimizers(tmp_path, pattern):
+    job = JobDescription(SCRIPT, [pattern, "32"])
+    outcome = check_exact_recoveries(tmp_path, job, Kill(21, at="within"), Kill(24, at="reduced"))
+    gradient_bytes = 4 * 32 * 129
+    assert reported_step_bytes(outcome) < 3 * gradient_bytes, outcome.console  # full copies take four
 
 
 def test_optimizer_that_communicates_resumes_from_a_checkpoint(tmp_path):

@@ -13,6 +13,5 @@ LIBRARIES = ("transformers.trainer", "transformers.models.gpt2.modeling_gpt2", "
 
 @pytest.mark.parametrize("sharding", ["zero1", "zero2", "zero3", "fsdp1", "fsdp1-flat"])
 def test_sharded_trainer_recovers_exactly(tmp_path, sharding):
-    steps = "20" if sharding.startswith("zero") else "40"  # ZeRO has a commit point for each of two groups
-    job = JobDescription(SCRIPTS / "sharded_trainer.py", [sharding, steps], preload=LIBRARIES)
+    job = JobDescription(SCRIPTS / "sharded_trainer.py", [sharding, "32"], preload=LIBRARIES)
     check_exact_recoveries(tmp_path, job, Kill(21, ranks=(0,)), Kill(26))

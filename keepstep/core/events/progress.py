@@ -60,6 +60,7 @@ class MirrorChanged(ResentEvent):
         memory_bytes: The most that the mirror holds.
         step_bytes: The traffic per step.
         interval: The steps in which the whole state is refreshed. 1 is a full snapshot per step.
+        required: The rank has state that its replicas lack, and needs a mirror from now on.
     """
 
     worker: int
@@ -71,3 +72,4 @@ class MirrorChanged(ResentEvent):
     memory_bytes: int = 0
     step_bytes: int = 0
     interval: int = 0
+    required: bool = False

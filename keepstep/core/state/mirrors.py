@@ -26,6 +26,7 @@ class MirrorState:
     memory_bytes: int = 0
     step_bytes: int = 0
     interval: int = 0
+    required: bool = False
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ class Mirrors:
         ranks_seen, nodes_seen, several_nodes: The workers and the usable nodes at the last check.
         retry_s: When the ranks in `unreachable_s` are next checked.
         summarized: Whether memory and traffic have been logged.
+        logged_step_bytes: The traffic per rank that this controller has last logged.
         outage: Whether a loss of coverage has been logged, and its end has not.
         saved_uncovered: Whether the ledger lists an assigned mirror as incomplete.
     """
@@ -59,6 +61,7 @@ class Mirrors:
     several_nodes: bool = False
     retry_s: float = 0.0
     summarized: bool = False
+    logged_step_bytes: int = 0
     outage: bool = False
     withdrawal_logged: bool = False
     saved_uncovered: bool = False

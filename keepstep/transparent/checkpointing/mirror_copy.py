@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, cast
 
 import torch
@@ -19,6 +19,7 @@ from keepstep.checkpoint.pieces import Piece, locate
 from keepstep.checkpoint.reader import PartReader
 from keepstep.core.types import Lineage
 from keepstep.transparent.checkpointing.models import Models, optimizer_paths
+from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.mirror.codec import CODEC
@@ -31,9 +32,17 @@ MIRROR = "mirror"  # the key of the copy's description in a header's contents, a
 
 
 def copy_mirror(
-    session: Session, rank: int, models: Models, optimizers: Mapping[str, Optimizer]
+    session: Session,
+    rank: int,
+    models: Models,
+    optimizers: Mapping[str, Optimizer],
+    shared: Sequence[str],
+    served: Mapping[str, torch.Tensor],
 ) -> tuple[list[Piece], dict[str, Any]]:
-    """Return the pieces and the contents of `rank` at this worker's step. Raises CheckpointError."""
+    """Return the pieces and the contents of `rank` at this worker's step. Raises CheckpointError.
+
+    The `shared` tensors, which its mirror leaves out, come from this worker's `served` ones.
+    """
     digest, failure = session.machine.lineage.digest, "no mirror reaches that step"
     with contextlib.ExitStack() as stack:
         readers = [stack.enter_context(contextlib.closing(one)) for one in session.mirrors.lookup(rank, None)]
@@ -42,7 +51,7 @@ def copy_mirror(
                 lineage = next((one for one in reachable(reader) if one.digest == digest), None)
                 if lineage is None:
                     continue
-                pieces, described = _entries(reader, lineage)
+                pieces, described = _entries(completed(reader, shared, served), lineage)
             except MirrorError as error:
                 failure = str(error)
                 continue

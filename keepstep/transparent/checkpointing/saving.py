@@ -25,7 +25,7 @@ from keepstep.transparent.checkpointing.parts import StagedRank
 from keepstep.transparent.records import CommitRecord, RecordCodec
 from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import is_user_module
-from keepstep.transparent.tensors.rebuild import is_mirrored
+from keepstep.transparent.tensors.rebuild import is_mirrored, left_to_peers
 from keepstep.transparent.tensors.served_state import ServedTensors
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.process import stop_signal
@@ -166,7 +166,13 @@ class SnapshotCheckpointer:
                     return size_bytes
                 if not is_mirrored(record.state.tensors):
                     raise CheckpointError(problem)
-            pieces, described = copy_mirror(self._session, rank, self._models, tensors.mirrored_optimizers())
+            shared, served = (
+                left_to_peers(record.state.tensors),
+                served_tensors.pieces if served_tensors else {},
+            )
+            pieces, described = copy_mirror(
+                self._session, rank, self._models, tensors.mirrored_optimizers(), shared, served
+            )
             return write_part(directory / name, self._staged(rank, record, pieces, described).part(directory))
 
     def _fetch(self, rank: int) -> CommitRecord:

@@ -6,12 +6,15 @@ A drill is no member of the job. So the rank reads its own mirror back, and offe
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import cast
+
+from torch import Tensor
 
 from keepstep.core.types import Lineage
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.case import NoCaseError
+from keepstep.transparent.mirroring.shared_tensors import completed
 from keepstep.transparent.mirroring.sources import MirrorSource
 from keepstep.worker.mirror.client import Entry, MirrorError, MirrorReader
 from keepstep.worker.mirror.rebuild import reachable
@@ -22,16 +25,21 @@ from keepstep.worker.transfer import TensorSpec, TransferManifest
 _MARK = "mirror"  # in place of the manifest's lineage
 
 
-def export(session: Session) -> tuple[TransferManifest, list[memoryview]] | None:
+def export(
+    session: Session, shared: Sequence[str], served: Mapping[str, Tensor]
+) -> tuple[TransferManifest, list[memoryview]] | None:
     """Return an offer of the mirror that reaches the rank's lineage, or None if there is none.
+
+    It includes the `shared` tensors, which come from the rank's `served` ones.
 
     Raises:
         NoCaseError: If this node has no room for it.
     """
     assert session.rank is not None
     lineage, offer = session.machine.lineage, None
-    for reader in session.mirrors.lookup(session.rank, None):
-        with contextlib.closing(reader), contextlib.suppress(MirrorError):
+    for stored in session.mirrors.lookup(session.rank, None):
+        with contextlib.closing(stored), contextlib.suppress(MirrorError):
+            reader = completed(stored, shared, served)
             entries = list(reader.entries.values())
             if offer is None and lineage in reachable(reader):
                 size_bytes = sum(entry.size_bytes for entry in entries)

@@ -28,7 +28,7 @@ from keepstep.worker.tensors.tensors import dtype_named
 #: The `Difference.kind` of other values in a tensor or an array.
 VALUES = "values"
 _OTHER_VALUES = ("<some values>", "<other values>")
-_OWN_BYTES = ("bytes", "empty", "slot")  # descriptions of the storages that no optimizer holds
+_OWN_BYTES = ("bytes", "empty", "slot", "scratch")  # descriptions of the storages that no optimizer holds
 _STATE, _SOURCE = 0, 4  # an iterator's children: its position, and what it iterates over
 
 

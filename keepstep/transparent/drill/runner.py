@@ -125,9 +125,10 @@ class DrillRunner:
         """Create the default process group, which is never connected."""
         self._script.collectives.init_process_group(original, backend, self._rank, **options)
 
-    def is_commit_point(self, optimizer: Optimizer) -> bool:
-        """Return whether the optimizer's steps are commit points."""
-        return self._script.tensors.is_commit_point(optimizer)
+    @property
+    def tensor_state(self) -> TensorState:
+        """The state that decides which calls of `step()` are commit points."""
+        return self._script.tensors
 
     def unsupported(self, reason: str) -> None:
         """The rank reports this itself."""

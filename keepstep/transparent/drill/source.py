@@ -15,7 +15,7 @@ from keepstep.transparent.drill import case, constants, mirror_copy, room
 from keepstep.transparent.drill.recording import CollectiveRecorder
 from keepstep.transparent.records import CommitRecord, RecordCodec, WarmupRoute
 from keepstep.transparent.snapshot.nodes import SCOPES
-from keepstep.transparent.tensors.rebuild import is_mirrored
+from keepstep.transparent.tensors.rebuild import exceeds_replica, is_mirrored, left_to_peers
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.state_server import start_state_server
@@ -147,12 +147,16 @@ class DrillSource:
     ) -> tuple[TransferManifest, Sequence[Buffer]] | None:
         """Return the tensors from where a recovery would take them, or None if they are not there yet."""
         session, tensors = self._session, self._script.tensors
-        if not (tensors.is_alone and session.directory.mirror_node(self._rank)):
+        needs_mirror = tensors.peers.is_alone or exceeds_replica(record.state.tensors)
+        if not (needs_mirror and session.directory.mirror_node(self._rank)):
             own = tensors.peers.own
             private = None if own is None else self._constants.private(record, own["ranks"])
             return None if private is None else constants.without(tensors.export(), private)
         try:
-            return mirror_copy.export(session) if covered else None
+            with tensors.served_tensors() as served:
+                if served is None or not covered:
+                    return None
+                return mirror_copy.export(session, left_to_peers(record.state.tensors), served.pieces)
         except case.NoCaseError as error:
             return case.pack_refusal(session.machine.step_count, str(error))
 

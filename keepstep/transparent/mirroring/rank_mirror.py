@@ -8,11 +8,12 @@ from keepstep.core.events import MirrorChanged
 from keepstep.core.types import Generation, Lineage
 from keepstep.transparent.capture import CommitPoint
 from keepstep.transparent.mirroring.sources import restorable
-from keepstep.transparent.mirroring.stash import stash_rank, stash_tensors
+from keepstep.transparent.mirroring.stash import stash_rank, stash_shared, stash_tensors
 from keepstep.transparent.tensors import TensorState, zero
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.transparent.tensors.traits import defers_update
 from keepstep.worker.mirror.client import MirrorError
+from keepstep.worker.mirror.gradients import create_hook_tables
 from keepstep.worker.mirror.rebuild import Rebuilt
 from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.mirror_lookup import MirrorLookup
@@ -44,7 +45,7 @@ class TransparentMirror:
         self._begun: Lineage | None = None
         self._awaited_decision = False
         self._failure = ""  # the latest; it outlasts the assignment, which the controller may withdraw
-        self._gave_up = False
+        self._gave_up = self._has_hook_tables = False
         self.covered = False
 
     @property
@@ -77,6 +78,11 @@ class TransparentMirror:
     def before_capture(self) -> None:
         """Make the coming snapshot complement the mirror, if there is one."""
         self._follow()
+        if self._tensors.exceeds_replica():
+            self._assignment.require()
+        if self.assigned and not self._has_hook_tables:  # or a drill would see them appear in the next step
+            self._has_hook_tables = True
+            create_hook_tables(shard_of(self._tensors.mirrored_optimizers()))
         self._mirror.remove_hooks()  # a snapshot would take them for the script's
         self._tensors.set_mirrored(self.assigned)
 
@@ -159,6 +165,10 @@ class TransparentMirror:
         if node:
             session.on_announce = lambda: None
             self._mirror.assign("", rank, generation)  # unlike `close`, this is thread-safe
+        try:
+            stash_shared(session, self._tensors, rank, generation)
+        except MirrorError as error:
+            session.log(f"cannot leave the tensors that mirrors omit with the agent of {own}: {error}")
         for reader in session.mirrors.lookup(rank, None, near=own):
             with contextlib.closing(reader), contextlib.suppress(MirrorError):
                 if lineage in restorable(reader):

@@ -7,6 +7,7 @@ the script's thread count, streams and autocast settings apply, and then lets th
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -15,6 +16,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
 from keepstep.errors import ProtectionError
+from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.mirroring.sources import MirrorSource, restorable
 from keepstep.transparent.mirroring.stash import Stash, stash_rank, stashed_lineage
@@ -70,6 +72,10 @@ class TransparentRebuilder:
         assert rank is not None
         return retry_lookup(lambda: link.fetch("record", rank, lineage=lineage.digest)).data is not None
 
+    def reaches(self, lineage: Lineage) -> bool:
+        """Return whether the vote has listed a mirror or stash of `lineage`."""
+        return lineage in self._session.machine.mirrored
+
     def rebuild(self, lineage: Lineage) -> TransferResult:
         """Return when the tensors are those after the update to `lineage`. Raises ProtectionError, RestoreError."""
         session = self._session
@@ -116,7 +122,10 @@ class TransparentRebuilder:
         assert lineage is not None
         try:
             with self._reading(lineage) as reader:
-                source = MirrorSource(reader, lineage)
+                holders = self._tensors.peers.likely_holders()
+                source = MirrorSource(
+                    reader, lineage, functools.partial(shared_tensors.fetch, self._session, holders)
+                )
                 self._tensors.rebuild(source)
         except Exception as error:
             self._done.set_exception(error)

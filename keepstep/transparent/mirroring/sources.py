@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
+from keepstep.transparent.mirroring.shared_tensors import read_stored
 from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.transparent.tensors.division import shard_of
-from keepstep.worker.mirror.attachments import read_attachment
+from keepstep.worker.mirror.attachments import has_attachment, read_attachment
 from keepstep.worker.mirror.client import MirrorReader
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import Rebuilt, reachable, rebuild
@@ -28,7 +29,10 @@ def restorable(reader: MirrorReader) -> list[Lineage]:
 class MirrorSource:
     """The commit point whose update leads to `lineage`, as `MirroredTensors`. Raises RebuildError."""
 
-    def __init__(self, reader: MirrorReader, lineage: Lineage) -> None:
+    def __init__(
+        self, reader: MirrorReader, lineage: Lineage, from_peer: Callable[[str, Tensor], None] | None = None
+    ) -> None:
+        self._from_peer = from_peer
         self._reader = reader
         self._lineage = lineage
         self._started_s = time.monotonic()
@@ -39,7 +43,10 @@ class MirrorSource:
         self.rebuilt = rebuild(self._reader, self._lineage, shard, CODEC, before_update=True)
 
     def read_content(self, fingerprint: str, into: Tensor) -> None:
-        read_attachment(self._reader, fingerprint, into)
+        if self._from_peer is not None and not has_attachment(self._reader, fingerprint):
+            self._from_peer(fingerprint, into)
+        elif not read_stored(self._reader, fingerprint, into):
+            read_attachment(self._reader, fingerprint, into)
         self._content_bytes += into.numel()
 
     def verify(self, optimizers: Mapping[str, Optimizer]) -> str:

@@ -14,10 +14,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from keepstep.core.types import Lineage
+from keepstep.transparent.mirroring import shared_tensors
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.tensors.division import shard_of
-from keepstep.transparent.tensors.served_state import ServedTensors
+from keepstep.transparent.tensors.served_state import HELD, ServedTensors
 from keepstep.worker.mirror.client import MirrorError, MirrorReader, MirrorWriter
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.fingerprints import digest_of
@@ -62,16 +63,36 @@ def stash_tensors(session: Session, tensors: TensorState, rank: int, generation:
     raise MirrorError("the script keeps writing to them")
 
 
+def stash_shared(session: Session, tensors: TensorState, rank: int, generation: int) -> None:
+    """Store the tensors that mirrors leave to peers with the worker's agent. Raises MirrorError."""
+    if not (fingerprints := tensors.held_for_peers()):
+        return
+    with tensors.served_tensors() as served_tensors:
+        if served_tensors is None:
+            raise MirrorError("it has not made an update yet")
+        pieces = {shared_tensors.PREFIX + name: served_tensors.pieces[HELD + name] for name in fingerprints}
+        size_bytes = sum(data.numel() for data in pieces.values())
+        writer = session.mirrors.writer(session.identity.node, rank, generation, size_bytes)
+        with contextlib.closing(writer):
+            for key, data in pieces.items():
+                if not _put(writer, key, data, session.machine.step_count, timeout_s(session, "copy")):
+                    raise MirrorError(writer.reason)
+
+
+def _put(writer: MirrorWriter, key: str, data: Tensor, step: int, limit_s: float) -> bool:
+    host = data.cpu()  # on this thread, whose stream does not wait for the script's
+    if writer.wait(writer.put(key, [host_memory(host.data_ptr(), host.numel())], step=step), limit_s):
+        return True
+    writer.close()  # before the memory that it reads is freed
+    return False
+
+
 def _write(
     writer: MirrorWriter, served_tensors: ServedTensors, lineage: Lineage, digest: str, limit_s: float
 ) -> bool:
     writer.drop([_INDEX])
     for index, data in enumerate(served_tensors.pieces.values()):
-        host = data.cpu()  # on this thread, whose stream does not wait for the script's
-        parts = [host_memory(host.data_ptr(), host.numel())]
-        ticket = writer.put(f"{_PREFIX}{index}", parts, step=lineage.step)
-        if not writer.wait(ticket, limit_s):
-            writer.close()  # before the memory that it reads is freed
+        if not _put(writer, f"{_PREFIX}{index}", data, lineage.step, limit_s):
             return False
     if not served_tensors.is_valid():
         return False

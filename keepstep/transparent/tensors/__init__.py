@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from keepstep.transparent.tensors.findings import Alone, NoReplica
+from keepstep.transparent.tensors.findings import Alone, NoReplica, Unshared
 from keepstep.transparent.tensors.reports import StateReports
 from keepstep.transparent.tensors.state import TensorState, install
 
-__all__ = ["Alone", "NoReplica", "StateReports", "TensorState", "install"]
+__all__ = ["Alone", "NoReplica", "StateReports", "TensorState", "Unshared", "install"]

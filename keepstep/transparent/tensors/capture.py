@@ -17,16 +17,18 @@ from keepstep.transparent.tensors.optimizers import CommitPoints, updated_by
 from keepstep.transparent.tensors.peers import Peers
 from keepstep.transparent.tensors.rebuild import MIRRORED
 from keepstep.transparent.tensors.served_state import ServedState
-from keepstep.transparent.tensors.slots import StorageEntry
+from keepstep.transparent.tensors.slots import StorageEntry, StorageFlag
 from keepstep.transparent.tensors.traits import note_parameters, parameters_of
 from keepstep.worker.tensors.shard import shard_identity
+
+_MIN_LOGGED_BYTES = 1 << 20  # a smaller gradient costs less in the snapshot than its checksum would
 
 
 @dataclass(slots=True)
 class OptimizerCapture:
     """The optimizers at one commit point. `digests` is empty until the capture is complete.
 
-    `division` is None unless the rank is mirrored.
+    `division` is None unless the rank is mirrored. `shared` has the fingerprints that its mirror leaves to a peer.
     """
 
     ordinal: int
@@ -35,6 +37,7 @@ class OptimizerCapture:
     gradient_samples: Reading
     division: Division | None
     digests: dict[str, int] = field(default_factory=dict)
+    shared: list[str] = field(default_factory=list)
 
 
 class Capturer:
@@ -120,7 +123,7 @@ class Capturer:
 
     def finish(self, capture: OptimizerCapture) -> tuple[tuple[bytes, ...], tuple[Problem, ...]]:
         served_state, peers = self._served, self._peers
-        self._compare()
+        self.compare()
         due = peers.is_due()
         with served_state.lock:
             try:
@@ -133,12 +136,19 @@ class Capturer:
                     slots.reach(region.storage, region.tensor, slot_of_region(index))
                 samples = layout.sample()
                 review = served_state.retention.start_review(layout, samples)
-                memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading()])
+                in_log = (
+                    served_state.gradients.whole_storages(logged, min_bytes=_MIN_LOGGED_BYTES)
+                    if logged and peers.is_alone and slots.has_reached(served_state.gradients.storages)
+                    else ()
+                )
+                memory.fetch([samples, capture.gradient_samples, *review, *slots.start_reading(in_log)])
                 served_state.retention.review(review)
                 digests = layout.digests(samples.values) | served_state.gradients.digests(self.stepping)
                 unconfirmed = slots.unconfirmed() if peers.can_compare() else []
                 compared = slots.comparable() if due else unconfirmed
                 slot_pages = slots.finish_reading(compared)
+                has_private = division is not None and bool(slots.unconfirmed())
+                shareable = slots.shareable() if division is not None and peers.is_alone else []
             finally:
                 self.abandon()
             orders = {} if division is None else division.state_orders()
@@ -154,6 +164,11 @@ class Capturer:
             peers.announce(
                 {"digests": digests, "contents": [one.fingerprint for one in compared], "needed": needed}
             )
+        elif shareable and not slots.uncopied:
+            self._announced = ({}, [(entry, entry.fingerprint) for entry in shareable])
+            contents = [entry.fingerprint for entry in shareable]
+            peers.announce({"contents": contents, "node": peers.node})
+            capture.shared = [entry.fingerprint for entry in shareable if entry.flags & StorageFlag.SHARED]
         header = {
             "stepping": capture.ordinal,
             "digests": digests,
@@ -162,7 +177,12 @@ class Capturer:
         }
         if division is not None:
             names = [region.name for region in division.in_snapshot.values()]
-            header[MIRRORED] = {"regions": names, "digest": division.digest(samples.values)}
+            header[MIRRORED] = {
+                "regions": names,
+                "digest": division.digest(samples.values),
+                "private": has_private,
+                "shared": capture.shared,
+            }
         return (pages.to_page(header), self._facts, *slot_pages), self._problems(capture)
 
     def _slot_of(self, tensor: Tensor, include: bool) -> int | None:
@@ -190,13 +210,26 @@ class Capturer:
         served_state.gradients.carried.update(facts["carried"])
         self.layout = self._opaque = None
 
-    def _compare(self) -> None:
-        """Compare the previous snapshot with a replica's, if both were announced."""
-        collected = self._peers.collect()
-        if collected is None:
-            return
-        (rank, theirs), (digests, entries) = collected, self._announced
+    def compare(self) -> bool:
+        """Compare the previous snapshot with a replica's, if both were announced. Returns whether that lacks tensors."""
+        if (collected := self._peers.collect()) is not None:
+            self._compare_with(*collected)
+        return bool(self._unshared)
+
+    def _compare_with(self, rank: int, theirs: dict[str, Any] | None) -> None:
+        digests, entries = self._announced
         contents, self._announced = set(theirs["contents"] if theirs else ()), ({}, [])
+        if self._peers.is_alone:
+            is_safe = theirs is not None and self._peers.is_as_safe_as_mirror(theirs.get("node"))
+            with self._served.lock:
+                for entry, fingerprint in entries:
+                    # Equality that comes and goes would be found a step too late each time.
+                    if theirs is not None and fingerprint not in contents:
+                        entry.flags |= int(StorageFlag.PRIVATE)
+                self._served.slots.note_comparison(
+                    [(entry, is_safe and name in contents) for entry, name in entries]
+                )
+            return
         with self._served.lock:
             self._served.gradients.needed.update(theirs["needed"] if theirs else ())
             lost = self._served.slots.note_comparison([(one, name in contents) for one, name in entries])

@@ -14,8 +14,8 @@ from torch.optim import Optimizer
 
 from keepstep.transparent.tensors import zero
 from keepstep.transparent.tensors.layout import Region, StorageLayout, StorageRole, has_storage, local_of
-from keepstep.transparent.tensors.optimizers import family_of
-from keepstep.transparent.tensors.traits import grouped_parameters, hides_parameters, parameters_of
+from keepstep.transparent.tensors.optimizers import family_of, updated_by
+from keepstep.transparent.tensors.traits import hides_parameters, parameters_of
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.tensors.value_format import Segment
 
@@ -33,7 +33,13 @@ def mirrored_optimizers(alive: Mapping[int, Optimizer]) -> dict[str, Optimizer]:
 def shard_of(optimizers: Mapping[str, Optimizer]) -> Shard:
     """Return what a mirror holds of a result of `mirrored_optimizers`."""
     owned = {name: parameters_of(member) for name, member in optimizers.items() if hides_parameters(member)}
-    return Shard(optimizers, owned=owned)
+    names = {id(member): name for name, member in optimizers.items()}
+    wrappers = {
+        name: inner
+        for name, member in optimizers.items()
+        if (inner := [names[key] for key in map(id, family_of(member)[1:]) if key in names])
+    }
+    return Shard(optimizers, owned=owned, wrappers=wrappers)
 
 
 def slot_of_region(index: int) -> int:
@@ -52,7 +58,7 @@ class Division:
 
     def __init__(self, layout: StorageLayout, alive: Mapping[int, Optimizer], stepping: Optimizer) -> None:
         self._optimizers = mirrored_optimizers(alive)
-        self.logged = set(map(id, grouped_parameters(zero.local_optimizer(stepping))))
+        self.logged = updated_by(zero.local_optimizer(stepping))
         self.in_snapshot: dict[int, Region] = {}
         self.obstacle = ""
         mirrored = {id(one) for member in self._optimizers.values() for one in parameters_of(member)}

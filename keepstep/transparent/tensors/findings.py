@@ -25,6 +25,12 @@ class Alone(NoReplica):
     __slots__ = ()
 
 
+class Unshared(NoReplica):
+    """The rank has large tensors that its replica lacks, so a recovery would use its mirror."""
+
+    __slots__ = ()
+
+
 def alone(split_by: Sequence[str]) -> Alone:
     detail = f" ({list_names(split_by)} differs)" if split_by else ""
     return Alone(
@@ -42,13 +48,13 @@ def diverged(what: str, rank: int) -> NoReplica:
     )
 
 
-def unshared(entries: Sequence[StorageEntry], rank: int) -> NoReplica:
+def unshared(entries: Sequence[StorageEntry], rank: int) -> Unshared:
     size_mb = sum(entry.size_bytes for entry in entries) / 1e6
-    return NoReplica(
+    return Unshared(
         list_names([entry.label for entry in entries]),
         f"{size_mb:.0f} MB of changing tensors differ from those of rank {rank} and exceed the "
         f"{INLINE_BYTES >> 20} MiB that a snapshot holds",
-        "Keep them equal on all ranks, or delete them before optimizer.step() if they are no longer needed.",
+        "Mirror them with --redundancy auto, keep them equal on all ranks, or delete them before optimizer.step().",
     )
 
 

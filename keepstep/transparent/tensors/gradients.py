@@ -249,6 +249,15 @@ class Gradients:
         self._in_snapshot = {row[0] for row in described}
         return described, left_out
 
+    def whole_storages(self, parameters: Collection[int], *, min_bytes: int) -> list[UntypedStorage]:
+        """Return the storages that hold nothing but the gradient of one of these parameters, given by id."""
+        return [
+            storage
+            for parameter, _, dense in self._current.values()
+            if id(parameter) in parameters and min_bytes <= dense.nbytes
+            if dense.nbytes == (storage := dense.untyped_storage()).nbytes()
+        ]
+
     def digests(self, stepping: Collection[int]) -> dict[str, int]:
         """Reduce the samples to a number for the gradients of the coming update, and one for the others."""
         parts: dict[str, list[Any]] = {"update": [], "waiting": []}

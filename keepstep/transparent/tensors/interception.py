@@ -40,7 +40,8 @@ def unguard(keys: Iterable[int]) -> None:
         _guarded.pop(key, None)
 
 
-def _announce(tensor: Any) -> None:
+def announce_write(tensor: Any) -> None:
+    """Report a coming write to a tensor. Any other value is ignored."""
     try:
         key = torch._C._storage_id(tensor._local_tensor if isinstance(tensor, DTensor) else tensor)  # type: ignore[attr-defined]
     except (RuntimeError, TypeError):  # it has no storage, or the call is about to be rejected
@@ -66,7 +67,7 @@ class _WritingMethod:
         if tensor is None:
             return self.original
         if self._guarded:
-            _announce(tensor)
+            announce_write(tensor)
         return self._bind(tensor, owner)
 
 
@@ -78,7 +79,7 @@ def _announcing(original: Callable[..., Any]) -> Callable[..., Any]:
     def foreach(*args: Any, **kwargs: Any) -> Any:
         if not is_compiling() and guarded and args and isinstance(args[0], (list, tuple)):
             for tensor in args[0]:
-                _announce(tensor)
+                announce_write(tensor)
         return original(*args, **kwargs)
 
     foreach.__qualname__ = original.__name__

@@ -24,6 +24,7 @@ from keepstep.transparent.tensors.traits import grouped_parameters, parameters_o
 from keepstep.worker.tensors.wrappers import track_ddp_wrappers, with_wrappers
 
 _MAX_NESTED = 4096  # a longer container is searched for inner optimizers only if it starts with one
+_MAX_FOLLOWING_ELEMENTS = 4 << 20
 _SETTLE_STEPS = 2  # what is retained for a replacement may refer to a discarded optimizer for a step
 
 
@@ -237,6 +238,43 @@ class CommitPoints:
             if optimizer is not None:
                 _created.keys[optimizer] = key
                 self._add(ordinal, optimizer)
+
+
+class StepCalls:
+    """Recognizes the calls of `step()` that share the previous call's commit point.
+
+    Such a call updates other parameters of the same optimizer, with no collective in between, as ZeRO does for its second
+    group. It runs as part of the next step segment, so its tensors are copied at every step. For large ones, a commit
+    point of their own is cheaper.
+    """
+
+    def __init__(self) -> None:
+        self._last_call = (-1, 0)  # its optimizer's key, and the collectives that had been issued at its end
+        self._updated: set[int] = set()  # ids of parameters, since the commit point
+        self._room_elements = 0
+
+    def continues(self, optimizer: Optimizer, collectives: int) -> bool:
+        """Return whether the coming call needs no commit point."""
+        if self._last_call != (_created.keys.get(optimizer), collectives):
+            return False
+        parameters = grouped_parameters(optimizer)
+        return (
+            self._updated.isdisjoint(map(id, parameters)) and 0 < _elements(parameters) <= self._room_elements
+        )
+
+    def note_return(self, optimizer: Optimizer, collectives: int, *, is_continuation: bool) -> None:
+        """Call at the end of each call that was a commit point or has shared one."""
+        parameters, self._last_call = grouped_parameters(optimizer), (key_of(optimizer), collectives)
+        if is_continuation:
+            self._room_elements -= _elements(parameters)
+        else:
+            self._updated, self._room_elements = set(), _MAX_FOLLOWING_ELEMENTS
+        self._updated.update(map(id, parameters))
+
+
+def _elements(parameters: Sequence[Tensor]) -> int:
+    """Count the whole of a DTensor, so that ranks with uneven shards agree."""
+    return sum(parameter.numel() for parameter in parameters)
 
 
 def continue_numbering(described: dict[str, Any]) -> None:

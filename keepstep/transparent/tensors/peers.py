@@ -22,6 +22,7 @@ from keepstep.core.replicas.comparison import (
 from keepstep.errors import ProtectionError
 from keepstep.transparent.tensors import memory
 from keepstep.transparent.tensors.layout import Region, StorageLayout
+from keepstep.worker.session.rank_environment import ranks_per_node
 
 if TYPE_CHECKING:
     from keepstep.worker.groups.store import AgentStore
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 _CONTRIBUTE_INTERVAL = 4  # steps until the next attempt, if a failure has interrupted one
 _COMPARE_STEP, _COMPARE_INTERVAL = 3, 7  # odd, so that optimizers that step in turn are all covered
+_MAX_PEERS = 8
 _SETS = "tensors/sets"
 
 
@@ -66,6 +68,11 @@ class Peers:
         if self._own[0] != rank or self._own[1] is None:
             self._own = (rank, next((one for one in self._sets if rank in one["ranks"]), None))
         return self._own[1]
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this rank is known to have no replica."""
+        return self.own is not None and len(self.own["ranks"]) == 1
 
     def shard(self) -> str:
         own = self.own
@@ -126,18 +133,53 @@ class Peers:
     def load(self, encoded: bytes) -> None:
         self._encoded, self._sets = encoded, json.loads(encoded or b"[]")
 
-    # ---- comparison with the next replica -------------------------------------------------------
+    # ---- comparison with the next replica, or else with a peer ----------------------------------
 
     def _neighbor(self) -> int | None:
+        if self.is_alone:
+            return self._partner()
         ranks = [] if self.own is None else self.own["ranks"]
         return ranks[(ranks.index(self._session.rank) + 1) % len(ranks)] if len(ranks) > 1 else None
+
+    def _stride(self) -> int:
+        """Return the distance between ranks in the same place on successive nodes, or on the halves of the only one."""
+        return max(1, min(ranks_per_node(), self._session.world_size // 2))
+
+    def _partner(self) -> int | None:
+        """Pair the ranks that have no replica. With an odd number of nodes, the last one uses its predecessor."""
+        rank, stride = self._session.rank or 0, self._stride()
+        partner = (
+            rank - stride
+            if rank // stride % 2 or rank + stride >= self._session.world_size
+            else rank + stride
+        )
+        return partner if partner >= 0 else None
+
+    def likely_holders(self) -> list[int]:
+        """Return where to look for the tensors that this rank shares with its peer, beginning with these two."""
+        rank, stride, partner = self._session.rank or 0, self._stride(), self._partner()
+        alike = range(rank % stride, self._session.world_size, stride)
+        return sorted(alike, key=lambda other: (other not in (rank, partner), abs(other - rank)))[:_MAX_PEERS]
+
+    @property
+    def node(self) -> str:
+        return self._session.identity.node
+
+    def is_as_safe_as_mirror(self, node: str | None) -> bool:
+        """Return whether a copy on `node` survives the loss of this rank's node, or its mirror would not either."""
+        if self._session.link.welcome.redundancy == "mirror":  # that survives the loss of all workers
+            return False
+        own = self.node
+        return node is not None and (
+            node != own or self._session.directory.mirror_node(self._session.rank or 0) == own
+        )
 
     def is_due(self) -> bool:
         """Return whether every rank calls `announce` at this commit point."""
         return self._session.machine.step_count % _COMPARE_INTERVAL == _COMPARE_STEP and self.can_compare()
 
     def can_compare(self) -> bool:
-        return self._store() is not None and self._neighbor() is not None
+        return self._store() is not None and not self.is_alone and self._neighbor() is not None
 
     def announce(self, summary: dict[str, Any]) -> None:
         """Publish a summary of this snapshot, or an empty one in its place. The commit barrier makes it visible to the other ranks."""

@@ -19,6 +19,7 @@ from keepstep.transparent.tensors.division import Division, mirrored_optimizers,
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
 from keepstep.transparent.tensors.layout import OptimizerValues, StorageLayout, StorageRole, local_of
 from keepstep.transparent.tensors.restore import TensorRestore
+from keepstep.transparent.tensors.slots import StorageFlag
 from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.worker.mirror.shard import Shard
 
@@ -38,6 +39,16 @@ class MirroredTensors(Protocol):
 def is_mirrored(record: Sequence[bytes]) -> bool:
     """Return whether a snapshot's tensor pages complement a mirror."""
     return MIRRORED in pages.decode(record[:2]).header
+
+
+def exceeds_replica(record: Sequence[bytes]) -> bool:
+    """Return whether a snapshot needs tensors that its mirror holds, and that no replica is known to hold."""
+    return bool(pages.decode(record[:2]).header.get(MIRRORED, {}).get("private"))
+
+
+def left_to_peers(record: Sequence[bytes]) -> list[str]:
+    """Return the fingerprints of the storages that are in neither a snapshot nor its mirror."""
+    return pages.decode(record[:2]).header.get(MIRRORED, {}).get("shared", [])
 
 
 def rebuild(
@@ -65,6 +76,10 @@ def rebuild(
     for index, region in division.in_snapshot.items():
         restore.fill(slot_of_region(index), region.storage)
     in_snapshot = restore.gradients_in_snapshot(layout.parameters)
+    for name, (storage, geometry, _) in in_snapshot.items():
+        entry, key = restore.slots.find(storage), id(layout.parameters.get(name))
+        if entry is not None and entry.flags & StorageFlag.LOGGED and key in logged:
+            geometry.view(storage).copy_(local_of(logged[key]))
     restore.read_contents(source.read_content)
 
     found = {

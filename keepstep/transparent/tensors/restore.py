@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import RestoreError
-from keepstep.transparent.tensors import memory, optimizers, pages
+from keepstep.transparent.tensors import memory, optimizers, pages, scratch_buffers
 from keepstep.transparent.tensors.download import PieceSource
 from keepstep.transparent.tensors.gradients import IN_HEAP, Gradients
 from keepstep.transparent.tensors.layout import (
@@ -26,7 +26,7 @@ from keepstep.transparent.tensors.layout import (
 )
 from keepstep.transparent.tensors.memory import Geometry
 from keepstep.transparent.tensors.served_state import GRADIENT, HELD, OVERWRITTEN, UpdateValues, is_same_state
-from keepstep.transparent.tensors.slots import Slots, StorageEntry
+from keepstep.transparent.tensors.slots import Slots, StorageEntry, StorageFlag
 from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.transparent.tensors.trees import Merger
 from keepstep.worker.tensors import rng
@@ -96,6 +96,12 @@ class TensorRestore:
                 return self.binder.storage(description, existing)
             case ("slot", slot, _, device_type):
                 return self._slot(slot, device_type, existing)
+            case (scratch_buffers.SCRATCH, device_type, size_bytes, ranges, slots):
+                storage = self.binder.claim(existing, size_bytes, device_type)
+                self.binder.descriptions[id(storage)] = tuple(description)
+                for (start, stop), slot in zip(ranges, slots, strict=True):
+                    self.fill(slot, storage[start:stop])
+                return storage
         raise RestoreError(f"unknown description of a storage: {description!r:.80}")
 
     def _slot(self, slot: int, device_type: str, existing: UntypedStorage | None) -> UntypedStorage:
@@ -129,7 +135,7 @@ class TensorRestore:
     # ---- afterwards -----------------------------------------------------------------------------
 
     def fill(self, slot: int, storage: UntypedStorage) -> None:
-        """Give one of the optimizers' storages the content of a slot. A large one arrives in `read_contents`."""
+        """Give a storage that the heap has not chosen the content of a slot. A large one arrives in `read_contents`."""
         row = self.record.rows.get(slot)
         if row is None or row.size_bytes != storage.nbytes():
             raise RestoreError(f"the snapshot has no content for storage {slot}")
@@ -151,7 +157,12 @@ class TensorRestore:
         return found
 
     def read_contents(self, read: Callable[[str, Tensor], None]) -> None:
-        """Get the large storages that this process lacks, by fingerprint. Raises RestoreError."""
+        """Get the large storages that this process lacks, once the logged gradients are placed. Raises RestoreError."""
+        for slot, entry in list(self._wanted.items()):
+            if entry.flags & StorageFlag.LOGGED:
+                self._own_sums.pop(id(self._by_slot[slot]), None)
+                if self._matches(self._by_slot[slot], entry):
+                    del self._wanted[slot]
         self._fill_from_own()
         for fingerprint, slot in {one.fingerprint: slot for slot, one in self._wanted.items()}.items():
             read(fingerprint, memory.view_of(self._by_slot[slot]))

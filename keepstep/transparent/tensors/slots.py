@@ -35,8 +35,10 @@ class StorageFlag(enum.IntFlag):
     INITIAL = 1  # unchanged since the first commit point, so a replacement probably builds it too
     CHANGING = 2  # written in place at least once
     UNVERSIONED = 4  # written without moving a version counter: read in full at every step
-    SHARED = 8  # a replica was seen to hold the same content
+    SHARED = 8  # a replica or peer was seen to hold the same content
     ASSUMED = 16  # the last capture has relied on its version counter and its sample
+    LOGGED = 32  # a gradient of the coming update, which the mirror's log holds
+    PRIVATE = 64  # the peer of a rank without replicas was once seen not to hold it
 
 
 @dataclass(slots=True, eq=False)
@@ -75,6 +77,13 @@ class Held:
     copied: bool
 
 
+def _is_shareable(entry: StorageEntry) -> bool:
+    return (
+        entry.flags & (StorageFlag.CHANGING | StorageFlag.PRIVATE | StorageFlag.LOGGED)
+        == StorageFlag.CHANGING
+    )
+
+
 class Slots:
     """The table of slots. Entries last as long as their storages."""
 
@@ -86,6 +95,7 @@ class Slots:
         self._touched: set[StorageEntry] = set()  # since the last `hold`
         self._strongly_held: set[StorageEntry] = set()
         self._with_content: set[StorageEntry] = set()
+        self._logged: set[StorageEntry] = set()
         self._first_capture = True
         self._entries: dict[int, StorageEntry] = {}  # by the storage's id
         self._dead: deque[tuple[int, weakref.ref[UntypedStorage]]] = deque()
@@ -114,6 +124,10 @@ class Slots:
         """Return the storage's entry if this capture has reached it."""
         entry = self._entries.get(id(storage))
         return entry if entry in self._reached else None
+
+    def has_reached(self, storages: Iterable[int]) -> bool:
+        """Return whether this capture has reached any of the storages with these ids."""
+        return not self._reached.keys().isdisjoint(map(self._entries.get, storages))
 
     def reach(self, storage: UntypedStorage, tensor: Tensor, slot: int | None = None) -> StorageEntry:
         """Include a storage in this capture, under `slot` or the next free number."""
@@ -156,8 +170,13 @@ class Slots:
         for key in self._entries.keys() & storages:
             self._remove(key)
 
-    def start_reading(self) -> list[Reading]:
-        """Choose what is inline, and start the readings for `finish_reading`."""
+    def start_reading(self, logged: Iterable[UntypedStorage] = ()) -> list[Reading]:
+        """Choose what is inline, and start the readings for `finish_reading`. The mirror's log holds `logged`."""
+        now = set(filter(None, map(self.reached, logged)))
+        for entry in now ^ self._logged:
+            entry.flags &= ~int(StorageFlag.LOGGED)
+            self._dirty.add(entry.slot // _GROUP_SLOTS)
+        self._logged = now
         while self._dead:
             key, reference = self._dead.popleft()
             if key in self._entries and self._entries[key].reference is reference:
@@ -179,7 +198,7 @@ class Slots:
         for entry in sorted(self._reached, key=lambda entry: (entry.size_bytes, entry.slot)):
             spare = bool(entry.flags & obtainable)
             limit = min(room[spare], _MAX_CONSTANT_BYTES) if entry.flags & initial else room[spare]
-            if entry.size_bytes <= max(limit, pages.PACKED_BYTES):
+            if entry.size_bytes <= max(limit, pages.PACKED_BYTES) and entry not in self._logged:
                 room[spare] -= entry.size_bytes
                 self._inline.append(entry)
             else:
@@ -192,7 +211,7 @@ class Slots:
             is_private = entry.content is None and not entry.flags & (
                 StorageFlag.INITIAL | StorageFlag.SHARED
             )
-            if is_private and entry.size_bytes <= self._room_bytes:
+            if is_private and entry.size_bytes <= self._room_bytes and entry not in self._logged:
                 self._room_bytes -= entry.size_bytes
                 self._store(entry, memory.read([self._reached[entry][0]]).values[0])
                 self._guarded.remove(entry)
@@ -207,7 +226,7 @@ class Slots:
         for entry, value in zip(self._guarded, samples, strict=True):
             young = entry.age < _YOUNG_CAPTURES or entry.content is not None or not entry.sums
             moved = value != entry.sample or entry.version not in (self._reached[entry][1], None)
-            if young or moved or entry.flags & StorageFlag.UNVERSIONED:
+            if young or moved or entry.flags & StorageFlag.UNVERSIONED or entry in self._logged:
                 suspects.append(entry)
             entry.sample = value
         suspects += self._check_trusted(set(suspects))
@@ -215,6 +234,8 @@ class Slots:
         suspects = list(dict.fromkeys(suspects))
         self._fingerprint(suspects)
         self._place_written(suspects)
+        for entry in self._logged:
+            entry.flags |= int(StorageFlag.LOGGED)
         for entry, (_, now) in self._reached.items():
             entry.age, entry.version = entry.age + 1, now
         self._with_content.difference_update(self._guarded)
@@ -343,6 +364,14 @@ class Slots:
             self._dirty.add(entry.slot // _GROUP_SLOTS)
         return lost
 
+    def shareable(self) -> list[StorageEntry]:
+        """Return the entries of this capture that a mirror would get at every step, unless a peer holds them too."""
+        return [entry for entry in self._guarded if _is_shareable(entry) and entry not in self._logged]
+
+    def held_for_peers(self) -> list[str]:
+        """Return the fingerprints of the held storages that other ranks may have left out of their mirrors."""
+        return [held.fingerprint for entry, held in self.held.items() if held.copied and _is_shareable(entry)]
+
     # ---- as a source ----------------------------------------------------------------------------
 
     def hold(self) -> None:
@@ -405,7 +434,7 @@ class Slots:
             for group in self._groups.values()
             for entry in group.values()
             if entry.content is None and entry.fingerprint and (storage := entry.reference()) is not None
-            if storage.nbytes() == entry.size_bytes
+            if storage.nbytes() == entry.size_bytes and entry not in self._logged
         ]
         samples = memory.sample([data for _, data in found]).values  # the capture has not reached all of them
         pairs = zip(found, samples, strict=True)
@@ -433,6 +462,8 @@ class Slots:
         entry = self.add(storage, row.slot, row.flags)
         entry.content, entry.fingerprint, entry.age = row.content, row.fingerprint, _YOUNG_CAPTURES
         (self._touched if row.content is None else self._with_content).add(entry)
+        if row.flags & StorageFlag.LOGGED:
+            self._logged.add(entry)
         entry.label = f"a tensor of {row.size_bytes} bytes"
         return entry
 

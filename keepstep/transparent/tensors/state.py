@@ -10,17 +10,27 @@ import time
 import traceback
 import weakref
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from types import FrameType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec
 
 import torch
 from torch import Tensor, UntypedStorage
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import Problem, RestoreError
-from keepstep.transparent.tensors import findings, interception, memory, optimizers, pages, traits
+from keepstep.transparent.tensors import (
+    findings,
+    interception,
+    memory,
+    optimizers,
+    pages,
+    scratch_buffers,
+    traits,
+)
 from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
 from keepstep.transparent.tensors.download import Connection, PieceSource, verify
@@ -112,6 +122,7 @@ class TensorState:
         self._session = session
         self._commit_points = optimizers.CommitPoints()
         self._commit_points.on_freed = self.free_device_memory
+        self._step_calls = optimizers.StepCalls()
         self._served = ServedState()
         self._served.before_write = self._before_write
         self._source = TensorSource(session, self._served)
@@ -124,6 +135,8 @@ class TensorState:
         self._received = False
         # Ids of the last capture's tensors that have a gradient and only share a parameter's storage, as in FSDP1.
         self._aliases: set[int] = set()
+        self._scratch: dict[int, list[tuple[int, int]]] = {}  # see `scratch_buffers.find`
+        self._scratch_parts: dict[int, list[UntypedStorage]] = {}  # those ranges, until the update
         self._missing: Sequence[str] = ()  # gradients for which zeros stand in, from a rebuild to its update
         self._unverified: tuple[int, str, list[str]] | None = None  # source, its address, and regions
         self._on_chunk: Callable[[], None] = lambda: None
@@ -139,8 +152,24 @@ class TensorState:
     def is_commit_point(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer.step()` is a commit point. Call once per step."""
         self._leave_waypoint()
-        groups = self._session.groups
-        return self._commit_points.includes(optimizer, groups.collectives + groups.faked_collectives)
+        return self._commit_points.includes(optimizer, self._issued_collectives())
+
+    def _issued_collectives(self) -> int:
+        return self._session.groups.collectives + self._session.groups.faked_collectives
+
+    def continues_step(self, optimizer: Optimizer) -> bool:
+        """Return whether this call shares the last commit point. If so, save what its kernels may write unseen."""
+        if not self._step_calls.continues(optimizer, self._issued_collectives()):
+            return False
+        for member in optimizers.family_of(optimizer):
+            for parameter in traits.grouped_parameters(member):
+                for value in tree_leaves((parameter, member.state.get(parameter))):
+                    interception.announce_write(value)
+        return True
+
+    def step_returned(self, optimizer: Optimizer, *, is_continuation: bool) -> None:
+        """Call at the end of each `step()` that was a commit point or has shared one."""
+        self._step_calls.note_return(optimizer, self._issued_collectives(), is_continuation=is_continuation)
 
     def optimizer_key(self, optimizer: Optimizer) -> int:
         """Return the optimizer's creation order."""
@@ -177,11 +206,6 @@ class TensorState:
             self.peers.load(pages.decode(record[:2]).facts["replicas"].encode())
 
     @property
-    def is_alone(self) -> bool:
-        """Whether this rank is known to have no replica."""
-        return self.peers.own is not None and len(self.peers.own["ranks"]) == 1
-
-    @property
     def layout(self) -> StorageLayout | None:
         """The optimizers' storages after the last update."""
         return self._served.retention.layout
@@ -192,10 +216,11 @@ class TensorState:
 
     # ---- commit points --------------------------------------------------------------------------
 
-    def before_capture(self, optimizer: Optimizer) -> None:
+    def before_capture(self, optimizer: Optimizer, stack: Sequence[FrameType] = ()) -> None:
         """Call before each `Heap.capture`."""
         self._leave_waypoint()
         self._restore, self._aliases = None, set()
+        self._scratch, self._scratch_parts = scratch_buffers.find(stack, optimizer), {}
         with self._served.lock:
             self._capture = self._capturer.begin(optimizer)
             stand_ins = self._served.gradients.stand_ins(self._capturer.stepping)
@@ -233,6 +258,7 @@ class TensorState:
             served_state.retention.release(keep_layout=self._capturer.release())
             if capture is not None and capture.digests:
                 self._begin_update(capture.digests, capture.values)
+            self._scratch_parts = {}
 
     def _begin_update(self, digests: dict[str, int], values: OptimizerValues) -> None:
         self._served.slots.hold()
@@ -270,6 +296,7 @@ class TensorState:
         self._source.close()
         with self._served.lock:
             self._served.release()
+            self._scratch_parts = {}
             self._capture = self._update = self._restore = self._capturer.layout = None
 
     @_never_raises
@@ -340,6 +367,8 @@ class TensorState:
                 return entry.description
         elif layout is not None and (region := layout.by_storage.get(key)) is not None:
             return region.description
+        elif key in self._scratch and self._capturer.active:
+            return self._describe_scratch(storage, tensor)
         size_bytes, device_type = storage.nbytes(), storage.device.type
         if not size_bytes or device_type == "meta":
             return ("empty", size_bytes, device_type)
@@ -350,6 +379,13 @@ class TensorState:
             entry = slots.find(storage)
             return ("slot", -1, size_bytes, device_type) if entry is None else entry.description
         return slots.reach(storage, tensor).description
+
+    def _describe_scratch(self, storage: UntypedStorage, tensor: Tensor) -> Hashable:
+        """Give each range that is still needed a slot of its own."""
+        ranges = self._scratch[id(storage)]
+        parts = self._scratch_parts.setdefault(id(storage), [storage[start:stop] for start, stop in ranges])
+        slots = tuple(self._served.slots.reach(part, tensor).slot for part in parts)
+        return (scratch_buffers.SCRATCH, storage.device.type, storage.nbytes(), tuple(ranges), slots)
 
     def assumed_arrays(self) -> tuple[Hashable, ...]:
         """After a capture: return the descriptions of NumPy's storages in which it might have overlooked a write."""
@@ -388,6 +424,10 @@ class TensorState:
 
     # ---- for a mirror ---------------------------------------------------------------------------
 
+    def exceeds_replica(self) -> bool:
+        """Before a capture, return whether tensors that no replica holds have exceeded the last snapshot."""
+        return self._capturer.compare()
+
     def set_mirrored(self, mirrored: bool) -> None:
         """Say whether the coming snapshots must hold what a mirror lacks."""
         self._capturer.mirrored = mirrored
@@ -403,7 +443,13 @@ class TensorState:
 
     def mirrored_contents(self) -> dict[str, Tensor]:
         """After a capture, return the other storages that a mirror must hold, by fingerprint."""
-        return self._served.slots.contents()
+        shared = set(() if self._capture is None else self._capture.shared)
+        return {name: data for name, data in self._served.slots.contents().items() if name not in shared}
+
+    def held_for_peers(self) -> list[str]:
+        """Return the fingerprints of the served storages that other ranks' mirrors may lack. Any thread."""
+        with self._served.lock:
+            return self._served.slots.held_for_peers() if self.peers.is_alone else []
 
     # ---- as a replacement -----------------------------------------------------------------------
 

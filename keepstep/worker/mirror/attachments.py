@@ -50,6 +50,10 @@ def send_attachments(uplink: Uplink, attachments: Mapping[str, Tensor]) -> tuple
     return tuple(pieces)
 
 
+def has_attachment(reader: MirrorReader, name: str) -> bool:
+    return f"{name}+0" in reader.entries
+
+
 def read_attachment(reader: MirrorReader, name: str, into: Tensor) -> None:
     """Fill a flat uint8 tensor with an attachment of its size. Raises MirrorError."""
     for key, piece in _pieces(name, into):

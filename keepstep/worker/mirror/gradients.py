@@ -139,6 +139,13 @@ class GradientLog:
             )
 
 
+def create_hook_tables(shard: Shard) -> None:
+    """Give the parameters the empty tables that `GradientLog.remove_hooks` would leave behind."""
+    for parameter in map(shard.tensors.__getitem__, shard.trained()):
+        if not _is_offloaded(parameter):
+            _hooks_of(parameter)
+
+
 def _hooks_of(parameter: Tensor) -> dict[Any, Any]:
     if parameter._post_accumulate_grad_hooks is None:
         parameter._post_accumulate_grad_hooks = OrderedDict()

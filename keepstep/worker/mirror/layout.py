@@ -14,6 +14,7 @@ from keepstep.worker.mirror.shard import Shard, ShardContents, flat
 from keepstep.worker.mirror.sizing import SLOTS
 
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
+_MINOR_PARTS = 32
 _CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole group
 
 
@@ -37,13 +38,20 @@ class ShardLayout:
         whole = {
             name
             for owner, names in shard.parameters.items()
-            if not is_elementwise(shard.optimizers[owner])
+            if not (is_elementwise(shard.optimizers[owner]) or owner in shard.wrappers)
             for name in names
         }
         self.trained = frozenset(shard.trained())
         trained = {name: tensor for name, tensor in contents.tensors.items() if name in self.trained}
         others = {name: tensor for name, tensor in contents.tensors.items() if name not in self.trained}
-        self.groups = _divide(trained, whole, SLOTS * _count(trained, SLOTS * _ROLLING_BYTES))
+        # ZeRO's group of biases is updated between commit points, and must not take a large one's bases along.
+        minor_bytes = sum(tensor.nbytes for tensor in trained.values()) // _MINOR_PARTS if shard.owned else -1
+        self.groups: list[list[ElementRange]] = []
+        for is_minor in (False, True):
+            alike = {
+                name: tensor for name, tensor in trained.items() if (tensor.nbytes <= minor_bytes) == is_minor
+            }
+            self.groups += _divide(alike, whole, SLOTS * _count(alike, SLOTS * _ROLLING_BYTES))
         self.groups += _divide(others, whole, _count(others, _CONSTANT_BYTES))
         self._groups_of: dict[str, list[int]] = {name: [] for name in contents.tensors}
         for number, group in enumerate(self.groups):

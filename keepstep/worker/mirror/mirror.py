@@ -92,7 +92,9 @@ class ShardMirror:
         self._gradients: GradientLog | None = None
         self._log: RebuildPlanLog | None = None
         self._retired: list[GradientLog] = []
-        self._hooked: list[Optimizer] = []
+        self._hooked: list[dict[Any, Any]] = []
+        self._is_wrapped = False  # whether the logged update is that of a wrapper's inner optimizers
+        self._written: set[int] = set()  # groups that the script changed before the last logged update
         self._resent: set[int] = set()  # groups that have needed a base outside of their turn
         self._deferred: set[int] = set()  # those that the last deferred update changes
         self._estimate = sizing.Estimate(0, 0, 0)
@@ -197,21 +199,21 @@ class ShardMirror:
         """Stop for good. The mirror keeps its entries."""
         self._closed = True
         self._stop()
-        while self._retired:
-            self._retired.pop().close()
+        self._unhook()
 
     # ---- between steps --------------------------------------------------------------------------
 
     def _begin_step(self, *, followed: bool) -> None:
         shard = self._shard()
         contents, observer = shard.contents(), self._observer
-        if self._resumes_script and followed and observer.prediction is not None:
+        has_just_ended = self._resumes_script and not self._is_wrapped
+        if has_just_ended and followed and observer.prediction is not None:
             for owner in observer.prediction.begun:
                 observer.update_ended(owner)
         wrong: list[str] | None = None
         reason = ""
         if followed and observer.was_applied():
-            wrong, reason = observer.step_ended(contents, unchanged=self._resumes_script)
+            wrong, reason = observer.step_ended(contents, unchanged=has_just_ended)
             self._note_deviation(reason)
         else:
             observer.prediction = None
@@ -238,6 +240,8 @@ class ShardMirror:
         assert layout is not None
         assert lineage is not None
         applied, log.pending = log.pending, None
+        if applied is not None and self._is_wrapped:  # whatever else the wrapper has changed gets a new base
+            applied = applied.with_last_update(replayable=True)
         log.working = applied if wrong is not None and applied and applied.layout == layout.digest else None
         oldest = lineage.step - (not self._resumes_script)  # another rank's snapshot may still be on its way
         if log.working is not None and any(one.step >= oldest for one in self._uplink.reachable()):
@@ -259,9 +263,8 @@ class ShardMirror:
         if not self._resumes_script:
             log.offer(log.working)
         elif applied is not None and wrong is not None:
-            last = replace(applied.updates[-1], replayable=applied.updates[-1].replayable and not wrong)
-            updates = (*applied.updates[:-1], last)
-            log.offer(replace(applied, updates=updates, state=log.working.state, digest=log.working.digest))
+            applied = applied.with_last_update(replayable=False) if wrong else applied
+            log.offer(replace(applied, state=log.working.state, digest=log.working.digest))
         log.publish()
 
     def _start(self, log: RebuildPlanLog) -> set[int]:
@@ -311,22 +314,32 @@ class ShardMirror:
         contents, observer = shard.contents(), self._observer
         changed = observer.changes(contents)
         layout = self._prepare(shard, contents)
-        prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
-        self._promised = observer.is_reliable(prediction)
         owner = None if optimizer is None else shard.owner_of(optimizer)
+        members = shard.wrappers.get(owner or "", ())
+        prediction = observer.predict(shard, None if deferred else optimizer, alone=self._resumes_script)
+        self._is_wrapped = bool(members) and not deferred
+        self._promised = observer.is_reliable(prediction) and not self._is_wrapped
         if (log := self._log) is not None:
             is_new = log.working is None or log.working.layout != layout.digest
             if is_new:
                 log.working = None
             stale, self._deferred = layout.groups_of(changed) | self._deferred, set()
+            if self._resumes_script:
+                self._resent |= stale & self._written
+                self._written = stale
             if is_new or changed or stale:
                 log.send_bases(layout, contents, self._start(log) if is_new else stale)
                 self._send_state(log, shard, contents)
             if is_new and not self._resumes_script and log.working is not None:
                 log.offer(log.working)
             names = [name for names in prediction.gradients.values() for name in names]
-            if self._resumes_script and optimizer is not None and (deferred or not prediction.complete):
+            if (
+                self._resumes_script
+                and optimizer is not None
+                and (deferred or members or not prediction.complete)
+            ):
                 names = list(shard.names.values()) if owner is None else shard.stepping(owner)
+                names = [*names, *(name for member in members for name in shard.stepping(member))]
             if deferred:
                 self._deferred = layout.groups_of(gradients_of(shard, names))
                 self._resent |= self._deferred
@@ -336,14 +349,19 @@ class ShardMirror:
                 self._gradients,
                 gradients_of(shard, names),
                 self._codec.encode((list(prediction.settings.items()), extra)),
-                replayable=prediction.complete or not self._resumes_script,
+                replayable=(prediction.complete and not self._is_wrapped) or not self._resumes_script,
                 attachments=attachments,
             )
             if self._promised or self._resumes_script:
                 log.offer(pending)
             log.publish()
         self._next = lineage
-        if owner is not None and not deferred:
+        if self._is_wrapped:
+            for member in map(shard.optimizers.__getitem__, prediction.settings):
+                self._hook(
+                    member._optimizer_step_pre_hooks, functools.partial(self._before_optimizer, member)
+                )
+        elif owner is not None and not deferred:
             self._observe(shard, owner, contents, check=False)
         flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached.memory_bytes)
         self._uplink.recycle()
@@ -362,21 +380,22 @@ class ShardMirror:
 
     def _observe(self, shard: Shard, owner: str, contents: ShardContents, *, check: bool) -> None:
         self._observer.update_begins(owner, contents, check=check)
-        if self._resumes_script:
+        if self._resumes_script and not self._is_wrapped:
             return
         # This hook runs before the script's own, whose changes a replay would not repeat.
-        optimizer = shard.optimizers[owner]
-        ended = functools.partial(self._observer.update_ended, owner)
-        hooks: Any = optimizer._optimizer_step_post_hooks
-        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(ended))
+        hooks: Any = shard.optimizers[owner]._optimizer_step_post_hooks
+        self._hook(hooks, functools.partial(self._observer.update_ended, owner))
         hooks.move_to_end(_HOOK_KEY, last=False)
-        self._hooked.append(optimizer)
+
+    def _hook(self, hooks: dict[Any, Any], work: Callable[[], None]) -> None:
+        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(work))
+        self._hooked.append(hooks)
 
     def _unhook(self) -> None:
         while self._retired:
             self._retired.pop().close()
         while self._hooked:
-            self._hooked.pop()._optimizer_step_post_hooks.pop(_HOOK_KEY, None)
+            self._hooked.pop().pop(_HOOK_KEY, None)
 
     # ---- set-up and reports ---------------------------------------------------------------------
 

@@ -62,6 +62,8 @@ class ReplayObserver:
         """Predict a step whose first update is by `optimizer`. With `alone`, no other optimizer follows."""
         first = None if optimizer is None else shard.owner_of(optimizer)
         owners = [] if first is None else [first]
+        if inner := shard.wrappers.get(first or ""):  # it is expected to step these, and to do nothing else
+            owners = [owner for owner in inner if owner not in shard.wrappers]
         if first is not None and not alone:
             others = [one for one in shard.optimizers if one != first and _with_gradients(shard, one)]
             owners += [one for one in self.findings.followers.get(first, others) if one in shard.optimizers]
@@ -76,7 +78,7 @@ class ReplayObserver:
             {owner: _with_gradients(shard, owner) for owner in logged},
             complete=logged == owners and (optimizer is None or first is not None),
         )
-        if not alone:
+        if inner or not alone:
             self.prediction.inputs = {owner: self._gradient_checksums(owner) for owner in logged}
         return self.prediction
 

@@ -64,6 +64,9 @@ class RebuildPlan:
             updates=tuple(update for update in updates if update.gradients),
         )
 
+    def with_last_update(self, *, replayable: bool) -> RebuildPlan:
+        return replace(self, updates=(*self.updates[:-1], replace(self.updates[-1], replayable=replayable)))
+
     def followed_by(
         self, update: LoggedUpdate, lineage: Lineage, attachments: tuple[str, ...] = ()
     ) -> RebuildPlan:

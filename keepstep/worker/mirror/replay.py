@@ -108,11 +108,13 @@ def apply_update(
     gpus = {tensor.device for tensor in contents.tensors.values() if tensor.is_cuda}
     with _without_global_hooks(), _keeping_random_state(gpus):
         stand_in.step()
+    # A wrapper may show the state of its inner optimizer as its own.
+    sharing = [name for name, other in shard.optimizers.items() if other.state is optimizer.state]
     for name, parameter in parameters.items():
         if parameter.data_ptr() != contents.tensors[name].data_ptr():  # it assigned to `.data`
             contents.tensors[name].copy_(parameter.detach())
         if state := stand_in.state.get(parameter):
-            contents.states[name][owner] = state
+            contents.states[name].update(dict.fromkeys(sharing, state))
     contents.attributes[owner] = {k: v for k, v in custom_attributes(stand_in).items() if is_simple(v)}
 
 

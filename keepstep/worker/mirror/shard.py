@@ -66,6 +66,7 @@ class Shard:
 
     Attributes:
         owned: All parameters of those optimizers whose groups change from step to step, in a stable order.
+        wrappers: For each optimizer that wraps others, their names. It is replayed through them.
     """
 
     def __init__(
@@ -74,7 +75,9 @@ class Shard:
         tensors: Mapping[str, Tensor] | None = None,
         *,
         owned: Mapping[str, Sequence[Tensor]] | None = None,
+        wrappers: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
+        self.wrappers = dict(wrappers or {})
         self.owned = dict(owned or {})
         self.optimizers = dict(optimizers)
         self.tensors: dict[str, Tensor] = {}

@@ -58,11 +58,11 @@ def scratch_shard(described: dict[str, Any], like: Shard, device: torch.device) 
     for name, state_layout in described["tensors"].items():
         dtype, *shape = state_layout.split()
         tensors[name] = torch.empty(list(map(int, shape)), dtype=dtype_named(dtype), device=device)
-    optimizers = {}
+    optimizers, states = {}, dict[int, Any]()
     for owner, groups in described["groups"].items():
         model = like.optimizers[owner]
         optimizer = optimizers[owner] = object.__new__(type(model))
-        vars(optimizer).update(vars(model), state=defaultdict(dict))
+        vars(optimizer).update(vars(model), state=states.setdefault(id(model.state), defaultdict(dict)))
         optimizer.param_groups = [
             {
                 **model.param_groups[min(number, len(model.param_groups) - 1)],

@@ -28,6 +28,7 @@ class MirrorAssignment:
     def __init__(self, session: Session, shard: Callable[[], Shard], **options: Any) -> None:
         self._session = session
         self._rank = -1
+        self._is_required = False
         self.node = ""
         self.mirror = ShardMirror(
             session.mirrors,
@@ -70,8 +71,23 @@ class MirrorAssignment:
             )
         self.follow()
 
+    def require(self) -> None:
+        """Ask for a mirror although the rank has replicas. The first call waits briefly for it."""
+        session = self._session
+        if self._is_required or session.rank is None:
+            return
+        self._is_required, self._rank = True, session.rank
+        self._report(self.mirror.coverage)
+        with session.lock:
+            session.lock.wait_for(lambda: self.node or session.needs_recovery, DECISION_WAIT_S)
+
     def _report(self, coverage: Coverage) -> None:
         session = self._session
         session.link.send(
-            MirrorChanged(worker=session.worker, rank=self._rank, **dataclasses.asdict(coverage))
+            MirrorChanged(
+                worker=session.worker,
+                rank=self._rank,
+                required=self._is_required,
+                **dataclasses.asdict(coverage),
+            )
         )

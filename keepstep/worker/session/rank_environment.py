@@ -76,7 +76,7 @@ class _PendingRank:
         if self.final is not None:
             return
         _export(rank)
-        wanted = rank % _ranks_per_node()
+        wanted = rank % ranks_per_node()
         if wanted != self._slot and not local_rank_is_virtual():
             accepts = self._on_other_device
             if self._move_device_to(wanted) or (accepts is not None and accepts(rank, self._slot, wanted)):
@@ -178,13 +178,13 @@ def _exit_as_spare(session: Session, name: str) -> NoReturn:
     )
 
 
-def _ranks_per_node() -> int:
+def ranks_per_node() -> int:
     return int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
 
 
 def _export(rank: int) -> None:
     """Set the variables. GROUP_RANK is the node on which the rank started, wherever it runs now."""
-    os.environ.update(RANK=str(rank), ROLE_RANK=str(rank), GROUP_RANK=str(rank // _ranks_per_node()))
+    os.environ.update(RANK=str(rank), ROLE_RANK=str(rank), GROUP_RANK=str(rank // ranks_per_node()))
 
 
 def local_rank_is_virtual() -> bool:

@@ -1,5 +1,6 @@
 """DeepSpeed's ZeRO with two parameter groups, bf16 and its own checkpoints: `deepspeed_zero.py STAGE STEPS`."""
 
+import os
 import sys
 
 import deepspeed
@@ -9,17 +10,20 @@ from torch import nn
 from tests.transparent.scripts.marks import mark
 
 STAGE, STEPS = map(int, sys.argv[1:])
-WIDTH = 16
+IS_LARGE = "LARGE_GROUPS" in os.environ  # each then has a commit point of its own
+WIDTH, HIDDEN = (2048, 4101) if IS_LARGE else (16, 257)
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled, and would bypass gloo
 deepspeed.init_distributed("gloo")
 rank = torch.distributed.get_rank()
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(WIDTH, 257), nn.GELU(), nn.Dropout(0.1), nn.Linear(257, WIDTH))
+model = nn.Sequential(nn.Linear(WIDTH, HIDDEN), nn.GELU(), nn.Dropout(0.1), nn.Linear(HIDDEN, WIDTH))
 groups = [
     {"params": [model[0].weight, model[3].weight]},
     {"params": [model[0].bias, model[3].bias], "weight_decay": 0.0},
 ]
+if IS_LARGE:
+    groups = [{"params": list(model[layer].parameters())} for layer in (0, 3)]
 config = {
     "train_micro_batch_size_per_gpu": 4,
     "gradient_accumulation_steps": 2,

@@ -58,6 +58,56 @@ def one_parameter_at_a_time(model):
     return model, step
 
 
+class Wrapper(torch.optim.Optimizer):
+    """Steps other optimizers, between calls of `before` and `after`."""
+
+    def __init__(self, optimizers):
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        super().__init__([parameter for group in groups for parameter in group["params"]], {})
+        self.optimizers, self.steps = optimizers, 0
+
+    @torch.no_grad()
+    def step(self):
+        self.steps += 1
+        self.before()
+        for optimizer in self.optimizers:
+            optimizer.step()
+            mark("within")
+        self.after()
+
+    before = after = lambda self: None
+
+
+class Lookahead(Wrapper):
+    """Now and then does what no replay of its inner optimizer repeats."""
+
+    def before(self):
+        if self.steps % 4 == 0 and self.steps > 16:
+            self.param_groups[0]["params"][0].grad.mul_(0.5)
+
+    def after(self):
+        for parameter in self.param_groups[0]["params"]:
+            slow = self.state[parameter].setdefault("slow", parameter.clone())
+            if self.steps % 11 == 0 and self.steps > 16:
+                parameter.copy_(slow.lerp_(parameter, 0.5))
+
+
+def container(model, wrapper=Wrapper):
+    groups = matrices_and_vectors(sharded(model, ranks))
+    return model, wrapper([torch.optim.AdamW(group, foreach=False) for group in groups]).step
+
+
+def lookahead(model):
+    return container(model, Lookahead)
+
+
+def shared_state(model):
+    inner = torch.optim.AdamW(sharded(model, ranks).parameters(), foreach=False)
+    wrapper = Wrapper([inner])
+    wrapper.state, wrapper.param_groups = inner.state, inner.param_groups
+    return model, wrapper.step
+
+
 def fsdp1(model, use_orig_params=False):
     device = torch.empty(0, device=DEVICE).device
     model = FullyShardedDataParallel(

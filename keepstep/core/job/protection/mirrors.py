@@ -1,7 +1,7 @@
 """Decide which ranks are mirrored and where, and track whether their mirrors cover them.
 
 With `--redundancy auto` a rank is mirrored if the mirror would survive a failure that no replica survives: it has
-no replica, or its replicas share its node and another node exists. Single-node DDP therefore has no mirrors.
+no replica, its replicas share its node and another node exists, or it reports state that they lack.
 Agents decide whether their memory allows one. A failed mirror is logged and never stops training.
 """
 
@@ -18,13 +18,14 @@ from keepstep.core.state.generations import changed_ranks
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.mirrors import MirrorState
 from keepstep.core.state.nodes import UNDATED, AgentConnectionState
-from keepstep.core.text import name_ranks
+from keepstep.core.text import name_ranks, size
 
 MAX_REFUSALS = 3  # other nodes that are asked before the rank's own
 UNREACHABLE_S = 10.0  # how long a worker retries a connected node before it gets another
 WARNING_INTERVAL_S = 60.0  # a slow mirror may lose and regain coverage every few steps
 GATHER_S = 0.05  # failures are handled together, because thousands of ranks may report the same one
 MAX_REASON_CHARS = 500
+LOGGED_GROWTH = 1.2  # of traffic; only later steps show what the script changes besides its optimizer
 
 
 def decision_pending(state: JobState) -> bool:
@@ -74,7 +75,12 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     """Record a worker's report on its mirror."""
     mirrors = state.mirrors
     mirror = mirrors.by_rank.get(event.rank)
-    if mirror is None or state.finishing or not _writes_mirror(state, event):
+    if state.finishing or not _writes_mirror(state, event):
+        return
+    if event.required and state.config.redundancy != "off" and not _is_required(state, event.rank):
+        mirror = replace(mirror or MirrorState(), required=True)
+        mirrors.review.add(event.rank)
+    if mirror is None:
         return
     mirrors.reported_s[event.rank] = now_s
     covered_on = event.covered_on if event.covered_on in state.peer_directory.peers() else ""
@@ -100,6 +106,9 @@ def mirror_changed(state: JobState, event: MirrorChanged, now_s: float) -> None:
     mirrors.put(event.rank, mirror)
     if current and event.failure == "unreachable" and not covered_on:
         _warn_uncovered(state, [event.rank], f"{event.node}: {mirror.reason}", now_s)
+    if 0 < mirrors.logged_step_bytes < mirror.step_bytes / LOGGED_GROWTH:
+        mirrors.logged_step_bytes = mirror.step_bytes
+        state.log(f"rank {event.rank} now sends up to {size(mirror.step_bytes)} per step to its mirror")
     _report_coverage(state)
 
 
@@ -180,7 +189,8 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
             if _needs_mirror(state, replicas):
                 wanted += replicas
             elif mirrors.by_rank:  # a replacement may still need it, so it is dropped after the incident
-                mirrors.unneeded.update(mirrors.by_rank.keys() & replicas)
+                mirrors.unneeded.update(mirrored := mirrors.by_rank.keys() & replicas)
+                wanted += (rank for rank in mirrored if _is_required(state, rank))
     mirrors.unneeded.difference_update(wanted)
     if not wanted:
         return
@@ -197,6 +207,10 @@ def _review(state: JobState, ranks: Iterable[int], now_s: float) -> None:
         mirrors.put(rank, mirror)
     if given_up:
         _warn_withdrawn(state, given_up)
+
+
+def _is_required(state: JobState, rank: int) -> bool:
+    return rank in state.mirrors.by_rank and state.mirrors.by_rank[rank].required
 
 
 def _needs_mirror(state: JobState, replicas: Sequence[int]) -> bool:
@@ -226,7 +240,7 @@ def _choose_node(state: JobState, rank: int, mirror: MirrorState, picker: NodePi
     if valid:
         return mirror.node
     # Its own agent outlives the worker, but so would a replica on the same node.
-    helps = state.config.redundancy == "mirror" or not state.replicas_of(rank)
+    helps = state.config.redundancy == "mirror" or mirror.required or not state.replicas_of(rank)
     if own not in usable:  # the rank is vacant, and is reviewed when it has a worker again
         return mirror.node if mirror.node not in mirror.refused_by else ""
     return own if helps and own not in mirror.refused_by else ""
@@ -280,7 +294,8 @@ def _report_coverage(state: JobState) -> None:
         return
     if not mirrors.summarized:
         nodes = {rank: _node_of(state, rank) for rank in mirrors.by_rank}
-        state.log(cost_line(mirror_summary(mirrors.by_rank, nodes, state.config.redundancy)))
+        state.log(cost_line(summary := mirror_summary(mirrors.by_rank, nodes, state.config.redundancy)))
+        mirrors.logged_step_bytes = summary["step_bytes"]
     elif mirrors.outage:
         state.log(f"all {'remaining ' if mirrors.uncovered else ''}mirrors are complete again")
     elif not mirrors.saved_uncovered:

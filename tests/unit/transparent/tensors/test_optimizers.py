@@ -63,3 +63,21 @@ def test_later_phases_in_a_script_without_wrappers_count(points):
     assert step(points, sgd(model.parameters()))
     assert step(points, sgd(model.parameters()))
     assert [step(points, other, collectives) for collectives in range(3)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("groups", "collectives", "expected"),
+    [
+        ("abcab", [0] * 5, [False, True, True, False, True]),
+        ("abc", [0, 1, 1], [False, False, True]),
+        ("aLMb", [0] * 4, [False, True, False, True]),
+    ],
+)
+def test_calls_for_other_small_groups_share_a_commit_point(groups, collectives, expected):
+    parameters = {name: torch.empty(3 << 20 if name.isupper() else 3) for name in groups}
+    calls, optimizer, found = optimizers.StepCalls(), sgd(), []
+    for name, issued in zip(groups, collectives, strict=True):
+        optimizer.param_groups[0]["params"] = [parameters[name]]
+        found.append(calls.continues(optimizer, issued))
+        calls.note_return(optimizer, issued, is_continuation=found[-1])
+    assert found == expected

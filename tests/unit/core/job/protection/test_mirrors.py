@@ -367,3 +367,13 @@ def test_a_failed_node_is_replaced_at_once_only_if_mirrors_elsewhere_cover_its_r
     report_failure(job, job.generation.ranks[1])
     job.advance_time(0.5)
     assert ("node a is lost" in job.log_text()) == (not failure)
+
+
+@pytest.mark.parametrize(("nodes", "holder"), [({"a": 2}, "a"), ({"a": 1, "b": 1}, "b")])
+def test_replica_that_requires_a_mirror_keeps_one(nodes: dict[str, int], holder: str) -> None:
+    job = described(nodes, ("same", "same"))
+    assert assigned(job) == {}
+    job.send(MirrorChanged(worker=job.generation.ranks[0], rank=0, node="", required=True))
+    job.advance_time(0.2)
+    report(job, 0, "unreachable")  # a review, after a report that does not repeat the request
+    assert assigned(job) == {0: holder}
