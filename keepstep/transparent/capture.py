@@ -39,15 +39,18 @@ UNREACHABLE = Problem(
 
 @dataclass(frozen=True, slots=True)
 class CommitPoint:
-    """A call of `optimizer.step()` by the frame `caller`. `loss` is what its closure returned, if it has one.
+    """A call of `optimizer.step()` by the frame `caller`.
 
-    `has_arguments` says whether the call passes anything but a closure.
+    Attributes:
+        loss: What its closure returned. Without one, its positional and keyword arguments, if it has any.
+        has_arguments: Whether it passes anything but a closure.
     """
 
     optimizer: Optimizer
     caller: FrameType
     loss: object = None
     has_arguments: bool = False
+    has_closure: bool = False
 
     def stack(self) -> list[FrameType]:
         """Return the frames from the main module's to the caller. Empty if the main module is not running."""

@@ -223,7 +223,7 @@ class CommitCoordinator:
         elif not (self._captures and self._script.tensors.is_first_update):
             session.unsupported(COMMUNICATES_LATE)
         else:
-            traits.note_communication(optimizer)
+            traits.defer_updates(optimizer)
             # Otherwise this step is not protected anyway.
             if session.machine.step_count and (
                 self._mirror.covered or not self._script.tensors.peers.is_alone

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
 
 from keepstep.errors import ProtectionError
 from keepstep.transparent import collectives, cpython, launch, loaders, sandbox, tensors, trackers
@@ -41,7 +42,7 @@ OTHER_THREAD = "optimizer.step() is called outside the main thread. Train in the
 IN_BACKWARD = "optimizer.step() is called during backward(). Step the optimizer after the backward pass."
 IN_GRAPH = "optimizer.step() is captured in a CUDA graph, whose replays Keepstep cannot see. Keep it outside."
 DEFERRED_ARGUMENTS = (
-    "the optimizer communicates, and its step() takes arguments that a replacement could not pass again. "
+    "the optimizer communicates, and its step() takes a closure and further arguments. "
     "Put them in its parameter groups."
 )
 REPEATED_CLOSURE = (
@@ -155,8 +156,8 @@ class _Hooks:
             observer.unsupported(reason)
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
         committed = in_update = False
-        has_arguments = any(one is not None and not callable(one) for one in (*args, *kwargs.values()))
-        has_closure = any(map(callable, (*args, *kwargs.values())))
+        has_closure = any(map(callable, (*args[:1], kwargs.get("closure"))))
+        has_arguments = sum(value is not None for value in (*args, *kwargs.values())) > has_closure
         is_continuation = not has_closure and observer.tensor_state.continues_step(optimizer)
 
         def commit(loss: object) -> object:
@@ -164,9 +165,11 @@ class _Hooks:
             if committed:
                 observer.unsupported(REPEATED_CLOSURE)
                 return loss
-            if has_arguments and traits.defers_update(optimizer):
+            if has_arguments and has_closure and traits.defers_update(optimizer):
                 observer.unsupported(DEFERRED_ARGUMENTS)
-            restored = observer.before_update(CommitPoint(optimizer, caller, loss, has_arguments))
+            restored = observer.before_update(
+                CommitPoint(optimizer, caller, loss, has_arguments, has_closure)
+            )
             committed, is_deferred = True, traits.defers_update(optimizer)
             if restored is not None and not restored.update_due:
                 if not is_deferred:
@@ -187,10 +190,18 @@ class _Hooks:
             elif callable(closure := kwargs.get("closure")):
                 kwargs = {**kwargs, "closure": lambda *a, **k: _uncompiled(commit, closure(*a, **k))}
             elif not is_continuation:
-                _uncompiled(commit, None)
+                # A callback may write outside the optimizer, so a replacement must never skip this update.
+                if has_arguments and any(map(inspect.isroutine, tree_leaves((args, kwargs)))):
+                    traits.defer_updates(optimizer)
+                # A replacement passes the lost rank's arguments, and not those of its warm-up.
+                match _uncompiled(commit, ("arguments", args, kwargs) if has_arguments else None):
+                    case (str("arguments"), positional, keywords):
+                        args, kwargs = positional, keywords
+                    case _ if has_arguments:
+                        args, kwargs = (), {}
             result = original(optimizer, *args, **kwargs)
         except _UpdateSkipped as skipped:
-            result = skipped.restored.loss
+            result = skipped.restored.loss if has_closure else None
         finally:
             zero.resume_broadcasts()
             try:

@@ -19,6 +19,14 @@ JOBS = {
     "muon_fsdp2": JobDescription(SCRIPT, ["muon", "22"], options=("--require-protection",)),
     "muon_hsdp": JobDescription(SCRIPT, ["muon", "22"], ranks=4, baseline="torchrun"),
     "own_zero": JobDescription(SCRIPT, ["own_zero", "40"], environment=LARGE),
+    "late_argument": JobDescription(SCRIPT, ["late_argument", "32"]),
+    "callback": JobDescription(SCRIPT, ["callback", "32"]),
+    "eight_bit_sharded": JobDescription(
+        SCRIPT,
+        ["eight_bit_sharded", "44"],
+        preload=("torchao.optim",),
+        environment={"HIDDEN": "256", "TORCHDYNAMO_DISABLE": "1"},
+    ),
     "eight_bit": JobDescription(
         SCRIPT,
         ["eight_bit", "22"],
@@ -43,6 +51,10 @@ def test_wrapper_is_replayed_through_its_optimizers(tmp_path, pattern):
 
 def test_optimizer_that_communicates_resumes_from_a_checkpoint(tmp_path):
     check_resume(tmp_path, JobDescription(SCRIPT, ["muon", "30"]))
+
+
+def test_quantized_shards_resume_from_a_checkpoint(tmp_path):
+    check_resume(tmp_path, JOBS["eight_bit_sharded"])
 
 
 def test_optimizer_with_a_native_module_leaves_the_job_unverified(tmp_path):

@@ -93,7 +93,7 @@ def test_single_rank_is_rebuilt_again_before_it_has_committed_a_step(tmp_path: P
 
 @pytest.mark.parametrize(
     ("layout", "options", "why"),
-    [("fsdp", ("--mirror-memory", "1KiB"), "--mirror-memory"), ("scaled", (), "called with arguments")],
+    [("fsdp", ("--mirror-memory", "1KiB"), "--mirror-memory"), ("scaled", (), "further arguments")],
 )
 def test_rank_that_cannot_be_mirrored_trains_on_and_is_reported_as_unprotected(
     tmp_path: Path, layout: str, options: tuple[str, ...], why: str

@@ -19,7 +19,7 @@ from keepstep.worker.session.mirror_assignment import MirrorAssignment
 from keepstep.worker.session.mirror_lookup import MirrorLookup
 from keepstep.worker.session.session import Session
 
-ARGUMENTS = "optimizer.step() is called with arguments, which a replacement could not pass again"
+ARGUMENTS = "optimizer.step() is called with a closure and further arguments, which a replacement could not pass again"
 _NODES_PER_STEP = 2  # a new assignment ends the wait for the old mirror
 
 
@@ -92,10 +92,12 @@ class TransparentMirror:
         obstacle, self.covered = self._tensors.mirror_obstacle(), False
         if obstacle is None or not stored or not self.assigned:
             return
-        if obstacle := obstacle or (ARGUMENTS if point.has_arguments else ""):
+        if obstacle := obstacle or (ARGUMENTS if point.has_arguments and point.has_closure else ""):
             self._give_up(obstacle)
             return
         optimizer, contents = zero.local_optimizer(point.optimizer), self._tensors.mirrored_contents()
+        if point.has_arguments:
+            self._mirror.note_arguments(optimizer)
         for _ in range(_NODES_PER_STEP):
             node = self._assignment.node
             self._mirror.log_update(

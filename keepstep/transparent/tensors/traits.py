@@ -12,13 +12,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-# An optimizer, its parameters if it has ever hidden some, and whether its update communicates.
+# An optimizer, its parameters if it has ever hidden some, and whether its updates are deferred.
 OptimizerTraits = tuple[Optimizer, tuple[Tensor, ...] | None, bool]
 
 _parameter_ids: WeakIdKeyDictionary = (
     WeakIdKeyDictionary()
 )  # references would keep discarded parameters alive
-_communicating: WeakIdKeyDictionary = WeakIdKeyDictionary()
+_deferring: WeakIdKeyDictionary = WeakIdKeyDictionary()
 
 
 def grouped_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -55,9 +55,9 @@ def note_parameters(optimizer: Optimizer) -> None:
     _parameter_ids[optimizer] = [key for key in dict.fromkeys([*(ids or ()), *present]) if key in present]
 
 
-def note_communication(optimizer: Optimizer) -> None:
-    """Defer the later updates of an optimizer whose update has issued a collective."""
-    _communicating[optimizer] = True
+def defer_updates(optimizer: Optimizer) -> None:
+    """Defer the later updates of an optimizer whose update has issued a collective, or calls back the script."""
+    _deferring[optimizer] = True
 
 
 def defers_update(optimizer: Optimizer) -> bool:
@@ -65,7 +65,7 @@ def defers_update(optimizer: Optimizer) -> bool:
 
     A recovery cannot begin within a commit point's update, so a collective there would wait forever for a lost rank.
     """
-    return optimizer in _communicating
+    return optimizer in _deferring
 
 
 def describe(optimizers: Iterable[Optimizer]) -> list[OptimizerTraits]:
@@ -80,10 +80,10 @@ def describe(optimizers: Iterable[Optimizer]) -> list[OptimizerTraits]:
 def adopt(described: Sequence[OptimizerTraits]) -> None:
     """Replace what the warm-up has learned with a restored result of `describe`."""
     _parameter_ids.clear()
-    _communicating.clear()
-    for optimizer, parameters, communicates in described:
-        if communicates:
-            note_communication(optimizer)
+    _deferring.clear()
+    for optimizer, parameters, defers in described:
+        if defers:
+            defer_updates(optimizer)
         if parameters is not None:
             _parameter_ids[optimizer] = list(map(id, parameters))
             for parameter in parameters:

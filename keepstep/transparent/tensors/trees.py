@@ -21,6 +21,8 @@ from torch.optim import Optimizer
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.pages import is_interned
 from keepstep.transparent.tensors.traits import parameters_of
+from keepstep.worker.mirror.distribution import distributed, distribution_of
+from keepstep.worker.mirror.subclasses import is_wrapper
 from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
@@ -67,6 +69,7 @@ class Copier:
         self._package = ""
         self._in_state = False
         self._entered: set[int] = set()
+        self._temporaries: list[Any] = []  # a reused address would make two sequences one
 
     def optimizer(self, optimizer: Optimizer) -> dict[str, Any]:
         self._package = type(optimizer).__module__.partition(".")[0]
@@ -95,7 +98,7 @@ class Copier:
         copied = dict(mapping)
         for key, value in copied.items():
             kind = type(value)
-            if kind is Tensor or kind is DTensor:
+            if kind is Tensor or (kind is DTensor and type(value._local_tensor) is Tensor):
                 self.tensors.append(value)
             elif kind is dict and depth < _MAX_DEPTH and len(value) <= _MAX_ITEMS:
                 copied[key] = self._mapping(value, depth + 1)
@@ -107,7 +110,7 @@ class Copier:
         kind = type(value)
         if kind in _ATOMS:
             return value
-        if self._in_state and hasattr(kind, "__tensor_unflatten__") and not issubclass(kind, DTensor):
+        if self._in_state and is_wrapper(value):
             return self._flatten(value, depth)
         if isinstance(value, Tensor):
             self.tensors.append(value)
@@ -136,9 +139,12 @@ class Copier:
 
     def _flatten(self, wrapper: Any, depth: int) -> TreeNode:
         """Copy a tensor subclass, such as quantized state, as the arguments of its `__tensor_unflatten__`."""
+        distribution = distribution_of(wrapper)
+        wrapper = wrapper if distribution is None else wrapper._local_tensor
         names, context = wrapper.__tensor_flatten__()
         inner = {name: getattr(wrapper, name) for name in names}
         parts = {"inner": inner, "context": context, "shape": wrapper.shape, "stride": wrapper.stride()}
+        self._temporaries.append(parts := parts | {"distribution": distribution})
         return TreeNode(type(wrapper), self._mapping(parts, depth))
 
     def _is_helper(self, value: Any) -> bool:
@@ -339,10 +345,20 @@ class Merger:
 
     def _unflatten(self, cls: Any, pairs: Sequence[tuple[Any, Any]], existing: Any) -> Tensor:
         """Invert `Copier._flatten`, into the inner tensors of `existing` where they fit."""
+        existing = existing._local_tensor if isinstance(existing, DTensor) else existing
         names = existing.__tensor_flatten__()[0] if type(existing) is cls else ()
-        parts = {"inner": {name: getattr(existing, name) for name in names}}
+        parts: dict[str, Any] = {"inner": {name: getattr(existing, name) for name in names}}
         self.fill(parts, pairs)
-        return cls.__tensor_unflatten__(*parts.values())
+        distribution = parts.pop("distribution")
+        part = cls.__tensor_unflatten__(*parts.values())
+        if distribution is None:
+            return part
+        for parameter in self._parameters:
+            if isinstance(parameter, DTensor) and distribution_of(parameter) == distribution:
+                return distributed(part, distribution, parameter)
+        raise RestoreError(
+            f"the replica's optimizer holds a {cls.__name__} that is sharded like no parameter"
+        )
 
     def _patch(self, existing: Any, patch: Sequence[tuple[Any, Any]], removed: Sequence[Any]) -> None:
         target: Any = existing if isinstance(existing, (dict, list, deque)) else vars(existing)

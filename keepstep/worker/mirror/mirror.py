@@ -25,6 +25,7 @@ from keepstep.worker.mirror.shard import Codec, Shard, ShardContents, Unsupporte
 from keepstep.worker.mirror.uplink import Assignment, Uplink
 
 _HOOK_KEY: Any = "keepstep-mirror"  # PyTorch's own keys are numbers
+_ARGUMENTS = "is called with arguments"
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +183,11 @@ class ShardMirror:
         """Call directly before an optimizer's update, if any of the script's code has run since `log_update`."""
         if self._next is not None:
             self._guarded(lambda: self._before_optimizer(optimizer))
+
+    def note_arguments(self, optimizer: Optimizer) -> None:
+        """Stop replaying an optimizer whose `step()` gets arguments, which the log does not hold."""
+        if (owner := self._shard().owner_of(optimizer)) is not None:
+            self._observer.findings.unreplayable[owner] = _ARGUMENTS
 
     def remove_hooks(self) -> None:
         """Take the gradient hooks off the parameters until the next step. Call after the last backward pass."""
@@ -358,9 +364,7 @@ class ShardMirror:
         self._next = lineage
         if self._is_wrapped:
             for member in map(shard.optimizers.__getitem__, prediction.settings):
-                self._hook(
-                    member._optimizer_step_pre_hooks, functools.partial(self._before_optimizer, member)
-                )
+                self._hook(member._optimizer_step_pre_hooks, self._before_inner_step)
         elif owner is not None and not deferred:
             self._observe(shard, owner, contents, check=False)
         flushed = self._uplink.flush(backlog_bytes=self._estimate.memory_bytes + self._attached.memory_bytes)
@@ -378,17 +382,23 @@ class ShardMirror:
             self._log.publish()
             self._uplink.flush()
 
+    def _before_inner_step(self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        if all(value is None for value in (*args[1:], *kwargs.values())):
+            self._before_optimizer(optimizer)
+        else:  # an update that was not observed gets new bases
+            self.note_arguments(optimizer)
+
     def _observe(self, shard: Shard, owner: str, contents: ShardContents, *, check: bool) -> None:
         self._observer.update_begins(owner, contents, check=check)
         if self._resumes_script and not self._is_wrapped:
             return
         # This hook runs before the script's own, whose changes a replay would not repeat.
         hooks: Any = shard.optimizers[owner]._optimizer_step_post_hooks
-        self._hook(hooks, functools.partial(self._observer.update_ended, owner))
+        self._hook(hooks, lambda *_: self._observer.update_ended(owner))
         hooks.move_to_end(_HOOK_KEY, last=False)
 
-    def _hook(self, hooks: dict[Any, Any], work: Callable[[], None]) -> None:
-        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *_: self._guarded(work))
+    def _hook(self, hooks: dict[Any, Any], work: Callable[..., None]) -> None:
+        hooks[_HOOK_KEY] = torch.compiler.disable(lambda *call: self._guarded(functools.partial(work, *call)))
         self._hooked.append(hooks)
 
     def _unhook(self) -> None:

@@ -36,6 +36,8 @@ def is_elementwise(optimizer: Optimizer) -> bool:
 def obstacle(shard: Shard, owner: str) -> str:
     """Return why the optimizer's next update cannot be replayed, or "" if no reason is known beforehand."""
     optimizer = shard.optimizers[owner]
+    if owner in shard.flattened:
+        return "has state in a tensor subclass"
     if not is_elementwise(optimizer):
         # A stand-in would share these objects with the optimizer, and could change them.
         for key, value in custom_attributes(optimizer).items():

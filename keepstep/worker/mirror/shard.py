@@ -11,6 +11,8 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.optim import Optimizer
 
+from keepstep.worker.mirror.subclasses import flattened
+
 # Attributes that PyTorch, its schedulers and its GradScaler set on any optimizer.
 _STANDARD_ATTRIBUTES = frozenset(
     {"defaults", "state", "param_groups", "step", "grad_scale", "found_inf", "_opt_called", "_step_count"}
@@ -67,6 +69,7 @@ class Shard:
     Attributes:
         owned: All parameters of those optimizers whose groups change from step to step, in a stable order.
         wrappers: For each optimizer that wraps others, their names. It is replayed through them.
+        flattened: The optimizers in whose state `contents` has found a tensor subclass.
     """
 
     def __init__(
@@ -78,6 +81,7 @@ class Shard:
         wrappers: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         self.wrappers = dict(wrappers or {})
+        self.flattened: set[str] = set()
         self.owned = dict(owned or {})
         self.optimizers = dict(optimizers)
         self.tensors: dict[str, Tensor] = {}
@@ -127,10 +131,11 @@ class Shard:
                 if not isinstance(parameter, Tensor):
                     found.shared[owner][parameter] = state
                 elif state and (name := self.names.get(id(parameter))) is not None:
-                    found.states[name][owner] = {
-                        key: plain(value, name) if isinstance(value, Tensor) else value
-                        for key, value in state.items()
-                    }
+                    try:
+                        found.states[name][owner] = _plain_state(state, name)
+                    except UnsupportedStateError:
+                        found.states[name][owner] = _plain_state(flattened(state), name)
+                        self.flattened.add(owner)
         return found
 
     def gradient(self, name: str) -> Tensor | None:
@@ -168,6 +173,10 @@ def plain(tensor: Tensor, name: str) -> Tensor:
     if part.layout is not torch.strided or part.is_quantized or not (part.is_cpu or part.is_cuda):
         raise UnsupportedStateError(f"{name} or its optimizer state is not a dense CPU or CUDA tensor")
     return part
+
+
+def _plain_state(state: Mapping[str, Any], name: str) -> dict[str, Any]:
+    return {key: plain(value, name) if isinstance(value, Tensor) else value for key, value in state.items()}
 
 
 def flat(tensor: Tensor) -> Tensor:

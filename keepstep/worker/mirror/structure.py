@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.worker.mirror.distribution import Distribution, distributed, distribution_of
 from keepstep.worker.mirror.shard import Address, Shard, ShardContents, is_bulk, local
+from keepstep.worker.mirror.subclasses import flattened, unflatten
 from keepstep.worker.tensors.tensors import dtype_named
 
 Description = tuple[Any, ...]
@@ -24,6 +25,8 @@ def describe(shard: Shard, contents: ShardContents) -> Description:
         parameter = shard.tensors[name]
         for owner, state in states.items():
             originals = shard.optimizers[owner].state[parameter]
+            if owner in shard.flattened:
+                originals = flattened(originals)
             for key, value in state.items():
                 if is_bulk(value):
                     rows.append([name, owner, key, str(value.dtype), value.is_cpu, *value.shape])
@@ -107,7 +110,7 @@ def install(shard: Shard, contents: ShardContents, described: dict[str, Any]) ->
                 optimizer.state.pop(parameter, None)
                 continue
             state = optimizer.state.setdefault(parameter, {})
-            current = dict(state)
+            current = flattened(state)
             state.clear()  # keep the lost rank's order of keys, which shows in a saved state_dict
             for key, value in wanted.items():
                 if isinstance(value, Tensor):
@@ -117,6 +120,7 @@ def install(shard: Shard, contents: ShardContents, described: dict[str, Any]) ->
                     state[key] = _installed(current.get(key), value, parameter, distribution)
                 else:
                     state[key] = value
+            unflatten(state, parameter)
 
 
 def _fitted(current: Any, parameter: Tensor, dtype_name: str, on_host: bool, *shape: int) -> Tensor:

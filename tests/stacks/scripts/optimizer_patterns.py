@@ -190,6 +190,47 @@ def eight_bit(model):
     return DistributedDataParallel(model), step
 
 
+def eight_bit_sharded(model):
+    import torchao.optim
+
+    optimizer = torchao.optim.AdamW8bit(sharded(model, ranks).parameters())
+
+    def step():
+        optimizer.step()
+        mark("within")
+        assert optimizer.state[model[0].weight]["exp_avg"]._local_tensor.codes.dtype == torch.uint8
+
+    return model, step
+
+
+class ScaledSGD(torch.optim.Optimizer):
+    @torch.no_grad()
+    def step(self, closure=None, scale=1.0, on_update=None):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.sub_(parameter.grad, alpha=0.05 * scale)
+            if on_update is not None:
+                on_update(parameter)
+        mark("within")
+
+
+def late_argument(model):
+    """The warm-up passes none, and the first replays would be right without it."""
+    optimizer = ScaledSGD(sharded(model, ranks).parameters(), {})
+    return model, lambda: optimizer.step(**({"scale": losses[-1]} if len(losses) > 18 else {}))
+
+
+def callback(model):
+    """With replicas, whose tensors do not show what the callback has done."""
+    optimizer = ScaledSGD(model.parameters(), {})
+
+    def step():
+        optimizer.step(
+            scale=1 / len(losses), on_update=lambda parameter: losses.append(parameter.sum().item())
+        )
+
+    return DistributedDataParallel(model), step
+
+
 def backward():
     batch = torch.randn(4, WIDTH).to(DEVICE)
     loss = (model(batch) - batch.flip(1)).square().mean()

@@ -1,6 +1,6 @@
 """A model that no two ranks share: `unreplicated.py fsdp|zero|pipeline|scaled STEPS [cuda]`.
 
-With four ranks, each stage of the pipeline is tensor-parallel over two. `scaled` passes an argument to its optimizer.
+With four ranks, each stage of the pipeline is tensor-parallel over two. `scaled` passes a closure and an argument to its optimizer.
 """
 
 import os
@@ -51,7 +51,8 @@ elif LAYOUT == "pipeline":
 
 class Scaled(torch.optim.Optimizer):
     @torch.no_grad()
-    def step(self, scale):
+    def step(self, closure, scale):
+        closure()
         for parameter in self.param_groups[0]["params"]:
             parameter -= scale * self.param_groups[0]["lr"] * parameter.grad
 
@@ -86,7 +87,7 @@ history = []
 for _ in range(STEPS):
     backward()
     mark("reduced")
-    optimizer.step(*([0.5] if LAYOUT == "scaled" else []))
+    optimizer.step(*([lambda: None, 0.5] if LAYOUT == "scaled" else []))
     mark("updated")
     history.append(sum(local(parameter.grad).abs().sum().item() for parameter in model.parameters()))
     scheduler.step()
