@@ -16,6 +16,7 @@ import json
 import os
 import socket
 import sys
+import traceback
 
 SOCKET_VARIABLE = "TEST_PROBE_SOCKET"
 ANSWER_TIMEOUT_S = 120.0
@@ -71,7 +72,9 @@ def _parameters(optimizer):
 
 
 def _before_step(optimizer, args, kwargs):
-    if sys._getframe(2).f_code.co_name != "_local_step":  # ZeRO's inner optimizer is part of the update
+    step = sys._getframe(1)
+    # The steps of inner optimizers are part of the outer one's update.
+    if all(caller.f_code is not step.f_code for caller, _ in traceback.walk_stack(step.f_back)):
         _announce_weights("step", _parameters(optimizer))
 
 
