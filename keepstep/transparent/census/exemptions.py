@@ -114,8 +114,10 @@ def is_exempt_module(name: str) -> bool:
     return name in sys.stdlib_module_names and name not in WATCHED_STANDARD_MODULES
 
 
-def is_step_wrapper(name: str, value: object) -> bool:
-    """Return whether PyTorch has wrapped an optimizer's `step`, as it does for the first instance of a class."""
+def is_made_on_first_use(name: str, value: object) -> bool:
+    """Return whether a class gets this attribute with its first instance: tqdm's lock, or PyTorch's `step` wrapper."""
+    if type(value) is getattr(sys.modules.get("tqdm.std"), "TqdmDefaultWriteLock", None):
+        return True
     return name == "step" and type(value) is FunctionType and vars(value).get("hooked") is True
 
 

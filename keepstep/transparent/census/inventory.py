@@ -289,7 +289,7 @@ class LibraryInventory:
             variable = Variable(namespace.module, namespace.prefix + name)
             if exemptions.is_special(name) or str(variable) in exemptions.NAMES:
                 continue
-            if not _is_import(namespace, old, new) and not exemptions.is_step_wrapper(name, new):
+            if not _is_import(namespace, old, new) and not exemptions.is_made_on_first_use(name, new):
                 changes.append(LibraryChange(variable, old=[old], new=[new]))
         return changes
 

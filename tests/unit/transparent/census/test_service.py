@@ -104,6 +104,15 @@ def test_changing_state_is_adopted_at_the_second_commit_point(rank, source, chan
     assert rank.reports == [(True, "")]
 
 
+def test_lock_of_a_first_progress_bar_is_not_adopted(rank, monkeypatch):
+    monkeypatch.delattr("tqdm.tqdm._lock", raising=False)
+    library = rank.install("import tqdm\nclass Bar(tqdm.tqdm): pass")
+    rank.commit()
+    library.Bar.get_lock()
+    rank.commit(2)
+    assert (rank.adopted, rank.reports) == (set(), [(True, "")])
+
+
 def test_dict_that_the_baseline_creates_is_watched_even_at_the_address_of_a_captured_one(rank, monkeypatch):
     library = rank.install("class A: pass\nstate = A(); state.n = 0")
     covers = rank.heap.covers
