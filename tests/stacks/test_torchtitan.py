@@ -1,0 +1,65 @@
+"""torchtitan recovers exactly, with its default loader and its own checkpoints."""
+
+from __future__ import annotations
+
+import json
+import random
+
+from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
+from tests.transparent.harness import JobDescription, Kill, check
+from tests.transparent.test_migration import assert_every_segment_ran_once, command
+
+pytestmark = MARKS
+
+FLAGS = """--model.flavor small --model.hf_assets_path tokenizer --training.dataset_path texts
+    --training.seq_len 16 --training.local_batch_size 2 --lr_scheduler.warmup_steps 2 --metrics.log_freq 1
+    --debug.seed 0 --checkpoint.enable --checkpoint.interval 10 --checkpoint.keep_latest_k 3"""
+PRELOAD = (
+    *("datasets", "torch._inductor.compile_fx", "torch.utils.tensorboard"),
+    *("torch.distributed.checkpoint", "torch.distributed.pipelining"),
+)
+LLAMA = "--model.name llama3"
+EXPERTS = "--model.name qwen3 --parallelism.expert_parallel_degree 2"
+
+
+def inputs():
+    """Return a tokenizer, and texts that last for about 16 steps."""
+    words, generator = [f"w{number}" for number in range(60)], random.Random(0)
+    vocabulary = {word: index for index, word in enumerate(["<s>", "</s>", *words])}
+    files = {
+        "tokenizer/tokenizer.json": {
+            "model": {"type": "WordLevel", "vocab": vocabulary, "unk_token": "w0"},
+            "pre_tokenizer": {"type": "Whitespace"},
+        },
+        "tokenizer/tokenizer_config.json": {"bos_token": "<s>", "eos_token": "</s>"},
+        "texts/train.json": [{"text": " ".join(generator.choices(words, k=25))} for _ in range(40)],
+    }
+    return {name: json.dumps(content).encode() for name, content in files.items()}
+
+
+def titan(model, steps):
+    return JobDescription(
+        SCRIPTS / "titan.py",
+        f"{FLAGS} {model} --training.steps {steps}".split(),
+        preload=PRELOAD,
+        environment={"HF_DATASETS_CACHE": "cache"},
+        inputs=inputs(),
+        volatile=["*/.metadata"],  # it has a random id
+        ignored=["cache/*"],
+    )
+
+
+def test_llama_recovers_exactly(tmp_path):
+    check_exact_recoveries(tmp_path, titan(LLAMA, 40), Kill(21), Kill(ranks=(0,), at="saved"))
+
+
+def test_expert_parallelism_recovers_exactly(tmp_path):
+    check_exact_recoveries(tmp_path, titan(EXPERTS, 40), Kill(21, ranks=(0,)), Kill(at="reduced"))
+
+
+def test_llama_resumes_from_a_checkpoint(tmp_path):
+    check_resume(tmp_path, titan(LLAMA, 45))
+
+
+def test_llama_migrates_without_repeating_a_step(tmp_path):
+    assert_every_segment_ran_once(check(tmp_path, titan(LLAMA, 60), [command("migrate", "--rank", "1")]))
