@@ -25,6 +25,7 @@ from torch.utils.data.dataloader import DataLoader, _BaseDataLoaderIter
 from keepstep.transparent.loaders import cells
 from keepstep.transparent.loaders.cells import ATTRIBUTES, CONTAINERS, SCALARS, SMALL_ITEMS, Cell
 from keepstep.transparent.loaders.checksums import is_array, memory_of
+from keepstep.transparent.loaders.shared_values import SharedValue
 from keepstep.transparent.snapshot import is_user_module
 
 MAX_CELLS = 5000
@@ -208,6 +209,8 @@ def _wrapped_names(kind: type) -> tuple[str, ...]:
         return ("__self__", "__func__")
     if kind is functools.partial:
         return ("func", "args", "keywords")
+    if kind is SharedValue:
+        return ("entry",)
     if kind is property:
         return ("fget",)
     return ("__func__",) if kind in (staticmethod, classmethod) else ()

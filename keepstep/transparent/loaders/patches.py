@@ -12,10 +12,11 @@ import torch
 from torch.utils.data import _utils
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
-from keepstep.transparent.loaders import arrow, streams
+from keepstep.transparent.loaders import arrow, mosaic, streams
 from keepstep.transparent.loaders.handles import Handle, HandleContext
 from keepstep.transparent.loaders.pool import WorkerPool
 from keepstep.transparent.loaders.rules import ContextRule, HandleRule, SourceRule
+from keepstep.transparent.loaders.shared_values import SharedValue, SharedValueRule
 from keepstep.transparent.loaders.worker import QUEUES
 from keepstep.transparent.sandbox.patches import Patches
 from keepstep.transparent.snapshot import register_rule
@@ -35,7 +36,10 @@ def install(applies: Callable[[], bool] = lambda: True) -> None:
     register_rule(streams.Stream, SourceRule())
     register_rule(Handle, HandleRule())
     register_rule("multiprocessing.context.BaseContext", ContextRule())
-    Patches().on_import({streams.MODULE: lambda module: streams.patch(module, applies)})
+    register_rule(SharedValue, SharedValueRule())
+    Patches().on_import(
+        {library.MODULE: functools.partial(library.patch, applies=applies) for library in (streams, mosaic)}
+    )
     arrow.install(lambda: streams.in_worker or applies())
 
     def on_subclass(cls: type, /, **options: Any) -> None:

@@ -12,7 +12,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
+from torch.utils.data._utils.worker import _ResumeIteration
 
+from keepstep.transparent.loaders import shared_values
 from keepstep.transparent.loaders.origin import Origin, Rewind, rewound
 from keepstep.transparent.loaders.packing import pack, unpack
 from keepstep.transparent.loaders.processes import Processes
@@ -89,6 +91,8 @@ class WorkerPool:
                 self.processes.requests[number].put(None)
             return
         processes = self._wake()
+        if isinstance(message, _ResumeIteration):
+            vars(message)["shared"] = shared_values.export()
         try:
             packed = pack(message)
         except Exception as error:
@@ -106,6 +110,7 @@ class WorkerPool:
         del self._pending[position]
         worker = self._workers[number]
         receipt, data = worker.replies.popleft()
+        shared_values.merge(receipt.shared)
         worker.ended, worker.obstacle = receipt.ended, receipt.obstacle
         self._omission = self._omission or (receipt.omission and f"worker {number}: {receipt.omission}")
         progress = worker.progress

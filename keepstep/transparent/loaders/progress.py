@@ -22,6 +22,7 @@ class Receipt(NamedTuple):
         checkpoint: The worker's state just before it handled the message, if it saved one.
         obstacle: Why it could not save one.
         omission: What its checkpoints leave out.
+        shared: Its shared values.
     """
 
     worker: int
@@ -31,7 +32,8 @@ class Receipt(NamedTuple):
     ended: bool
     checkpoint: bytes | None
     obstacle: str
-    omission: str = ""
+    omission: str
+    shared: dict[str, Any]
 
 
 class CaughtUp(NamedTuple):

@@ -11,7 +11,7 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils.worker import _IterableDatasetStopIteration, _ResumeIteration
 
-from keepstep.transparent.loaders import streams
+from keepstep.transparent.loaders import shared_values, streams
 from keepstep.transparent.loaders.checkpoints import Checkpoints, WorkerStateError
 from keepstep.transparent.loaders.checksums import batch_checksum
 from keepstep.transparent.loaders.packing import unpack
@@ -74,6 +74,7 @@ class _Channel:
             message = self._requests.get(timeout=timeout)
             if self._is_checkpoint_due(message):
                 self._save(frame.f_locals, isinstance(message, _ResumeIteration))
+        shared_values.merge(getattr(message, "shared", {}))
         self._has_request = self._has_request or isinstance(message, tuple)
         self._started_s = time.monotonic()
         return message
@@ -96,7 +97,15 @@ class _Channel:
             checkpoint, self._checkpoint = self._checkpoint, None
             omission = "" if self._checkpoints is None else self._checkpoints.omission
             receipt = Receipt(
-                self._number, key, self._checksum, work_s, self._ended, checkpoint, self._obstacle, omission
+                self._number,
+                key,
+                self._checksum,
+                work_s,
+                self._ended,
+                checkpoint,
+                self._obstacle,
+                omission,
+                shared_values.export(),
             )
             self._results.put((receipt, data))
 

@@ -26,6 +26,9 @@ _KERNEL = re.compile(
 )
 _PREFIX = "keepstep-sandbox-"
 
+#: Directories that a dataset downloads its files into. They have no journal, because a download can be repeated.
+download_folders: set[str] = set()
+
 
 class Places:
     """Creates the scratch space, and knows where writes must reach the real files.
@@ -78,6 +81,8 @@ class Places:
 def is_shared_with_job(path: str) -> bool:
     """Whether a canonical path belongs to Keepstep, the kernel or a library's cache. Needs no sandbox."""
     own, temporary, directory = _own_folders()
+    if (parent := os.path.dirname(path)) in download_folders and parent != directory:
+        return True
     folders = (*own, *_caches(_cache_settings(), temporary, directory))
     return bool(_KERNEL.match(path)) or any(paths.within(path, folder) for folder in folders)
 
