@@ -10,7 +10,9 @@ from torch.optim import Optimizer
 
 from keepstep.core.replicas.comparison import list_names
 from keepstep.transparent.problems import Problem
+from keepstep.transparent.tensors import cpu_adam
 from keepstep.transparent.tensors.slots import INLINE_BYTES, StorageEntry
+from keepstep.transparent.tensors.traits import parameters_of
 
 
 class NoReplica(Problem):
@@ -78,15 +80,20 @@ def uncarried(what: str) -> NoReplica:
 def native_state(optimizers: Iterable[Optimizer]) -> str | None:
     """Return why an optimizer may have state that no snapshot holds.
 
-    DeepSpeedCPUAdam keeps products of its betas in C++. A replacement's round differently, but too rarely for a drill.
+    Such state may change the rounding too rarely for a drill to notice. See `cpu_adam`.
     """
     for optimizer in optimizers:
         for name, value in vars(optimizer).items():
-            if type(value) is ModuleType and str(vars(value).get("__file__")).endswith(
-                tuple(EXTENSION_SUFFIXES)
-            ):
+            if _is_native_module(value) and not cpu_adam.is_carried(optimizer, value):
                 return f"{type(optimizer).__name__}.{name} is a native module, whose state no snapshot holds"
+            # Without a GPU, DeepSpeed's FusedAdam runs on C++ objects that all its instances share.
+            if name == "multi_tensor_adam" and any(tensor.is_cpu for tensor in parameters_of(optimizer)[:1]):
+                return f"on CPUs, {type(optimizer).__name__}.{name} has native state that no snapshot holds"
     return None
+
+
+def _is_native_module(value: object) -> bool:
+    return type(value) is ModuleType and str(vars(value).get("__file__")).endswith(tuple(EXTENSION_SUFFIXES))
 
 
 def unsupported(path: str, type_name: str) -> Problem:
