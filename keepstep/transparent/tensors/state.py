@@ -23,6 +23,7 @@ from keepstep.core.worker.events import ReceiveState, ServeState
 from keepstep.errors import ProtectionError
 from keepstep.transparent.problems import Problem, RestoreError
 from keepstep.transparent.tensors import (
+    cpu_adam,
     findings,
     interception,
     memory,
@@ -80,6 +81,7 @@ def install() -> None:
     optimizers.track_optimizers()
     register_watched_classes()
     interception.install()
+    cpu_adam.install()
     for module in (torch.cuda, torch.accelerator):
         module.empty_cache = _freeing_first(module.empty_cache)  # type: ignore[attr-defined]
 
