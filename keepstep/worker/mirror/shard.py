@@ -116,8 +116,12 @@ class Shard:
         return [name for names in self.groups(owner) for name in names]
 
     def trained(self) -> list[str]:
-        """Return the names of the optimizers' parameters that are not frozen."""
-        return [name for name in self.names.values() if self.tensors[name].requires_grad]
+        """Return the names of the optimizers' parameters that are not frozen.
+
+        Master weights, such as Megatron's, are assigned a gradient although they do not require one.
+        """
+        parameters = ((name, self.tensors[name]) for name in self.names.values())
+        return [name for name, tensor in parameters if tensor.requires_grad or tensor.grad is not None]
 
     def contents(self) -> ShardContents:
         """Return the current tensors and values. Raises UnsupportedStateError."""

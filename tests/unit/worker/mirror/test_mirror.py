@@ -181,3 +181,20 @@ def test_another_rank_rebuilds_a_copy_without_the_model(nodes):
 def test_period_is_the_longest_within_three_times_the_state(state, period, memory, traffic):
     cost = estimate([GroupSize(state, 6)] * 6, keeps_last_update=False)  # Adam, momentum, plain SGD
     assert (cost.period, cost.memory_bytes, cost.traffic_bytes) == (period, memory, traffic)
+
+
+def test_master_weights_cost_the_same_whether_or_not_they_require_gradients(nodes):
+    def backward(rank):
+        for master in rank.optimizers[0].param_groups[0]["params"]:
+            master.grad = torch.full_like(master, rank.lineage.step + 1)
+
+    def cost(requires_grad):
+        def optimizers(_):
+            return [torch.optim.AdamW([torch.ones(6000, requires_grad=requires_grad)])]
+
+        with Rank(nodes, optimizers, rank=int(requires_grad), resumes_script=True) as rank:
+            backward(rank)  # transparent mode begins a mirror right after an update
+            report = rank.start().train(8, backward=backward).reports[-1]
+        return report.interval, report.step_bytes, report.memory_bytes
+
+    assert cost(requires_grad=False) == cost(requires_grad=True)
