@@ -22,6 +22,7 @@ from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import model_parallel_cuda_manual_seed
 from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
+from megatron.core.transformer.moe import moe_utils
 
 from tests.transparent.scripts.marks import mark
 
@@ -36,6 +37,7 @@ SIZES = {
     "experts": {"expert_model_parallel_size": 2},
 }[VARIANT]
 
+vars(moe_utils).setdefault("te_general_gemm", None)  # 0.16.1 defines it only with Transformer Engine
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl")
 parallel_state.initialize_model_parallel(**SIZES)
@@ -111,7 +113,7 @@ for _ in range(STEPS):
     _, norm, _ = optimizer.step()
     mark("gathered")
     results.append((losses, float(norm)))
-shards = torch.cat([shard.detach().flatten() for shard in optimizer.get_parameters()])
+shards = torch.cat([shard.detach() for group in optimizer.param_groups for shard in group["params"]])
 with open(f"results-{dist.get_rank()}.txt", "w") as file:
     file.write(f"{results}\n{hashlib.sha256(shards.cpu().numpy()).hexdigest()}\n")
 dist.destroy_process_group()

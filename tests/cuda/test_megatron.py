@@ -1,0 +1,32 @@
+"""Megatron-Core with its distributed optimizer recovers exactly."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.stacks.checks import SCRIPTS, check_exact_recoveries, check_resume
+from tests.transparent.harness import JobDescription, Kill
+
+pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
+
+
+def gpt(variant: str, steps: int) -> JobDescription:
+    # Megatron compiles its fused functions with Triton, which the stub cannot run.
+    return JobDescription(
+        SCRIPTS / "megatron_gpt.py",
+        [variant, str(steps)],
+        environment={"TORCHDYNAMO_DISABLE": "1"},
+        timeout_s=400,
+    )
+
+
+@pytest.mark.parametrize("variant", ["data", "overlap", "tensor", "pipeline", "experts"])
+def test_gpt_recovers_exactly(tmp_path: Path, variant: str) -> None:
+    kills = Kill(18, ranks=(0,), at="reduced"), Kill(24, at="gathered")
+    check_exact_recoveries(tmp_path, gpt(variant, 32), *kills)
+
+
+def test_gpt_resumes_from_a_checkpoint(tmp_path: Path) -> None:
+    check_resume(tmp_path, gpt("data", 40))
