@@ -18,6 +18,7 @@ IN_LOADER_WORKER = (
 )
 
 BACKEND_NAME = "keepstep"
+_WITH_SPLIT_SIZES = frozenset({"all_to_all_single", "alltoall_base"})
 _ACCEPTS_STORE = torch.__version__ >= "2.14"  # before, that constructor rejects subclasses
 
 
@@ -80,6 +81,10 @@ class ForwardingGroup(dist.ProcessGroup):
 
 def _make(name: str) -> Callable[..., Any]:
     def collective(self: ForwardingGroup, *arguments: Any, **options: Any) -> Any:
+        if name in _WITH_SPLIT_SIZES:
+            # PyTorch accepts any sequence of integers, such as a NumPy array, and reads it during the call.
+            sizes = [list(map(int, sequence)) for sequence in arguments[2:4]]
+            arguments = (*arguments[:2], *sizes, *arguments[4:])
         return self.collective(name, arguments, options)
 
     collective.__name__ = name

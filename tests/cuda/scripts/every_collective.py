@@ -53,7 +53,8 @@ def run_collectives(rank, step):
     dist.all_to_all_single(x := empty(2), own(2))
     check([x], [low, high])
     mark("only small collectives")
-    dist.all_to_all_single(x := empty(3), own(2 + 2 * rank), [1, 2], [1 + rank] * 2)
+    sizes = torch.tensor([1, 2]).numpy(), [torch.tensor(1 + rank)] * 2  # need not be lists of int
+    dist.all_to_all_single(x := empty(3), own(2 + 2 * rank), *sizes)
     dist.all_to_all(ys := [empty(), empty()], [own(), own()])
     check([x, *ys], [low, high, high, low, high])
     x, y = empty(), empty()
