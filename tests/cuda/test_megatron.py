@@ -12,20 +12,23 @@ from tests.transparent.harness import JobDescription, Kill
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
 
 
-def gpt(variant: str, steps: int) -> JobDescription:
+def gpt(variant: str, steps: int, width: int = 32) -> JobDescription:
     # Megatron compiles its fused functions with Triton, which the stub cannot run.
     return JobDescription(
         SCRIPTS / "megatron_gpt.py",
-        [variant, str(steps)],
+        [variant, str(steps), str(width)],
         environment={"TORCHDYNAMO_DISABLE": "1"},
         timeout_s=400,
     )
 
 
-@pytest.mark.parametrize("variant", ["data", "overlap", "tensor", "pipeline", "experts"])
-def test_gpt_recovers_exactly(tmp_path: Path, variant: str) -> None:
+@pytest.mark.parametrize(
+    ("variant", "width"), [("data", 32), ("overlap", 384), ("tensor", 32), ("pipeline", 32), ("experts", 512)]
+)
+def test_gpt_recovers_exactly(tmp_path: Path, variant: str, width: int) -> None:
+    """The wide models have buffers that are too large for a snapshot."""
     kills = Kill(18, ranks=(0,), at="reduced"), Kill(24, at="gathered")
-    check_exact_recoveries(tmp_path, gpt(variant, 32), *kills)
+    check_exact_recoveries(tmp_path, gpt(variant, 28, width), *kills)
 
 
 def test_gpt_resumes_from_a_checkpoint(tmp_path: Path) -> None:
