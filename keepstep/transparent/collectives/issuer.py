@@ -80,6 +80,7 @@ class Issuer:
         timed_out: The error of each group whose timeout has expired. As with gloo, it cannot be used again.
         counts_unlogged: Commit barriers are in use, so misaligned ranks must be detected even without a log.
         has_untracked_work: A script's thread has launched NCCL operations, which may wait for later steps.
+        redirected: By thread and group, the function that runs the collectives of an asynchronous save.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class Issuer:
         self.has_untracked_work = False
         self.timed_out: dict[str, str] = {}
         self.tap: Tap | None = None
+        self.redirected: dict[tuple[int, str], Callable[..., Any]] = {}
 
     def is_recovering(self) -> bool:
         """Return whether a peer may be late because of a failure."""
@@ -123,6 +125,8 @@ class Issuer:
         sample = first_tensor(arguments)
         if sample is not None and (sample.is_meta or isinstance(sample, FakeTensor)):
             return DoneWork(tensors_in(arguments[0]))
+        if self.redirected and (run := self.redirected.get((threading.get_ident(), group.spec.key))):
+            return _one_work([run(name, *arguments, **options) for name, arguments, options in calls])
         if groups.warming_up:
             groups.faked_collectives += len(calls)
             return _one_work([self._fake(group, mode, *call) for call in calls])
@@ -204,10 +208,14 @@ class Issuer:
         """Return the link if a call on this group would follow all logged ones. Hold the log's lock."""
         if (ready := self.dispatcher) is not None and not ready.has_backlog and key in ready.link.inners:
             return ready.link
+        self.check_recoverable()
+        return None
+
+    def check_recoverable(self) -> None:
+        """Raise RuntimeError after a failure that no generation will follow."""
         groups = self._groups
         if (groups.observing and groups.failed) or (groups.aborted and self._session.released):
             raise RuntimeError(groups.failed or "the other ranks have exited")
-        return None
 
     def _launch_direct(
         self,

@@ -41,6 +41,7 @@ from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
 from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
 from keepstep.transparent.collectives.log import FULL, CollectiveLog
 from keepstep.transparent.collectives.results import WarmupResultCache
+from keepstep.transparent.collectives.saves import AsyncSaves
 from keepstep.transparent.collectives.store import ScriptStore
 from keepstep.transparent.collectives.timeouts import COMMIT_BARRIER, NEW_GROUP, TimeoutClock, Wait
 from keepstep.transparent.collectives.work import PendingWork
@@ -111,6 +112,7 @@ class Collectives:
             session, self._log, self._table, self._results, lambda why: self.on_diverged(why)
         )
         self._log.find_shards = find_shards
+        self.saves = AsyncSaves(session, log, self._table, self._issuer)
         self._alignment = AlignmentCheck(self._log, self._table)
         self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
         self._link: GenerationGroups | None = None
@@ -153,6 +155,8 @@ class Collectives:
             if self._session.device_type == "cuda":
                 self._extend_synchronize()
             install()
+            if not self._session.groups.observing:
+                self.saves.install()
             atexit.register(self._before_exit, os.getpid())
         options = {name: value for name, value in script_options.items() if name != "init_method"}
         if options.get("store") is None:
@@ -195,6 +199,8 @@ class Collectives:
             self._await_members(spec.key)
         group = LoggedGroup(spec, options, self._issuer.issue, self._table)
         self._kept.append(group)
+        if not self._table.established:
+            self.saves.setup_groups[spec.key] = group
         return group
 
     def _await_members(self, key: str) -> None:
@@ -278,7 +284,11 @@ class Collectives:
 
         NCCL's are left to `abort_old_communicators`.
         """
-        session = self._session
+        session, generation = self._session, self._session.machine.generation
+        if self.saves.any_running and generation is not None and session.worker in generation.donors:
+            session.terminate(
+                "its rank has migrated, and the target will write its files of dcp.async_save()"
+            )
         with session.lock:
             session.groups.set_state(aborted=True)
             with self._log.lock:
@@ -374,6 +384,7 @@ class Collectives:
             return
         for spec in specs:
             link.connect_in_background(spec)
+        self.saves.resume()
 
     # ---- commit points --------------------------------------------------------------------------
 
@@ -396,6 +407,7 @@ class Collectives:
             self.on_diverged(shortfall)
         if log.retains and has_current_context():
             self._synchronize_device()
+        self.saves.before_capture(self._link)
         return not self.misaligned
 
     def wait_for_direct(self, limit_s: float = math.inf) -> bool:
@@ -458,6 +470,7 @@ class Collectives:
                 log.lock.wait(POLL_S)
         if interrupted() or (final and not link.await_exits(interrupted)):
             return None
+        self.saves.before_barrier(link)
         largest = link.reduce(world.key, pending, interrupted)
         if largest is None or link.is_broken:
             return None
@@ -465,6 +478,7 @@ class Collectives:
             link.barriers += 1
             if dispatcher is self._issuer.dispatcher:
                 dispatcher.plan, self._issuer.agreement = _NO_REPLAY, None
+        self.saves.after_barrier(link)
         return largest
 
     def commit(self) -> None:
@@ -488,7 +502,7 @@ class Collectives:
     def problems(self) -> tuple[Problem, ...]:
         """Return why the current segment could not be replayed."""
         own = () if self._log.in_setup else self._log.problems.copy().values()  # setup is never replayed
-        return (*self._issuer.lasting_problems.values(), *own)
+        return (*self._issuer.lasting_problems.values(), *self.saves.problems(), *own)
 
     # ---- in the background ----------------------------------------------------------------------
 
@@ -554,6 +568,7 @@ class Collectives:
         """Stop the background threads, which must not wake up while the interpreter exits."""
         self._ended.set()
         self._closed.set()
+        self.saves.close()
         if self._issuer.dispatcher is not None:
             self._issuer.dispatcher.stop()
         if self._link is not None:

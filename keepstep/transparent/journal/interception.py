@@ -469,3 +469,8 @@ def install() -> Interceptor:
     if _interceptor is None:
         _interceptor = Interceptor()
     return _interceptor
+
+
+def bypassed() -> contextlib.AbstractContextManager[None]:
+    """Return a context in which the calling thread sees the real files, also during a replay."""
+    return contextlib.nullcontext() if _interceptor is None else _interceptor.suspended

@@ -32,6 +32,18 @@ _FIX = (
     "Prefetch with a DataLoader's workers."
 )
 
+_repeated: set[int] = set()
+
+
+@contextlib.contextmanager
+def repeated_after_failure() -> Iterator[None]:
+    """Leave the calling thread out of snapshots, because a replacement would run this block from its start."""
+    _repeated.add(threading.get_ident())
+    try:
+        yield
+    finally:
+        _repeated.remove(threading.get_ident())
+
 
 @dataclass(frozen=True, slots=True)
 class _Wait:
@@ -73,8 +85,10 @@ def _wait_of(frames: list[FrameType]) -> _Wait | None:
 
 def _other_stacks() -> dict[int, list[FrameType]]:
     """Return the frames of the other threads in the user's code, in the order in which they were started."""
+    left_out = {threading.get_ident(), *_repeated}
     tops = sys._current_frames()
-    del tops[threading.get_ident()]
+    for ident in left_out | _repeated:
+        tops.pop(ident, None)
     return {ident: frames for ident, top in reversed(tops.items()) if (frames := _user_frames(top))}
 
 

@@ -89,6 +89,9 @@ LEFT_OUT: dict[str, dict[str, str]] = {
         "the description has the bytes, and a replacement has memory of its own",
     ),
     "concurrent.futures._base.Future": {"_done_callbacks": "a finished future has called them"},
+    "keepstep.transparent.collectives.save_queue.SaveFuture": dict.fromkeys(
+        ("_condition", "_waiters", "_result", "_exception"), _REBUILT
+    ),
     "_io.FileIO": {"name": "the description has the path"},
     "_io.TextIOWrapper": {
         "mode": "the description has it",
