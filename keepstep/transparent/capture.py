@@ -91,7 +91,13 @@ class ScriptState:
         stack = point.stack()
         self.tensors.before_capture(point.optimizer, stack)
         snapshot = self.heap.capture(
-            stack, (point.loss, trackers.capture(), *self.tensors.optimizer_traits())
+            stack,
+            (
+                point.loss,
+                trackers.capture(),
+                *self.tensors.optimizer_traits(),
+                *self.collectives.saves.capture(),
+            ),
         )
         pages, tensor_problems = self.tensors.after_capture()
         site = f"{snapshot.site}/{self.tensors.optimizer_key(point.optimizer)}"
@@ -121,6 +127,8 @@ class ScriptState:
         except InexactRestoreError as error:  # giving up would lose the job, often over a harmless detail
             extra, inexact_reason = error.extra, str(error)
         loss, runs, *optimizer_traits = cast(tuple[Any, ...], extra)
+        has_saves = optimizer_traits and isinstance(optimizer_traits[-1], dict)
+        self.collectives.saves.restore(optimizer_traits.pop() if has_saves else {}, final=final)
         traits.adopt(optimizer_traits)
         if not sandbox.active():
             trackers.restore(runs)

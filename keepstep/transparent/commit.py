@@ -243,6 +243,7 @@ class CommitCoordinator:
         self._files.end_segment()
         self._state_reports.at_end()
         self._saver.finish()
+        self._collectives.saves.wait()
         if not (self._uses_barriers and steps):
             self._collectives.wait_for_direct()
             return
@@ -330,7 +331,7 @@ class CommitCoordinator:
         return record
 
     def _check_record(self) -> None:
-        """End a brief loss of protection, as during an asynchronous save, once a step with a record is committed."""
+        """End a brief loss of protection, as while a thread communicates, once a step with a record is committed."""
         checks, step = self._session.checks, self._session.machine.step_count
         # The other ranks may be skipping captures too, and need a few steps to resume them.
         if self._backoff.is_active:
@@ -417,7 +418,10 @@ class CommitCoordinator:
             stored = record is not None and self._save(record, after.step, after.digest)
             if point is not None:
                 self._mirror.before_barrier(point, after, stored=stored)
-            self._recovery.migration.before_barrier(restorable=stored)
+            # A migration's source and its target must not write the same files.
+            self._recovery.migration.before_barrier(
+                restorable=stored and not self._collectives.saves.any_running
+            )
             self._faults.at("gate")
             if self._try_barrier(generation, final=point is None):
                 return True

@@ -126,6 +126,8 @@ class DrillSource:
         server = self._server
         if server is None or record is None or self._recording is not None or not server.awaited(case.START):
             return
+        if self._script.collectives.saves.any_retained:  # a drill cannot repeat a save
+            return
         try:
             self._withdraw(server)
             server.withdraw(case.NEEDS)
@@ -189,6 +191,8 @@ class DrillSource:
         record, step = self._record, recording.first.state.step
         if record is None:
             refusal = "a step could not be captured"
+        elif self._script.collectives.saves.any_retained:
+            refusal = "the script began an asynchronous save"
         elif recording.generation != self._session.generation_number:
             refusal = "the job was interrupted"
         elif is_mirrored(record.state.tensors) != is_mirrored(recording.first.state.tensors):
