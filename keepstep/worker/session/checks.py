@@ -5,6 +5,7 @@ See `keepstep.core.job.protection.self_checks` for the effect on the job.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from keepstep.core.events import SelfCheckFailed, SelfCheckPassed
@@ -15,6 +16,9 @@ from keepstep.errors import UsageError
 SUCCESSES_TO_PASS = 10
 # Up to this step, rejecting a script costs no training time and gets it fixed before a long run.
 LAST_REJECTED_STEP = 3
+# The least number of steps between two reports of a check that keeps failing.
+REPORT_INTERVAL_STEPS = 10
+_NUMBERS = re.compile(r"\d+")
 
 
 class Checks:
@@ -30,6 +34,7 @@ class Checks:
         self._send = send
         self._log = log
         self._successes: dict[str, int] = {}  # failing check -> consecutive successes since
+        self._reported: dict[str, tuple[str, int]] = {}  # check -> its reason without numbers, and the step
         self.on_disabled: Callable[[], None] = lambda: None
 
     @property
@@ -66,8 +71,12 @@ class Checks:
         return bool(self._successes.get(check))
 
     def failed(self, check: str, reason: str, step: int) -> None:
-        """Record a failure. It is reported only once until the check passes."""
-        if check not in self._successes:
+        """Record a failure. Until the check passes, it is reported again only if its cause changes."""
+        cause = _NUMBERS.sub("", reason)
+        known_cause, known_step = self._reported.get(check, (cause, step))
+        has_changed = check != SCRIPT and cause != known_cause and step >= known_step + REPORT_INTERVAL_STEPS
+        if check not in self._successes or has_changed:
+            self._reported[check] = (cause, step)
             self._log(f"no longer protected: {reason}")
             self._send(SelfCheckFailed(worker=self._worker, check=check, reason=reason, step=step))
         self._successes[check] = 0

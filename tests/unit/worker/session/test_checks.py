@@ -74,3 +74,11 @@ def test_full_shared_memory_is_reported_once_and_cleared_after_successful_writes
     assert len(rank.events) == 1, "one success must not clear the failure"
     rank.step(99)
     assert rank.events[1:] == [SelfCheckPassed(worker=7, check="record")]
+
+
+def test_check_that_keeps_failing_reports_a_new_cause() -> None:
+    events = []
+    checks = Checks(7, events.append, lambda line: None)
+    for step in range(40):
+        checks.failed("record", "a thread runs" if step < 3 else f"step {step} cannot be stored", step)
+    assert [event.reason for event in events] == ["a thread runs", "step 10 cannot be stored"]
