@@ -26,7 +26,7 @@ def is_command(script: str, given: Mapping[str, str | None]) -> bool:
         return False
     if not os.path.isfile(script):
         return shutil.which(script) is not None
-    head = _first_line(script)
+    head = first_line(script)
     if head.startswith(_ELF):
         return True
     if not (b"python" not in head if head.startswith(b"#!") else script.endswith((".sh", ".bash"))):
@@ -45,13 +45,14 @@ def executable_command(words: Sequence[str]) -> list[str]:
     """Return the arguments that run a command, whose file need be neither executable nor on PATH."""
     if not os.path.isfile(words[0]):
         return list(words)
-    head, command = _first_line(words[0]), [words[0] if os.sep in words[0] else f"./{words[0]}", *words[1:]]
+    head, command = first_line(words[0]), [words[0] if os.sep in words[0] else f"./{words[0]}", *words[1:]]
     if head.startswith(b"#!"):
         return [*os.fsdecode(head[2:]).strip().split(maxsplit=1), *command]
     return command if head.startswith(_ELF) else [shutil.which("bash") or "sh", *command]
 
 
-def _first_line(path: str) -> bytes:
+def first_line(path: str) -> bytes:
+    """Return the beginning of a file's first line, or nothing if it cannot be read."""
     try:
         with open(path, "rb") as file:
             return file.readline(_MAX_HEAD_BYTES)

@@ -13,10 +13,9 @@ import warnings
 from collections.abc import Iterable
 from pathlib import Path
 
-from keepstep.config.script_check import LAUNCHERS
+from keepstep.config.script_check import LAUNCHERS, Launch, first_line
 
 MAX_SCRIPT_BYTES = 4 << 20
-_MAX_SHEBANG_BYTES = 256
 _READS_RANK = re.compile(rb"""RANK["'](?!\]\s*=[^=])""")
 _PYTHON = re.compile(r"python[\d.]*")
 
@@ -25,16 +24,18 @@ def is_python_program(program: str) -> bool:
     """Return whether an executable is a Python interpreter, or a script whose first line names one."""
     if _PYTHON.fullmatch(Path(program).name):
         return True
-    try:
-        with open(shutil.which(program) or program, "rb") as file:
-            line = file.readline(_MAX_SHEBANG_BYTES)
-    except OSError:
-        return False
+    line = first_line(shutil.which(program) or program)
     return line.startswith(b"#!") and b"python" in line
 
 
-def launcher_warnings(script: str) -> list[str]:
+def launcher_warnings(script: str, launch: Launch = "script") -> list[str]:
     """Return a warning if a script that is about to run as a rank seems to start ranks of its own."""
+    if launch == "program" and (name := Path(script).name) in LAUNCHERS:
+        return [
+            f"with --no-python, the processes that {name} starts are unprotected. To protect them, use: keepstep run {name} ..."
+        ]
+    if launch != "script":
+        return []
     try:
         with open(script, "rb") as file:
             source = file.read(MAX_SCRIPT_BYTES)

@@ -103,8 +103,7 @@ def _start(resolved: RunOptions, given: Mapping[str, str | None]) -> NoReturn:
 
         exec_torchrun(resolved)
     warnings = torchrun_flags.check(given, several_nodes=resolved.endpoint is not None)
-    if resolved.launch == "script":
-        warnings += script_scan.launcher_warnings(resolved.script)
+    warnings += script_scan.launcher_warnings(resolved.script, resolved.launch)
     # Import the servers only now, so that a bad flag is reported quickly.
     if resolved.joins:
         from keepstep.launcher.node import join

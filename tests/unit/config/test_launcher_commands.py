@@ -35,3 +35,9 @@ def test_directory_does_not_hide_a_program(tmp_path, monkeypatch):
 def test_script_that_can_only_spawn_its_ranks_gets_a_warning(tmp_path, line, count):
     (tmp_path / "train.py").write_text(f"{line}\nmp.spawn(train, nprocs=2)")
     assert len(launcher_warnings(str(tmp_path / "train.py"))) == count
+
+
+def test_launcher_after_no_python_gets_the_command_to_use():
+    [warning] = launcher_warnings("venv/bin/accelerate", "program")
+    assert "use: keepstep run accelerate" in warning
+    assert not launcher_warnings("./train", "program")

@@ -73,7 +73,9 @@ def why_no_mode(state: JobState) -> str:
     if obstacle := state.members.launch.obstacle:
         return obstacle
     if config.transparent:
-        return "the script has called neither init_process_group nor keepstep.init()"
+        return (
+            "the processes that Keepstep started have called neither init_process_group nor keepstep.init()"
+        )
     because = f", and {config.not_transparent_because}" if config.not_transparent_because else ""
     return f"the script has not called keepstep.init(){because}"
 
