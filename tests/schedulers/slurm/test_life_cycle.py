@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]
 def test_lost_nodes_are_replenished_and_the_job_completes(
     lab: Slurm, baseline: FinishedJob, tmp_path: Path
 ) -> None:
-    job = Submitted.training(lab, tmp_path / "job", "--nodes", "2", "--spare-nodes", "1")
+    launcher = tmp_path / "train.sh"
+    launcher.write_text(f'echo ran >> runs.txt\n{sys.executable} -m torch.distributed.run "$@"\n')
+    job = Submitted.training(lab, tmp_path / "job", "--nodes", "2", "--spare-nodes", "1", str(launcher))
     job.train(5)
     job.wait_for_spare("n3")
     assert not job.replacements()
@@ -45,6 +48,7 @@ def test_lost_nodes_are_replenished_and_the_job_completes(
     job.finish(baseline)
     assert job.field("Restarts") == "0"
     assert not list(job.run.path.glob("slurm/*.token"))
+    assert (job.folder / "runs.txt").read_text() == "ran\n"
 
 
 def test_job_requeues_before_its_time_limit_and_after_losing_the_batch_host(
