@@ -51,6 +51,8 @@ def test_arrow_and_parquet_readers(tmp_path):
         for suffix, create in (("arrow", arrow.ipc.new_file), ("stream", arrow.ipc.new_stream)):
             with create(tmp_path / f"{shard}.{suffix}", table.schema) as writer:
                 writer.write_table(table, max_chunksize=4)
+    with pytest.importorskip("h5py").File(tmp_path / "fields.h5", "w") as file:
+        file.create_dataset("values", data=[1 + row / 64 for row in range(44)], dtype="f4")
     job = JobDescription("arrow_readers.py", [str(tmp_path)], preload=["datasets"], options=DRILLS)
     outcome = check(tmp_path, job, [Drills(), Kill(21, ranks=(0,)), Kill(35, ranks=(1,))])
     assert [incident["bit_exact"] for incident in outcome.incidents] == [True, True], outcome.describe()

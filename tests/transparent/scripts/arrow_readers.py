@@ -1,9 +1,10 @@
-"""Trains on rows from each kind of Arrow reader, in the training process and in a loader worker."""
+"""Trains on rows from each kind of Arrow reader and from HDF5, in the training process and in a loader worker."""
 
 import itertools
 import sys
 
 import datasets
+import h5py
 import pyarrow as pa
 import pyarrow.parquet as pq
 import torch
@@ -51,6 +52,17 @@ class Rows(torch.utils.data.IterableDataset):
             yield value + self.reader.get_batch(0)["x"][1].as_py()
 
 
+class Fields(torch.utils.data.Dataset):
+    def __init__(self):
+        self.values = h5py.File(f"{FOLDER}/fields.h5")["values"]
+
+    def __len__(self):
+        return len(self.values)
+
+    def __getitem__(self, index):
+        return self.values[index]
+
+
 dist.init_process_group("gloo")
 torch.manual_seed(dist.get_rank())
 model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 2))
@@ -58,9 +70,10 @@ optimizer = torch.optim.AdamW(model.parameters())
 rows = datasets.Dataset.from_dict({"x": torch.rand(44).tolist(), "text": ["a", None, "bc", ""] * 11})
 sources = [values(read) for read in (parquet, row_groups, mapped, stream)]
 loader = torch.utils.data.DataLoader(Rows(), batch_size=3, num_workers=1)
-for row, loaded in zip(rows, loader, strict=False):
+fields = [torch.utils.data.DataLoader(Fields(), shuffle=True, num_workers=workers) for workers in (0, 1)]
+for row, loaded, scale, shift in zip(rows, loader, *fields, strict=False):
     inputs = torch.tensor([row["x"], *map(next, sources), *loaded.tolist()])
-    model(inputs).square().mean().backward()
+    model(inputs * scale + shift).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
 dist.destroy_process_group()
