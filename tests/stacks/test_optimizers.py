@@ -27,6 +27,7 @@ JOBS = {
         preload=("torchao.optim",),
         environment={"HIDDEN": "256", "TORCHDYNAMO_DISABLE": "1"},
     ),
+    "owned_parameters": JobDescription(SCRIPT, ["owned_parameters", "40"]),
     "eight_bit": JobDescription(
         SCRIPT,
         ["eight_bit", "22"],

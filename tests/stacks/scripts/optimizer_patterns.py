@@ -166,6 +166,28 @@ def own_zero(model):
     return model, lambda: optimizer.step(backward)
 
 
+class OwnedMomentum(torch.optim.Optimizer):
+    """Like distributed Muon: only the owner of a parameter has its state, and the collectives overlap."""
+
+    @torch.no_grad()
+    def step(self):
+        parameters = self.param_groups[0]["params"]
+        reducing = [dist.all_reduce(parameter.grad, async_op=True).get_future() for parameter in parameters]
+        sharing = []
+        for index, parameter in enumerate(parameters):
+            reducing[index].wait()
+            if index % ranks == rank:
+                momentum = self.state[parameter].setdefault("momentum", torch.zeros_like(parameter))
+                parameter.sub_(momentum.lerp_(parameter.grad, 0.1), alpha=0.01)
+            sharing.append(dist.broadcast(parameter, index % ranks, async_op=True).get_future())
+        mark("within")
+        torch.futures.collect_all(sharing).wait()
+
+
+def owned_parameters(model):
+    return model, OwnedMomentum(model.parameters(), {}).step
+
+
 def native_module(model):
     """Like DeepSpeedCPUAdam, which would have to be compiled."""
     optimizer = torch.optim.AdamW(model.parameters())
