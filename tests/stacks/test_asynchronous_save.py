@@ -9,9 +9,11 @@ from tests.transparent.harness import (
     Stop,
     assert_continues,
     check,
+    random_kills,
     run_baseline,
     run_protected,
 )
+from tests.transparent.test_migration import assert_every_segment_ran_once, command
 
 pytestmark = MARKS
 
@@ -51,3 +53,14 @@ def test_job_that_is_stopped_during_a_save_completes_it_when_resumed(tmp_path):
     second = run_protected(tmp_path / "second", job, after=first)
     assert second.announcements[0].step == 9, second.describe()
     assert_continues(baseline, first, second)
+
+
+def test_random_kills_leave_every_checkpoint_whole(tmp_path):
+    job = JobDescription(SCRIPTS / "frequent_saves.py", ranks=3, volatile=("*.metadata",))
+    files = check(tmp_path, job, random_kills(6, steps=60, ranks=3)).files()
+    assert sum(name.endswith(".metadata") for name in files) == 42 and "final/keys-2" in files
+
+
+def test_rank_migrates_between_saves(tmp_path):
+    job = saving_job("--steps=120")
+    assert_every_segment_ran_once(check(tmp_path, job, [command("migrate", "--rank", "0")]))

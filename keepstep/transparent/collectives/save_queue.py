@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import hashlib
 import io
 import pickle
 import sys
@@ -16,6 +17,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.calls import tensors_in
 from keepstep.transparent.collectives.groups import GroupSpec, GroupTable, LoggedGroup
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer
@@ -23,6 +25,7 @@ from keepstep.transparent.collectives.link import GenerationGroups
 from keepstep.transparent.collectives.log import CollectiveLog
 from keepstep.transparent.journal import interception
 from keepstep.transparent.snapshot import threads
+from keepstep.worker.groups.store import StoreAborted
 from keepstep.worker.groups.work import DoneWork
 from keepstep.worker.tensors.buffers import memory_of
 
@@ -169,6 +172,8 @@ class SaveQueue:
                     continue
                 outcome = self._adopted.pop(number, None) or (self._save(link, number), None)
             except BaseException as error:  # CheckpointException is no Exception
+                if link is not None and isinstance(error, StoreAborted):
+                    link.fail(f"dcp.async_save(): {error}")
                 if link is not None and link.is_broken:
                     continue
                 if link is None or self._joined != link.generation.number:
@@ -239,11 +244,16 @@ class SaveQueue:
         options = dist.BroadcastOptions()
         options.rootRank = root
         pickled = pickle.dumps(value) if root == self._group.getRank() else b""
+        digest_key = f"saved/{channels.digest(self._spec.key)}"  # the store is authenticated, and gloo is not
+        if pickled:
+            link.store.set(digest_key, hashlib.sha256(pickled).digest())
         size = torch.tensor([len(pickled)], device="cpu")
         self._collective(link, "broadcast", [size], options)
         data = torch.frombuffer(bytearray(pickled or int(size)), dtype=torch.uint8).clone()
         self._collective(link, "broadcast", [data], options)
-        return pickle.loads(memory_of(data))  # noqa: S301  (as DCP's own collectives do)
+        if hashlib.sha256(memory_of(data)).digest() != link.store.get(digest_key):
+            raise RuntimeError("dcp.async_save(): its result was corrupted on the way from another rank")
+        return pickle.loads(memory_of(data))  # noqa: S301
 
     def _collective(self, link: GenerationGroups, name: str, /, *arguments: Any, **options: Any) -> DoneWork:
         """Run a collective to its end. gloo's own wait might never return after a failure."""

@@ -16,6 +16,7 @@ from tests.transparent.scripts.marks import mark
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--sharded", action="store_true")
+parser.add_argument("--device", default="cpu")
 parser.add_argument("--steps", type=int, default=60)
 parser.add_argument("--first", type=int, default=0, help="no save precedes this multiple of 12")
 parser.add_argument("--ballast-mib", type=int, default=0, help="more state to save")
@@ -44,7 +45,7 @@ def state():
 def digest(saved):
     tensors = filter(torch.is_tensor, torch.utils._pytree.tree_leaves(saved))
     local = (tensor.to_local() if hasattr(tensor, "to_local") else tensor for tensor in tensors)
-    return hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in local)).hexdigest()
+    return hashlib.sha256(b"".join(tensor.cpu().numpy().tobytes() for tensor in local)).hexdigest()
 
 
 def save(**options):
@@ -54,18 +55,20 @@ def save(**options):
 
 def loaded_digest(path):
     loaded = torch.utils._pytree.tree_map_only(torch.Tensor, torch.zeros_like, state())
-    dcp.load(loaded, checkpoint_id=path)
+    dcp.load(loaded, checkpoint_id=path, process_group=saving_group)
     return digest(loaded)
 
 
-dist.init_process_group("gloo")
+if args.device == "cuda":
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("nccl" if args.device == "cuda" else "gloo")
 rank, saving_group = dist.get_rank(), dist.new_group(backend="gloo")
 torch.manual_seed(rank)
-model = torch.nn.Linear(8, 8)
+model = torch.nn.Linear(8, 8).to(args.device)
 model = fully_shard(model) if args.sharded else torch.nn.parallel.DistributedDataParallel(model)
-optimizer = torch.optim.AdamW(model.parameters())
+optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
 for step in range(args.steps):
-    model(torch.randn(4, 8)).square().mean().backward()
+    model(torch.randn(4, 8).to(args.device)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
     if step < args.first:
