@@ -23,7 +23,9 @@ CONDA_TORCH_3.13 := 2.14.1
 CONDA_TORCH_3.14 := 2.10.0
 RESTORE_TEST := tests/unit/transparent/snapshot/test_restore.py::test_python_state_is_restored_on_every_supported_version
 STACKS := build/stacks/site-packages
-STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 py-cpuinfo==9.0.0
+STACK_PACKAGES := deepspeed==0.20.3 torchao==0.18.0 bitsandbytes==0.51.0 einops==0.8.2 hjson==3.1.0 msgpack==1.2.4 py-cpuinfo==9.0.0 \
+	ninja==1.13.0 torchtitan==0.2.2 tyro==1.0.17 typeguard==4.7.0 docstring-parser==0.18.0 \
+	mosaicml-streaming==0.13.0 brotli==1.2.1 catalogue==2.0.10 cramjam==2.15.1 python-snappy==0.7.3 zstd==1.5.7.2
 KUBERNETES ?= build/kubernetes
 KUBERNETES_PACKAGES := kubernetes-server=1.34.3 kubernetes-client=1.34.3 etcd=3.4.16
 WITH_KUBERNETES = PATH="$(abspath $(KUBERNETES))/bin:$$PATH"
@@ -67,7 +69,7 @@ help:
 	@echo "  make test-compat       released checkpoints; an ordinary user, an old kernel, other locales"
 	@echo "  make test-chaos        random and combined faults"
 	@echo "  make test-transparent  kill unmodified scripts and compare them with torchrun"
-	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, Muon and 8-bit optimizers"
+	@echo "  make test-stacks       the same with DeepSpeed, FSDP1, torchtitan, Muon and 8-bit optimizers"
 	@echo "  make test-schedulers   real Slurm and Kubernetes (root)"
 	@echo "  make test-wheel        install a wheel outside the checkout and run real jobs with it"
 	@echo "  make test-cuda         the CUDA and NCCL path, on GPUs or on a stub (CUDA_VENV=directory)"
@@ -173,7 +175,7 @@ test-wheel: venv
 	  tests/wheel/check_installation.py --durations=5 --junitxml=$(JUNIT)/wheel.xml
 
 venv-cuda:
-	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS) transformers accelerate
+	$(PYTHON) tests/torch_versions/make_venv.py $(CUDA_VENV) $(CUDA_TORCH) $(CUDA_HEADERS) transformers accelerate megatron-core==0.16.1
 
 # The first command builds the stub and compiles PyTorch's modules, which would count against a test's timeout.
 test-cuda: venv-cuda
