@@ -27,7 +27,7 @@ def offload(stage, groups):
     return JobDescription(SCRIPTS / "deepspeed_offload.py", arguments, preload=("deepspeed",))
 
 
-@pytest.mark.parametrize(("stage", "groups"), [(0, 2), (1, 1), (2, 2)])
+@pytest.mark.parametrize(("stage", "groups"), [(0, 2), (1, 1), (2, 2), (3, 2)])
 def test_offload_recovers_exactly(compiled, tmp_path, stage, groups):
     check_exact_recoveries(tmp_path, offload(stage, groups), Kill(24, ranks=(0,)), Kill(35))
 

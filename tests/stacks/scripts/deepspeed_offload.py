@@ -11,12 +11,13 @@ from tests.transparent.scripts.marks import mark
 
 STAGE, GROUPS, STEPS = map(int, sys.argv[1:])
 WIDTH = 16
+HIDDEN = 256  # ZeRO-3 pads an odd size with uninitialized memory, which a drill takes for other gradients
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled, and would bypass gloo
 deepspeed.init_distributed("gloo")
 rank = torch.distributed.get_rank()
 torch.manual_seed(0)
-model = nn.Sequential(nn.Linear(WIDTH, 257), nn.GELU(), nn.Dropout(0.1), nn.Linear(257, WIDTH))
+model = nn.Sequential(nn.Linear(WIDTH, HIDDEN), nn.GELU(), nn.Dropout(0.1), nn.Linear(HIDDEN, WIDTH))
 groups = [
     {"params": list(model.parameters())[index::GROUPS], "weight_decay": 0.1 * index}
     for index in range(GROUPS)
