@@ -12,6 +12,8 @@ from tests.transparent.scripts.marks import mark
 STAGE, STEPS = map(int, sys.argv[1:])
 IS_LARGE = "LARGE_GROUPS" in os.environ  # each then has a commit point of its own
 WIDTH, HIDDEN = (2048, 4101) if IS_LARGE else (16, 257)
+if STAGE == 3:
+    HIDDEN -= 1  # it pads an odd size with uninitialized memory, which no drill repeats
 
 deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False  # it would be compiled, and would bypass gloo
 deepspeed.init_distributed("gloo")
