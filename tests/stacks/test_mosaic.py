@@ -106,6 +106,17 @@ def test_workers_see_the_epoch_and_state_that_the_script_sets(make, persistent):
     assert_exact(loader, (1, 6, 13, 18, 27), epochs=5, limit=6, on_epoch=on_epoch)
 
 
+def test_rank_that_has_not_loaded_the_state_warns(make, capsys):
+    with patched():
+        leader, other = make(num_canonical_nodes=1), make(num_canonical_nodes=1)
+        other.streams, other.shards = leader.streams, leader.shards
+        leader.load_state_dict(leader.state_dict(8, True))
+        next(iter(leader))
+        assert "on every rank" not in capsys.readouterr().err
+        next(iter(other))
+        assert "on every rank" in capsys.readouterr().err
+
+
 def test_spawned_worker_continues(make):
     options = {"num_workers": 1, "persistent_workers": True, "multiprocessing_context": "spawn"}
     assert_exact(lambda: DataLoader(make(), 4, **options), (40,))

@@ -45,6 +45,10 @@ _REQUIREMENTS = (
     f"Use mosaicml-streaming {VERSION} without cache_limit, create the dataset after init_process_group with the "
     "same arguments on all ranks, and do not override how it samples or prepares shards."
 )
+_NOT_LOADED = (
+    "keepstep: warning: a StreamingDataset of these files has loaded a state on this node, but this one has not, and "
+    "does not resume from it. Call load_state_dict() on every rank."
+)
 
 _originals: dict[str, Any] = {}
 
@@ -139,6 +143,8 @@ def _order_digest(dataset: Any) -> str:
 
 def _load_state_dict(dataset: Any, obj: dict[str, Any]) -> None:
     dataset._resume_shm.set(json.dumps(obj, sort_keys=True).encode())
+    with contextlib.suppress(OSError):
+        mosaic_files.loaded_marker(dataset).touch()
 
 
 def _resume(dataset: Any, world: Any, epoch: int) -> Any:
@@ -237,6 +243,8 @@ class EpochReader:
         dataset = self.dataset
         dataset._unique_worker_world = dataset._unique_rank_world.detect_workers()
         world = dataset._parallel_worker_world = dataset._parallel_rank_world.detect_workers()
+        if not dataset._resume_shm.get() and mosaic_files.loaded_marker(dataset).exists():
+            print(_NOT_LOADED, file=sys.stderr)
         epoch, offset = dataset._resume(world, dataset.next_epoch)
         dataset.next_epoch = epoch + 1
         dataset._iterations += 1

@@ -69,6 +69,11 @@ def ranks_agree(settings: str) -> bool:
     return agree
 
 
+def loaded_marker(dataset: Any) -> Path:
+    """Return the file that exists once a rank of this node has loaded a state into the dataset."""
+    return _folder() / f"loaded-{digest([(stream.local, stream.split) for stream in dataset.streams])}"
+
+
 def shared_array(subject: str, version: str, compute: Callable[[], Any]) -> Any:
     """Return the result of `compute`, which only one process calls. The newest version of each subject is kept."""
     numpy, path = sys.modules["numpy"], _folder() / f"{subject}-{version}.npy"
