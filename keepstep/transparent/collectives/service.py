@@ -284,8 +284,12 @@ class Collectives:
 
         NCCL's are left to `abort_old_communicators`.
         """
-        session, generation = self._session, self._session.machine.generation
-        if self.saves.any_running and generation is not None and session.worker in generation.donors:
+        session = self._session
+        if (
+            self.saves.any_running
+            and (generation := session.machine.generation)
+            and session.worker in generation.donors
+        ):
             session.terminate(
                 "its rank has migrated, and the target will write its files of dcp.async_save()"
             )
