@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import sys
+import traceback
 from collections import Counter
 from dataclasses import dataclass
 from types import FrameType
@@ -16,9 +18,11 @@ from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.problems import InexactRestoreError, Problem
 from keepstep.transparent.records import CommitRecord, CommitState, WarmupRoute, Waypoint
 from keepstep.transparent.snapshot import Heap, Image
+from keepstep.transparent.snapshot.stack import Stack
 from keepstep.transparent.tensors import NoReplica, TensorState, traits
 
 MAX_WAYPOINTS = 64
+_MAX_STEP_WRAPPERS = 4  # frames between a call of `step()` and the hook, such as a scheduler's
 
 OUTSIDE_SCRIPT = Problem(
     "optimizer.step()",
@@ -66,6 +70,16 @@ class CommitPoint:
             if frame.f_globals is main and frame.f_code.co_filename != "<string>":
                 return frames[depth:]
         return []
+
+    def is_dispensable(self) -> bool:
+        """Return whether this is the empty update with which a checkpoint's load creates state, beneath a loop in C.
+
+        No snapshot can be taken there, so no warm-up could pass it as a commit point. Without such a loop, stored
+        checkpoints rely on it as a waypoint.
+        """
+        callers = itertools.islice(traceback.walk_stack(self.caller), _MAX_STEP_WRAPPERS)
+        is_empty = any(frame.f_code.co_name == "_init_optim_state" for frame, _ in callers)
+        return is_empty and bool(Stack().problems(self.stack()))
 
 
 @dataclass(frozen=True, slots=True)

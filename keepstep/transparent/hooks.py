@@ -155,6 +155,8 @@ class _Hooks:
         if reason := foreign.reason():
             observer.unsupported(reason)
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
+        if CommitPoint(optimizer, caller).is_dispensable():
+            return original(optimizer, *args, **kwargs)
         committed = in_update = False
         has_closure = any(map(callable, (*args[:1], kwargs.get("closure"))))
         has_arguments = sum(value is not None for value in (*args, *kwargs.values())) > has_closure

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
+import importlib.util
 import json
 import random
+import shutil
 
 from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume
-from tests.transparent.harness import JobDescription, Kill, check
+from tests.transparent.harness import JobDescription, Kill, check, run_baseline
 from tests.transparent.test_migration import assert_every_segment_ran_once, command
 
 pytestmark = MARKS
@@ -51,6 +54,22 @@ def titan(model, steps):
 
 def test_llama_recovers_exactly(tmp_path):
     check_exact_recoveries(tmp_path, titan(LLAMA, 40), Kill(21), Kill(ranks=(0,), at="saved"))
+
+
+def test_checkout_that_loads_its_own_checkpoint_recovers_exactly(tmp_path):
+    """Outside site-packages, the library's globals are part of the snapshot."""
+    (installed,) = importlib.util.find_spec("torchtitan").submodule_search_locations
+    shutil.copytree(installed, tmp_path / "checkout" / "torchtitan")
+    script = shutil.copy(SCRIPTS / "titan.py", tmp_path / "checkout")
+    earlier = run_baseline(
+        tmp_path / "earlier", titan(f"{LLAMA} --checkpoint.no-last-save-model-only", 3)
+    ).outputs
+    saved = {
+        str(path.relative_to(earlier)): path.read_bytes() for path in earlier.glob("outputs/checkpoint/*/*")
+    }
+    job = dataclasses.replace(titan(LLAMA, 29), script=script, inputs=inputs() | saved)
+    outcome = check_exact_recoveries(tmp_path, job, Kill(19), Kill(21, ranks=(0,)))
+    assert outcome.announcements[-1].step == 26
 
 
 def test_expert_parallelism_recovers_exactly(tmp_path):

@@ -11,6 +11,7 @@ import enum
 import functools
 import gc
 import itertools
+import pkgutil
 import re
 import warnings
 import weakref
@@ -316,6 +317,21 @@ class Members(ObjectKind):
         return reduced(type_name(cls), *parts)._replace(validity=validity, held=held)
 
 
+def _operator_path(obj: Any) -> str | None:
+    """Return where a PyTorch operator is registered. In a set, as for selective checkpointing, it has no other path."""
+    bases = set(map(type_name, type(obj).__mro__))
+    if "torch._ops.HigherOrderOperator" in bases:
+        path = f"torch:ops.higher_order.{obj.name()}"
+    elif bases & {"torch._ops.OpOverload", "torch._ops.OpOverloadPacket"}:
+        path = f"torch:ops.{obj}"
+    else:
+        return None
+    try:
+        return path if pkgutil.resolve_name(path) is obj else None
+    except (AttributeError, ValueError):
+        return None
+
+
 class Locals(ObjectKind):
     """An object that belongs to the process, such as a process group."""
 
@@ -325,8 +341,13 @@ class Locals(ObjectKind):
         return plain_fields(obj)
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
-        owning_global = owning_global_of(obj)
-        return process_local(obj) if owning_global is None else by_name(*owning_global)
+        if (owning_global := owning_global_of(obj)) is not None:
+            return by_name(*owning_global)
+        if (path := _operator_path(obj)) is not None:
+            return reduced(type_name(type(obj)), pkgutil.resolve_name, path)._replace(
+                validity=Validity.PINNED
+            )
+        return process_local(obj)
 
     def obstacle(self, node: HeapNode) -> str:
         return f"this process has no {node.name} here, and cannot build one"

@@ -347,7 +347,13 @@ def _plan(cls: Any, kind: str, rule: object) -> _Plan:
         owners = [base for base in cls.__mro__ if base not in users]
     skipped = left_out.union(*map(_assigned_names, owners))
     only = None
-    if kind == "local" or REST in left_out or (not users and (kind == "value" or issubclass(cls, enum.Enum))):
+    is_operator = any(base.__module__ == "torch._ops" for base in cls.__mro__)  # its attributes are caches
+    if (
+        kind == "local"
+        or is_operator
+        or REST in left_out
+        or (not users and (kind == "value" or issubclass(cls, enum.Enum)))
+    ):
         only = frozenset().union(*map(_assigned_names, users)) - skipped
     for base in cls.__mro__:
         for name, slot in namespace_of(base).items() if "__slots__" in namespace_of(base) else ():

@@ -150,3 +150,13 @@ def test_a_capture_leaves_no_cyclic_garbage(tmp_path):
         report([type(obj).__name__ for obj in gc.garbage][:50])
     """
     assert record(write_script(tmp_path, script), tmp_path)["outcome"] == "[]"
+
+
+def test_operators_in_a_set_are_restored_by_name():
+    import torch
+
+    operators = {torch.ops.aten.mm.default, torch.ops.aten.add, torch.ops.higher_order.cond}
+    snapshot, heap = new_heap().capture((), [operators]), new_heap()
+    assert not (snapshot.omissions or snapshot.problems or snapshot.native)
+    heap.capture((), [set()])
+    assert heap.restore(decode(snapshot.pages), ()) == [operators]
