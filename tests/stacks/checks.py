@@ -40,7 +40,7 @@ def reported_step_bytes(outcome: Outcome) -> float:
     return float(number) * {"kB": 1e3, "MB": 1e6}[unit]
 
 
-def check_resume(folder: Path, job: JobDescription) -> None:
+def check_resume(folder: Path, job: JobDescription, *, calls_per_step: int = 1) -> None:
     """Assert that the job equals its baseline after a power cut, a resume from its checkpoint and a kill."""
     baseline = run_baseline(folder / "baseline", job)
     options = (*job.options, "--checkpoint-every", "8steps")
@@ -48,4 +48,4 @@ def check_resume(folder: Path, job: JobDescription) -> None:
     first = run_protected(folder / "first", job, [Stop(8, saved=True)])
     second = run_protected(folder / "second", job, [Kill(36, at="reduced")], after=first)
     assert second.announcements[0].step >= 8, second.describe()
-    assert_continues(baseline, first, second)
+    assert_continues(baseline, first, second, calls_per_step=calls_per_step)

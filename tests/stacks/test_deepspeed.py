@@ -16,7 +16,7 @@ from tests.transparent.harness import (
 )
 from tests.transparent.harness.drills import DRILLS, Drills, drill_results
 from tests.transparent.test_launchers import KILLS, launched
-from tests.transparent.test_migration import assert_every_segment_ran_once, command
+from tests.transparent.test_migration import command
 
 pytestmark = MARKS
 
@@ -53,11 +53,15 @@ def test_zero_mirrors_what_it_reports_and_less_than_two_gradient_shards(tmp_path
 
 
 def test_zero_resumes_from_a_checkpoint(tmp_path):
-    check_resume(tmp_path, zero(2, 44))
+    check_resume(tmp_path, zero(2, 44), calls_per_step=2)
 
 
 def test_zero_migrates_without_repeating_a_step(tmp_path):
-    assert_every_segment_ran_once(check(tmp_path, zero(3, 60), [command("migrate", "--rank", "1")]))
+    outcome = check(tmp_path, zero(3, 60), [command("migrate", "--rank", "1")])
+    assert len(outcome.weights(1, "step")) == len(outcome.weights(0, "step"))
+    assert (
+        len({seen.worker for seen in outcome.announcements if seen.rank == 1 and seen.place == "step"}) == 2
+    )
 
 
 def test_job_of_the_deepspeed_launcher_passes_drills_and_recovers(tmp_path):

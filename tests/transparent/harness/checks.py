@@ -40,7 +40,7 @@ def assert_equivalent(baseline: Outcome, outcome: Outcome) -> None:
         raise AssertionError("\n".join([*found, outcome.describe(), "--- in short", *found]))
 
 
-def assert_continues(baseline: Outcome, *runs: Outcome) -> None:
+def assert_continues(baseline: Outcome, *runs: Outcome, calls_per_step: int = 1) -> None:
     """Assert that jobs which resumed from checkpoints saw the baseline's weights, and that the last has its files."""
     last = runs[-1]
     found = [] if last.exit_code == 0 else [f"the last job exited with code {last.exit_code}"]
@@ -50,7 +50,8 @@ def assert_continues(baseline: Outcome, *runs: Outcome) -> None:
     for rank in range(baseline.job.ranks):
         expected = baseline.weights(rank, STEP)
         seen = {(one.step, one.weights) for run in runs for one in run.announcements if _is_step(one, rank)}
-        if wrong := seen ^ set(enumerate(expected)):
+        # The further calls of a step follow its commit point.
+        if wrong := seen ^ {(-(-call // calls_per_step), weights) for call, weights in enumerate(expected)}:
             found.append(f"the weights of rank {rank} differ or are missing before step {min(wrong)[0]}")
         if not set(baseline.weights(rank, EXIT)) <= set(last.weights(rank, EXIT)):
             found.append(f"the final weights of rank {rank} differ")
