@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.stacks.checks import SCRIPTS, check_exact_recoveries, check_resume
+from tests.stacks.checks import SCRIPTS, check_exact_recoveries, check_resume, count_scratch_buffers
 from tests.transparent.harness import JobDescription, Kill
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.usefixtures("baselines")]
@@ -33,3 +33,7 @@ def test_gpt_recovers_exactly(tmp_path: Path, variant: str, width: int) -> None:
 
 def test_gpt_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     check_resume(tmp_path, gpt("data", 40))
+
+
+def test_gradient_buffers_are_scratch(tmp_path: Path) -> None:
+    assert count_scratch_buffers(tmp_path, gpt("data", 1)) == 1

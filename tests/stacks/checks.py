@@ -49,3 +49,9 @@ def check_resume(folder: Path, job: JobDescription, *, calls_per_step: int = 1) 
     second = run_protected(folder / "second", job, [Kill(36, at="reduced")], after=first)
     assert second.announcements[0].step >= 8, second.describe()
     assert_continues(baseline, first, second, calls_per_step=calls_per_step)
+
+
+def count_scratch_buffers(folder: Path, job: JobDescription) -> int:
+    """Return the number of buffers that a snapshot of the job would leave out."""
+    job = dataclasses.replace(job, script=SCRIPTS / "count_scratch.py", arguments=job.command)
+    return int((run_baseline(folder, job).outputs / "scratch-0.txt").read_text())

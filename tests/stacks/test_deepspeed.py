@@ -7,7 +7,14 @@ import json
 import pytest
 
 from benchmarks import sharded
-from tests.stacks.checks import MARKS, SCRIPTS, check_exact_recoveries, check_resume, reported_step_bytes
+from tests.stacks.checks import (
+    MARKS,
+    SCRIPTS,
+    check_exact_recoveries,
+    check_resume,
+    count_scratch_buffers,
+    reported_step_bytes,
+)
 from tests.transparent.harness import (
     JobDescription,
     Kill,
@@ -70,3 +77,8 @@ def test_job_of_the_deepspeed_launcher_passes_drills_and_recovers(tmp_path):
     )
     outcome = check(tmp_path, launched(launcher, options=DRILLS), [Drills(), *KILLS])
     assert {note["result"] for note in drill_results(outcome.run_dir)} == {"passed"}
+
+
+@pytest.mark.parametrize(("stage", "expected"), [(2, 2), (3, 1)])
+def test_full_weights_and_buckets_are_scratch(tmp_path, stage, expected):
+    assert count_scratch_buffers(tmp_path, zero(stage, 1)) == expected
