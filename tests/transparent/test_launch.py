@@ -50,7 +50,10 @@ def baseline(tmp_path_factory: pytest.TempPathFactory) -> Outcome:
 def test_a_lost_node_is_recovered_and_reported_as_unverified(tmp_path: Path, baseline: Outcome) -> None:
     job = JobDescription("small.py", nodes=2, volatile=["results/*"])
     seen = []
-    plan = [Call(3, lambda run_dir: seen.append(keepstep("status", "--run", run_dir))), Kill(6, node=True)]
+    plan = [
+        Call(3, lambda run_dir: seen.append(keepstep("status", "--run", run_dir)), pace_s=3),
+        Kill(6, node=True),
+    ]
     outcome = run_protected(tmp_path, job, plan)
     assert_equivalent(replace(baseline, job=job), outcome)
     variables = json.loads((outcome.outputs / "results/1.json").read_text())

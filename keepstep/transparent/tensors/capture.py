@@ -66,6 +66,7 @@ class Capturer:
         self._announced: tuple[dict[str, int], list[tuple[StorageEntry, str]]] = ({}, [])
         self._differences: tuple[Problem, ...] = ()  # found by the last comparison with a replica
         self._unshared: tuple[Problem, ...] = ()  # likewise; these are compared at every step
+        self._is_unshared_state = False
         self._uncarried = ""  # the type of a value that the last update changed, and that cannot be sent
         # At the last survey, unless a restore followed.
         self._opaque: dict[int, tuple[str, int]] | None = None
@@ -211,10 +212,10 @@ class Capturer:
         self.layout = self._opaque = None
 
     def compare(self) -> bool:
-        """Compare the previous snapshot with a replica's, if both were announced. Returns whether that lacks tensors."""
+        """Compare the previous snapshot with a replica's, if both were announced. Returns whether that lacks state."""
         if (collected := self._peers.collect()) is not None:
             self._compare_with(*collected)
-        return bool(self._unshared)
+        return bool(self._unshared) and self._is_unshared_state
 
     def _compare_with(self, rank: int, theirs: dict[str, Any] | None) -> None:
         digests, entries = self._announced
@@ -234,6 +235,8 @@ class Capturer:
             self._served.gradients.needed.update(theirs["needed"] if theirs else ())
             lost = self._served.slots.note_comparison([(one, name in contents) for one, name in entries])
         self._unshared = (findings.unshared(lost, rank),) if lost else ()
+        # What every rank makes anew in each step, such as logits, would cost gigabytes per step to mirror.
+        self._is_unshared_state = theirs is None or any(entry.age > 1 for entry in lost)
         if theirs is None:
             return
         found: list[Problem] = []

@@ -56,7 +56,7 @@ def unshared(entries: Sequence[StorageEntry], rank: int) -> Unshared:
         list_names([entry.label for entry in entries]),
         f"{size_mb:.0f} MB of changing tensors differ from those of rank {rank} and exceed the "
         f"{INLINE_BYTES >> 20} MiB that a snapshot holds",
-        "Mirror them with --redundancy auto, keep them equal on all ranks, or delete them before optimizer.step().",
+        "Delete them before optimizer.step() if they are no longer needed, or use --redundancy mirror.",
     )
 
 
