@@ -125,7 +125,9 @@ def test_a_drill_that_is_slow_to_get_the_cpu_asks_again_and_the_rank_waits_longe
     session = Mock(
         interrupted=False, generation_number=0, link=SimpleNamespace(welcome=Mock(drill_interval_s=1))
     )
-    rank = source.DrillSource(session, Mock(heap=Mock(adopted=())), 0)
+    rank = source.DrillSource(
+        session, Mock(heap=Mock(adopted=()), collectives=Mock(saves=Mock(any_retained=False))), 0
+    )
     address, record, errors = rank.address(), Mock(state=Mock(step=3)), []
     monkeypatch.setattr(rank._constants, "publish", lambda record: None)
 
