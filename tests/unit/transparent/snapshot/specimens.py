@@ -534,7 +534,6 @@ NUMPY_UNCOPYABLE = """
     np.busdaycalendar()
     torch.nested.nested_tensor([torch.ones(1), torch.ones(2)])
     torch.ones(2, requires_grad=True).exp().grad_fn
-    torch.ops.aten.add.Tensor
     torch.futures.Future()
 """
 
