@@ -71,7 +71,7 @@ class CommitPoint:
                 return frames[depth:]
         return []
 
-    def is_dispensable(self) -> bool:
+    def initializes_state_from_c(self) -> bool:
         """Return whether this is the empty update with which a checkpoint's load creates state, beneath a loop in C.
 
         No snapshot can be taken there, so no warm-up could pass it as a commit point. Without such a loop, stored

@@ -155,7 +155,7 @@ class _Hooks:
         if reason := foreign.reason():
             observer.unsupported(reason)
         caller = sys._getframe(3)  # above this method, `step` and PyTorch's wrapper
-        if CommitPoint(optimizer, caller).is_dispensable():
+        if CommitPoint(optimizer, caller).initializes_state_from_c():
             return original(optimizer, *args, **kwargs)
         committed = in_update = False
         has_closure = any(map(callable, (*args[:1], kwargs.get("closure"))))

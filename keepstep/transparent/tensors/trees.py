@@ -22,7 +22,7 @@ from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.snapshot.pages import is_interned
 from keepstep.transparent.tensors.traits import parameters_of
 from keepstep.worker.mirror.distribution import distributed, distribution_of
-from keepstep.worker.mirror.subclasses import is_wrapper
+from keepstep.worker.mirror.subclasses import is_flattenable
 from keepstep.worker.tensors import generators, serialization
 
 _ATOMS = frozenset({int, float, bool, str, bytes, complex, type(None), torch.dtype, torch.device, torch.Size})
@@ -110,7 +110,7 @@ class Copier:
         kind = type(value)
         if kind in _ATOMS:
             return value
-        if self._in_state and is_wrapper(value):
+        if self._in_state and is_flattenable(value):
             return self._flatten(value, depth)
         if isinstance(value, Tensor):
             self.tensors.append(value)

@@ -14,7 +14,7 @@ from keepstep.worker.mirror.shard import Shard, ShardContents, flat
 from keepstep.worker.mirror.sizing import SLOTS
 
 _ROLLING_BYTES = 32 << 20  # of parameters per group; their optimizer state comes on top
-_MINOR_PARTS = 32
+_MINOR_PARTS = 32  # tensors of up to 1/32 of the trained bytes may get groups of their own
 _CONSTANT_BYTES = 8 << 20  # a change to an untrained tensor resends its whole group
 
 

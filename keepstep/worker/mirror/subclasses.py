@@ -15,7 +15,7 @@ from keepstep.worker.mirror.distribution import distributed, distribution_of
 _SEPARATOR = "::"
 
 
-def is_wrapper(value: Any) -> bool:
+def is_flattenable(value: Any) -> bool:
     """Return whether a value, or the local part of a DTensor, is a subclass that can be flattened."""
     part = value._local_tensor if isinstance(value, DTensor) else value
     # The result of an asynchronous collective has `elem`, and stands for a plain tensor.
@@ -23,10 +23,10 @@ def is_wrapper(value: Any) -> bool:
 
 
 def flattened(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return one parameter's state without wrappers. It shares their memory."""
+    """Return one parameter's state without such subclasses. It shares their memory."""
     found: dict[str, Any] = {}
     for key, value in state.items():
-        if not is_wrapper(value):
+        if not is_flattenable(value):
             found[key] = value
             continue
         part: Any = value._local_tensor if isinstance(value, DTensor) else value
