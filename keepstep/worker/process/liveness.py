@@ -4,21 +4,28 @@ The kernel frees a dead process's memory, at about 0.15 s per GB, before it clos
 parent. To signal death sooner, a thread holds a connection in a private descriptor table. Threads of a killed
 process exit at once and close their private descriptors. Only the last thread frees the memory first, so
 there are two such threads.
+
+These threads must never run Python code. It could start the garbage collector, whose finalizers would use the
+wrong descriptor table: a file would lose its buffer, and a gloo device would abort the process.
 """
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import ctypes
+import operator
 import os
+import signal
 import socket
-import threading
+from collections.abc import Callable
+from functools import partial
 
 from keepstep.wire import framing
 
-RETRY_S = 1.0
 _CLOSE_RANGE, _UNSHARE = 436, 2  # Linux 5.9+; the same syscall number on every architecture
 _ALL = 0xFFFFFFFF
+_TIMEOUT_S = 10.0
 
 
 class LivenessSockets:
@@ -33,37 +40,44 @@ class LivenessSockets:
 
     def __init__(self, agent: str, hello: bytes) -> None:
         self._agent, self._hello = agent, hello
-        self._returned = threading.Condition()
-        for _ in range(2):
-            threading.Thread(target=self._hold, name="keepstep-pulse", daemon=True).start()
+        self._closers: list[Callable[[], None]] = []
+        self.reconnect_now()
 
     def reconnect_now(self) -> None:
-        """Reconnect to a restarted agent now, instead of at the next retry."""
-        with self._returned:
-            self._returned.notify_all()
-
-    def _hold(self) -> None:
-        if ctypes.CDLL(None, use_errno=True).syscall(_CLOSE_RANGE, 0, _ALL, _UNSHARE) != 0:
+        """Replace the connections. Call whenever the agent has restarted."""
+        while self._closers:
+            self._closers.pop()()
+        close_range = partial(ctypes.CDLL(None).syscall, _CLOSE_RANGE)
+        if close_range(_ALL, _ALL, 0) != 0:
             return
-        while True:
-            with contextlib.suppress(OSError):  # no agent
-                descriptor = _connected(self._agent, self._hello)
-                try:
-                    while os.read(descriptor, 1):
-                        pass
-                finally:
-                    os.close(descriptor)
-            with self._returned:
-                self._returned.wait(RETRY_S)
+        for _ in range(2):
+            # The agent may be gone again, or the process may be unable to start threads.
+            with contextlib.suppress(OSError, RuntimeError), socket.socket(socket.AF_UNIX) as connection:
+                connection.settimeout(_TIMEOUT_S)
+                connection.connect(self._agent)
+                framing.send_frame(connection, self._hello)
+                self._closers.append(_hold_privately(connection.fileno(), close_range))
 
 
-def _connected(agent: str, hello: bytes) -> int:
-    """Connect and return a raw descriptor.
-
-    A socket object could be garbage-collected in another thread or a forked child, and close an unrelated
-    descriptor.
-    """
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-        connection.connect(agent)
-        framing.send_frame(connection, hello)
-        return connection.detach()
+def _hold_privately(descriptor: int, close_range: Callable[..., int]) -> Callable[[], None]:
+    """Start a thread whose only descriptor is a copy of `descriptor`. Returns the function that ends it."""
+    copied, ended = _thread.allocate_lock(), _thread.allocate_lock()
+    copied.acquire()
+    ended.acquire()
+    # All are C functions that allocate no container. If the first fails, `any` skips the others.
+    calls: list[Callable[[], object]] = [
+        partial(close_range, descriptor + 1, _ALL, _UNSHARE),
+        partial(os.closerange, 0, descriptor),
+        copied.release,
+        ended.acquire,
+    ]
+    # The thread inherits the mask. Python's signal handler writes to a descriptor too.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        _thread.start_new_thread(any, (map(operator.call, calls),))
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    if not copied.acquire(timeout=_TIMEOUT_S):
+        ended.release()
+        raise TimeoutError("the liveness thread has not taken over its socket")
+    return ended.release

@@ -13,6 +13,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from keepstep.agent.workers import pidfd
 from keepstep.agent.workers.liveness import detect_fatal_signal
 
@@ -57,47 +59,50 @@ def test_liveness_socket_closes_before_killed_process_is_freed(tmp_path: Path) -
             connection.close()
 
 
-def test_liveness_sockets_reconnect_without_leaking_descriptors(tmp_path: Path) -> None:
-    path, code = (
-        tmp_path / "agent",
-        "import sys, time; from keepstep.worker.process import liveness; ",
-    )
-    code += "liveness.RETRY_S = 0.01; liveness.LivenessSockets(sys.argv[1], b'hello'); print(flush=True); time.sleep(60)"
-    with subprocess.Popen([sys.executable, "-c", code, str(path)], stdout=subprocess.PIPE) as worker:
-        assert worker.stdout is not None and worker.stdout.readline() == b"\n"
-        time.sleep(0.3)  # a few dozen attempts
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
-            agent.bind(str(path))
-            agent.listen()
-            agent.settimeout(30)
-            for _ in range(4):  # two at a time
-                agent.accept()[0].close()
-        tables = [len(os.listdir(table)) for table in Path(f"/proc/{worker.pid}/task").glob("*/fd")]
-        assert len(tables) == 3 and sorted(tables)[:2] <= [1, 1], tables
-        worker.kill()
+RECONNECTING = """
+import gc, os, sys, time
+from keepstep.worker.process import liveness
+blind = []
+gc.callbacks.append(lambda *_: os.path.exists("/proc/thread-self/fd/2") or blind.append(True))
+gc.set_threshold(1)
+held = liveness.LivenessSockets(sys.argv[1], b"hello")
+while print(len(blind), flush=True) or sys.stdin.readline():
+    held.reconnect_now()
+"""
 
 
-def test_agent_restart_triggers_immediate_reconnect(tmp_path: Path) -> None:
-    path, code = (
-        tmp_path / "agent",
-        "import sys; from keepstep.worker.process import liveness; liveness.RETRY_S = 600.0; ",
-    )
-    code += "held = liveness.LivenessSockets(sys.argv[1], b'hello')\nfor _ in sys.stdin: held.reconnect_now()"
-    command = [sys.executable, "-c", code, str(path)]
-    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as agent:
-        agent.bind(str(path))
+@pytest.fixture
+def reconnect(tmp_path: Path):
+    """Yield a function that has a worker reconnect. It returns the collections without stderr, and the sockets."""
+    command = [sys.executable, "-c", RECONNECTING, str(tmp_path / "agent")]
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as worker,
+        socket.socket(socket.AF_UNIX) as agent,
+        contextlib.ExitStack() as accepted,
+    ):
+        assert worker.stdout.readline()  # it has found no agent
+        agent.bind(command[-1])
         agent.listen()
-        agent.settimeout(0.2)
-        with subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0) as worker:
-            assert worker.stdin is not None
-            for _ in range(2):  # each time they are closed, and reconnect when notified
-                connections: list[socket.socket] = []
-                deadline_s = time.monotonic() + 60
-                while len(connections) < 2:
-                    assert time.monotonic() < deadline_s, "no liveness socket"
-                    worker.stdin.write(b"\n")
-                    with contextlib.suppress(TimeoutError):
-                        connections.append(agent.accept()[0])
-                for connection in connections:
-                    connection.close()
-            worker.kill()
+        agent.settimeout(30)
+
+        def call():
+            worker.stdin.write(b"\n")
+            connections = [accepted.enter_context(agent.accept()[0]) for _ in range(2)]
+            assert all(connection.recv(64).endswith(b"hello") for connection in connections)
+            return int(worker.stdout.readline()), connections
+
+        yield call
+
+
+def test_reconnect_closes_the_earlier_sockets(reconnect) -> None:
+    (_, earlier), (_, later) = reconnect(), reconnect()
+    assert all(select.select([connection], [], [], 30)[0] for connection in earlier)
+    assert not select.select(later, [], [], 0.1)[0]
+
+
+def test_garbage_is_never_collected_with_a_private_descriptor_table(reconnect) -> None:
+    for _ in range(20):
+        blind_collections, connections = reconnect()
+        assert blind_collections == 0
+        for connection in connections:
+            connection.close()
