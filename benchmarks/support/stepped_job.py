@@ -1,4 +1,4 @@
-"""A job of `workloads/trainer_job.py` that trains only when told to, one step at a time."""
+"""A job such as `workloads/trainer_job.py` that trains only when told to, one step at a time."""
 
 from __future__ import annotations
 
@@ -76,7 +76,9 @@ class SteppedJob:
 
 
 @contextlib.contextmanager
-def stepped_job(folder: Path, launcher: Sequence[str], arguments: Sequence[str]) -> Iterator[SteppedJob]:
+def stepped_job(
+    folder: Path, launcher: Sequence[str], arguments: Sequence[str], script: Path = SCRIPT
+) -> Iterator[SteppedJob]:
     """Start the job with `python -m LAUNCHER...` in the new directory `folder`, and stop it afterwards."""
     folder.mkdir()
     address = str(folder.with_suffix(".sock"))
@@ -86,7 +88,7 @@ def stepped_job(folder: Path, launcher: Sequence[str], arguments: Sequence[str])
         *launcher,
         "--nproc-per-node",
         str(RANKS),
-        str(SCRIPT),
+        str(script),
         address,
         *arguments,
     ]

@@ -1,0 +1,85 @@
+"""The job of support/sharded_recovery.py: a compiled FSDP2 transformer that reports to the benchmark after each step."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import socket
+import sys
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch import nn
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+VOCABULARY, BATCH, TOKENS, HEADS = 512, 16, 128, 4
+CHECKPOINT = "checkpoint"
+ANSWER_TIMEOUT_S = 1800.0
+
+
+def report(address: str, step: int, loss: float) -> None:
+    """Report a step, and wait until the benchmark asks for the next."""
+    sandbox = sys.modules.get("keepstep.transparent.sandbox")
+    if sandbox is not None and sandbox.active():
+        return  # a warm-up or a drill
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as benchmark:
+        benchmark.settimeout(ANSWER_TIMEOUT_S)
+        benchmark.connect(address)
+        benchmark.send(
+            json.dumps({"rank": dist.get_rank(), "step": step, "pid": os.getpid(), "loss": loss}).encode()
+        )
+        benchmark.recv(1)
+
+
+def build_model(width: int, layers: int, backend: str) -> nn.Module:
+    """Compile and shard each block, and then shard the rest."""
+    blocks = [
+        nn.TransformerEncoderLayer(width, HEADS, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
+        for _ in range(layers)
+    ]
+    compiled = [torch.compile(block, backend=backend, fullgraph=True) for block in blocks]
+    model = nn.Sequential(nn.Embedding(VOCABULARY, width), *compiled, nn.Linear(width, VOCABULARY))
+    mesh = init_device_mesh("cpu", (dist.get_world_size(),))
+    for module in (*compiled, model):
+        fully_shard(module, mesh=mesh)
+    return model
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("address")
+    parser.add_argument("--width", type=int, required=True)
+    parser.add_argument("--layers", type=int, required=True)
+    parser.add_argument("--backend", required=True, help="of torch.compile")
+    parser.add_argument("--save-step", type=int, help="write a checkpoint after this step")
+    options = parser.parse_args()
+    dist.init_process_group("gloo")
+    torch.manual_seed(0)
+    model = build_model(options.width, options.layers, options.backend)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+    step = 0
+    if os.path.exists(CHECKPOINT):
+        weights, moments = get_state_dict(model, optimizer)
+        dcp.load({"model": weights, "optimizer": moments}, checkpoint_id=CHECKPOINT)
+        set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
+        step = options.save_step
+    while True:
+        step += 1
+        choice = torch.Generator().manual_seed(1000 * step + dist.get_rank())
+        tokens = torch.randint(VOCABULARY, (BATCH, TOKENS), generator=choice)
+        loss = nn.functional.cross_entropy(model(tokens).flatten(0, 1), tokens.roll(1, 1).flatten())
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step == options.save_step:
+            weights, moments = get_state_dict(model, optimizer)
+            dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=CHECKPOINT)
+        report(options.address, step, loss.item())
+
+
+if __name__ == "__main__":
+    main()
