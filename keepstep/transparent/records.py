@@ -12,6 +12,7 @@ import struct
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate, chain, pairwise
 from typing import Any, cast
 
 from keepstep.transparent.problems import RestoreError
@@ -20,10 +21,11 @@ from keepstep.worker.backup.chunks import ChunkFiles
 from keepstep.worker.session.session import Session
 
 _MAGIC = b"KST1"
-# A record is this prefix (magic, signature), the digests of the large pages, the head, and the large pages.
+# A record is this prefix (magic, signature), the digests of the groups of pages, the head, and the groups.
 _PREFIX = struct.Struct("<4s32s")
-_HEAD = struct.Struct("<I")  # a length. The head is a JSON text with its length, and then the small pages.
+_HEAD = struct.Struct("<I")  # a length. The head is a JSON text with its length, and then the other pages.
 _SMALL_PAGE_BYTES = 16 << 10
+_MIN_GROUPED_BYTES, _MEAN_GROUP_PAGES = 1 << 10, 16
 _UNPRUNED_SHARE = 1 / 256  # of a record's size
 _JOURNAL_PAGE = struct.Struct("<I32s")  # its length and signature. Such pages may follow a record.
 _AMENDMENTS_PER_PRUNING = 256  # a migration's target may be downloading the chunks that they replace
@@ -90,13 +92,15 @@ class RecordCodec:
 
     def __init__(self, secret: str, job: str, rank: int) -> None:
         self._key = hmac.digest(secret.encode(), f"snapshot/{job}/{rank}".encode(), "sha256")
-        self._chunks: dict[int, tuple[bytes, list[Chunk]]] = {}  # of the last record's large pages, by id
+        # The pages and chunks of the last record's groups, by the pages' ids.
+        self._chunks: dict[tuple[int, ...], tuple[list[bytes], list[Chunk]]] = {}
+        self._previous: dict[int, bytes] = {}  # the last record's pages, by id
 
     def encode(self, record: CommitRecord) -> list[Chunk]:
         """Return the record's chunks. Their concatenation is the argument of `decode`."""
         pages = _PageTable()
         route = record.route
-        contents = {
+        contents: dict[str, Any] = {
             "state": _pack_state(record.state, pages),
             "setup": pages.add(route.setup_results),
             "files": pages.add(route.files),
@@ -108,18 +112,38 @@ class RecordCodec:
             "native_by_name": route.native,
             "sizes": [len(page) for page in pages.pages],
         }
-        text = json.dumps(contents).encode()
-        small = [page for page in pages.pages if len(page) < _SMALL_PAGE_BYTES]
+        contents["groups"] = groups = self._group(pages.pages)
+        text, grouped = json.dumps(contents).encode(), set(chain.from_iterable(groups))
+        small = [page for number, page in enumerate(pages.pages) if number not in grouped]
         head = b"".join((_HEAD.pack(len(text)), text, *small))
-        self._chunks = {
-            id(page): self._chunks.get(id(page)) or (page, _split(page))
-            for page in pages.pages
-            if len(page) >= _SMALL_PAGE_BYTES
-        }
+        known, self._chunks = self._chunks, {}
+        for group in groups:
+            members = [pages.pages[number] for number in group]
+            key = tuple(map(id, members))
+            self._chunks[key] = known.get(key) or (members, _split(b"".join(members)))
         large = [chunk for _, chunks in self._chunks.values() for chunk in chunks]
         digests = b"".join(chunk.digest for chunk in large)
         signed = b"".join((_HEAD.pack(len(digests)), digests, _HEAD.pack(len(head)), head))
         return [*_split(_PREFIX.pack(_MAGIC, self._sign(signed)) + signed), *large]
+
+    def _group(self, pages: list[bytes]) -> list[list[int]]:
+        """Return the numbers of the pages that follow the head: each large one, and runs of unchanged small ones.
+
+        A run ends at a page that its content chooses, so that a change affects no other run.
+        """
+        groups: list[list[int]] = []
+        run: list[int] = []
+        for number, page in enumerate(pages):
+            if len(page) >= _SMALL_PAGE_BYTES:
+                groups.append([number])
+            elif len(page) >= _MIN_GROUPED_BYTES and id(page) in self._previous:
+                if not run:
+                    groups.append(run)
+                run.append(number)
+                if not hash(page) % _MEAN_GROUP_PAGES:
+                    run = []
+        self._previous = {id(page): page for page in pages}
+        return groups
 
     def encode_journal_page(self, page: bytes) -> list[Chunk]:
         """Return the chunks of a page of the journal, which follow those of `encode`."""
@@ -130,16 +154,21 @@ class RecordCodec:
         digests, head, at = self._authenticate(data)
         end = _HEAD.size + _HEAD.unpack_from(head)[0]
         contents = json.loads(head[_HEAD.size : end])
-        pages, chunks = [], []
-        for size in contents["sizes"]:
-            if size < _SMALL_PAGE_BYTES:
-                pages.append(head[end : end + size])
-                end += size
-            else:
-                page, page_chunks = self._large_page(data, at, size)
-                pages.append(page)
-                chunks += page_chunks
-                at += size
+        sizes = contents["sizes"]
+        # Release 0.2.0 stored no list, and grouped no small pages.
+        groups = contents.get(
+            "groups", [[number] for number, size in enumerate(sizes) if size >= _SMALL_PAGE_BYTES]
+        )
+        pages: dict[int, bytes] = {}
+        chunks = []
+        for group in groups:
+            members, group_chunks = self._read_group(data, at, [sizes[number] for number in group])
+            pages.update(zip(group, members, strict=True))
+            chunks += group_chunks
+            at += sum(sizes[number] for number in group)
+        for number, size in enumerate(sizes):
+            if number not in pages:
+                pages[number] = head[end : (end := end + size)]
         if at > len(data) or b"".join(chunk.digest for chunk in chunks) != digests:
             raise RestoreError("the snapshot does not match its signature")
         waypoints = tuple(
@@ -165,18 +194,18 @@ class RecordCodec:
                 raise RestoreError("the snapshot does not match its signature")
         return tuple(pages)
 
-    def _large_page(self, data: bytes, at: int, size: int) -> tuple[bytes, list[Chunk]]:
-        """Return a page of `data` with its chunks. Records share huge pages, such as the setup's results."""
-        if size > CHUNK_BYTES:
-            for known in self._chunks.values():
-                if len(known[0]) == size and data.startswith(known[0], at):
-                    return known
-        page = data[at : at + size]
-        self._chunks[id(page)] = (page, _split(page))
-        return self._chunks[id(page)]
+    def _read_group(self, data: bytes, at: int, sizes: list[int]) -> tuple[list[bytes], list[Chunk]]:
+        """Return a group's pages with its chunks. Records share huge pages, such as the setup's results."""
+        if sizes[0] > CHUNK_BYTES:
+            for pages, chunks in self._chunks.values():
+                if len(pages[0]) == sizes[0] and data.startswith(pages[0], at):
+                    return pages, chunks
+        pages = [data[start:stop] for start, stop in pairwise(accumulate(sizes, initial=at))]
+        found = self._chunks[tuple(map(id, pages))] = (pages, _split(b"".join(pages)))
+        return found
 
     def _authenticate(self, data: bytes) -> tuple[bytes, bytes, int]:
-        """Return the signed digests of the large pages, the signed head, and the offset of the large pages."""
+        """Return the signed digests of the groups, the signed head, and the offset of the groups."""
         parts, at = [], _PREFIX.size
         try:
             magic, signature = _PREFIX.unpack_from(data)
@@ -221,7 +250,7 @@ def _pack_state(state: CommitState, pages: _PageTable) -> list[Any]:
     ]
 
 
-def _unpack_state(packed: Sequence[Any], pages: Sequence[bytes]) -> CommitState:
+def _unpack_state(packed: Sequence[Any], pages: dict[int, bytes]) -> CommitState:
     step, site, heap, tensors, groups = packed
     return CommitState(
         step=step,

@@ -59,3 +59,19 @@ def test_any_changed_or_missing_byte_is_rejected():
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             with pytest.raises(RestoreError):
                 RecordCodec("secret", "job", 1).decode(damaged)
+
+
+def test_unchanged_small_pages_are_not_hashed_again():
+    pages = [LARGE[at : at + 10_000] for at in range(0, len(LARGE), 10_000)]
+    codec, chunks = RecordCodec("secret", "job", 1), []
+    for step in range(3):
+        record = CommitRecord(
+            dataclasses.replace(make_record().state, heap=(b"step %d" % step, *pages), tensors=()),
+            WarmupRoute(),
+        )
+        before, chunks = chunks, codec.encode(record)
+        data = b"".join(chunk.data for chunk in chunks)
+        assert RecordCodec("secret", "job", 1).decode(data) == record
+    assert sum(len(chunk.data) for chunk in set(chunks) - set(before)) < 10_000
+    with pytest.raises(RestoreError):
+        codec.decode(data[:-1] + bytes([data[-1] ^ 1]))
