@@ -6,7 +6,6 @@ writes through `.data`, and samples would miss small ones.
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -16,6 +15,7 @@ import torch
 from torch import Tensor
 
 from keepstep.worker.mirror.shard import Codec, ShardContents
+from keepstep.worker.tensors.buffers import host_memory
 from keepstep.worker.tensors.checksums import device_checksums
 
 _SMALL_BYTES = 32 << 10  # up to this size, a CRC is faster than calling operators
@@ -33,7 +33,7 @@ class Checksums:
         for index, tensor in enumerate(tensors):
             if tensor.is_cpu and (size_bytes := tensor.nbytes) <= _SMALL_BYTES:
                 small = (tensor if transform is None else transform(index)).contiguous()
-                self._values[index] = zlib.crc32(ctypes.string_at(small.data_ptr(), size_bytes))
+                self._values[index] = zlib.crc32(host_memory(small.data_ptr(), size_bytes))
             else:
                 by_device.setdefault(tensor.device, []).append(index)
         self._pending = [

@@ -7,6 +7,7 @@ that differs is sent again.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import threading
 from collections import Counter, OrderedDict
@@ -26,6 +27,8 @@ from keepstep.worker.mirror.shard import Shard, plain
 from keepstep.worker.mirror.staging import can_keep_copies
 from keepstep.worker.mirror.uplink import Uplink
 from keepstep.worker.tensors.device_budget import budget_of
+
+_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, *[ctypes.c_size_t] * 3)(("memcmp", ctypes.pythonapi))
 
 MAX_MISSES = 3  # consecutive steps in which a group was sent in vain, before it waits for the barrier
 
@@ -165,10 +168,16 @@ def _fits_twice(tensors: Sequence[Tensor]) -> bool:
     return 2 * sum([one.nbytes for one in tensors]) <= budget_of(tensors[0].device).size_bytes
 
 
+def _has_same_bytes(first: Tensor, second: Tensor) -> bool:
+    """Compare two flat CPU tensors of one size. Checksums would take a dozen operators each."""
+    first, second = first.contiguous(), second.contiguous()
+    return not _memcmp(first.data_ptr(), second.data_ptr(), first.nbytes)
+
+
 def _verified_factors(
     groups: Mapping[int, tuple[Sequence[TensorPart], Sequence[TensorPart]]],
 ) -> dict[int, float]:
-    """Return the factor of each group whose early parts, multiplied by it, have the final parts' checksums."""
+    """Return the factor of each group whose early parts, multiplied by it, equal the final parts."""
     runs: list[tuple[int, list[Tensor], list[Tensor]]] = []  # each is compared as one tensor
     for group, sides in groups.items():
         early, final = ([part.values for part in parts] for parts in sides)
@@ -181,9 +190,14 @@ def _verified_factors(
     pairs = [pair for _, early, final in runs for pair in zip(early, final, strict=True)]
     if not pairs:
         return {}
+    if all(early.is_cpu and _has_same_bytes(early, final) for early, final in pairs):
+        return dict.fromkeys(groups, 1.0)
     largest = max((early for early, _ in pairs), key=Tensor.numel)
     alike = [(a, b) for a, b in pairs if (a.dtype, a.device) == (largest.dtype, largest.device)]
     factor = find_factor(alike) if largest.numel() else 1.0
+    if all(early.is_cpu for early, _ in pairs):
+        different = {group for group, (a,), (b,) in runs if not _has_same_bytes(scaled(a, factor), b)}
+        return dict.fromkeys(groups.keys() - different, factor)
     count, pieces = len(runs), [early for _, early, _ in runs] + [final for _, _, final in runs]
 
     def compared(at: int) -> Tensor:

@@ -7,6 +7,8 @@ import ctypes
 import torch
 
 _Memory = ctypes.c_ubyte * (1 << 46)  # one type for all sizes: only the garbage collector frees a type
+# The address space from its second byte. A slice of it is much faster to make than a ctypes array.
+_ADDRESS_SPACE = memoryview((ctypes.c_ubyte * (1 << 62)).from_address(1))
 
 
 def view(tensor: torch.Tensor, name: str = "tensor") -> memoryview:
@@ -43,4 +45,4 @@ def memory_of(tensor: torch.Tensor) -> memoryview:
 
 def host_memory(address: int, size_bytes: int) -> memoryview:
     """Return a view of host memory. The caller keeps the memory alive."""
-    return memoryview(_Memory.from_address(address))[:size_bytes] if size_bytes else memoryview(b"")
+    return _ADDRESS_SPACE[address - 1 : address - 1 + size_bytes] if size_bytes else memoryview(b"")
