@@ -51,6 +51,10 @@ ENDED_EARLY = (
     "the script has ended on this rank while other ranks still train. If it caught an exception, let that end "
     "the job. Otherwise give every rank the same number of batches."
 )
+HISTORY = (
+    "warning: the script keeps {1:,} tensors from earlier steps, as in {0}. Each snapshot checks all of them, so "
+    "steps get slower. Keep numbers from item(), or a running sum."
+)
 INTERNAL = "Keepstep could not capture the script's state ({error}). Please report this."
 # The periods are powers of two, so that ranks with different ones still capture together.
 MIN_PERIOD_STEPS, MAX_PERIOD_STEPS, CAPTURES_PER_PERIOD = 8, 256, 3
@@ -273,7 +277,7 @@ class CommitCoordinator:
     def _commit(self, point: CommitPoint) -> bool:
         """Return False if there can be no more barriers."""
         session = self._session
-        if self._collectives.wait_idle() and self._pass_barrier(point, record := self._capture(point)):
+        if self._collectives.wait_idle() and self._pass_barrier(point, record := self._timed_capture(point)):
             self._store.mark_committed()
             self._check_record()
             self._check_copies()
@@ -293,6 +297,14 @@ class CommitCoordinator:
         self._collectives.stop_logging()
 
     # ---- the snapshot ---------------------------------------------------------------------------
+
+    def _timed_capture(self, point: CommitPoint) -> CommitRecord | None:
+        """Count the capture as a wait. A rank with more objects is no straggler, and a migration would not help it."""
+        waits, began_ns = self._session.groups.waits, time.monotonic_ns()
+        record = self._capture(point)
+        if not waits.handed_ns:  # or else it is part of the wait that is still open
+            waits.end(began_ns)
+        return record
 
     def _capture(self, point: CommitPoint) -> CommitRecord | None:
         """Return this commit point's record, or None if it could not be restored."""
@@ -318,6 +330,8 @@ class CommitCoordinator:
             ):
                 self._census.withhold(reason)
             self._census.after_capture()
+            if captured.state.heap and (history := self._script.heap.growing_history()):
+                session.log(HISTORY.format(*history))
             record, problems = self._routes.record(captured)
             problems += self._collectives.problems()
         except Exception as error:  # protection may fail; training must not

@@ -7,7 +7,7 @@ reused by new ones.
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 from operator import is_
 from typing import Any, NamedTuple
@@ -45,7 +45,7 @@ class LibraryChange:
     new: Sequence[object] = ()
 
 
-def _identical(old: Sequence[object], new: Sequence[object]) -> bool:
+def _identical(old: Collection[object], new: Collection[object]) -> bool:
     return len(old) == len(new) and all(map(is_, old, new))
 
 
@@ -65,7 +65,7 @@ class Namespace:
     def compare(self) -> list[tuple[str, object, object]]:
         """Return the name, old value and new value of each variable that has changed since the last look."""
         old = self._old
-        if _identical(list(old.values()), list(self.variables.values())):
+        if _identical(old.values(), list(self.variables.values())):
             return []
         new = self._old = self.variables.copy()
         names = [name for name in (*new, *old) if type(name) is str]

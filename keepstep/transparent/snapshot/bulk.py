@@ -103,6 +103,9 @@ class Bulk:
         self.unstored = 0
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
+        self._aliases: dict[
+            int, tuple[dict[int, int], list[int]]
+        ] = {}  # each pool's index, and the keys in it
         self._credit_bytes = 0
         self._checked_s = time.perf_counter()
 
@@ -232,13 +235,19 @@ class Bulk:
             if any(not column.pool.is_checked or column.pool.is_truncated for column in tracked.columns)
         )
 
-    def aliases(self, keys: Set[int]) -> tuple[tuple[int, int, int], ...]:
-        """Return (key, pool's key, index) for each of `keys` that is also an item of a pool."""
+    def aliases(self, keys: Set[int], added: set[int]) -> tuple[tuple[int, int, int], ...]:
+        """Return (key, pool's key, index) for each of `keys` that is also an item of a pool.
+
+        `added` are the keys that are new since the last call.
+        """
+        known, self._aliases = self._aliases, {}
+        for pool in self.pools(Content.RECORDS):
+            if id(pool) in keys:
+                index, earlier = known.get(id(pool), (None, []))
+                candidates = keys & added.union(earlier) if index is pool.index else keys
+                self._aliases[id(pool)] = pool.index, sorted(pool.index.keys() & candidates)
         return tuple(
-            (key, id(pool), pool.index[key])
-            for pool in self.pools(Content.RECORDS)
-            if id(pool) in keys
-            for key in sorted(pool.index.keys() & keys)
+            (key, pool, index[key]) for pool, (index, found) in self._aliases.items() for key in found
         )
 
     def _presumed_constant(self) -> list[ItemPool]:

@@ -54,6 +54,7 @@ _CAPTURES_IN_DOUBT = 3  # a recovery may restore a snapshot that is this many ca
 _STEADY_CAPTURES = 3  # that must assume the same data constant before its name is looked up
 _NOT_COVERED = (None, "named", "local", "problem")
 _MAX_SEPARATE_TENSORS = 8
+_MIN_HISTORY_TENSORS = 1024
 _INNER_PART = re.compile(r"(?<=\w)(\[|\._|<).*")
 _DATA = (
     "{names} could not be checked in full at every step, so a recent change on this rank may be lost. "
@@ -126,6 +127,7 @@ class Heap:
         self._image: Image | None = None
         self._origins = ORIGINS + pack({})
         self._most_native: dict[str, Counter[str]] = {}  # by site
+        self._history_limit = self._next_survey_nodes = _MIN_HISTORY_TENSORS
         self._found_late: deque[list[str]] = deque(maxlen=_CAPTURES_IN_DOUBT)
 
     # ---- capture --------------------------------------------------------------------------------
@@ -181,6 +183,21 @@ class Heap:
             self._unchecked_reason = assumptions_of(self.image(), arrays.__contains__, "").unverified
         return "; ".join(filter(None, (*self._omissions, self._unchecked_reason)))
 
+    def growing_history(self) -> tuple[str, int] | None:
+        """After a capture: return where tensors have piled up, and their number. It is reported whenever it doubles."""
+        walker = self._walker
+        if len(walker.keys()) < self._next_survey_nodes:
+            return None
+        self._next_survey_nodes = len(walker.keys()) + self._history_limit
+        tensors = walker.tensors_born_after(self._established)
+        if len(tensors) < self._history_limit:
+            return None
+        self._history_limit = 2 * len(tensors)
+        for route in routes(self._root, walker.node, [tensors[len(tensors) // 2]]).values():
+            holder = max((key for key, _ in route), key=lambda key: len(links(walker.node(key))))
+            return self._paths([holder])[0], len(tensors)
+        return None
+
     def scan_all(self) -> list[str]:
         """Check all data that is presumed constant. Return the paths of changes that recent captures have missed."""
         with collector_paused():
@@ -234,7 +251,8 @@ class Heap:
         finally:
             capture.unread, capture.bulk.in_setup = dict, False
         self._site = self._stack.site(frames)
-        aliases = capture.bulk.aliases(walker.keys())
+        aliases = capture.bulk.aliases(walker.keys(), walker.added)
+        walker.added.clear()
         self._update_omissions()
         self._unchecked_containers = capture.bulk.unchecked()
         header = SnapshotHeader(

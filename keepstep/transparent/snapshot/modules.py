@@ -24,6 +24,7 @@ _LIBRARIES = frozenset(
     transformers transformers_modules triton trl usercustomize wandb xformers _remote_module_non_scriptable""".split()  # noqa: SIM905
 )
 _IMMUTABLE_TYPE = 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
+_module_name, _qualified_name = vars(type)["__module__"].__get__, vars(type)["__qualname__"].__get__
 
 
 @functools.cache
@@ -79,10 +80,10 @@ def type_name(cls: type) -> str:
 def class_location(cls: type) -> tuple[str, str]:
     """Return the module and the qualified name of a class, whatever its metaclass overrides."""
     try:
-        module = type.__dict__["__module__"].__get__(cls)
+        module = _module_name(cls)
     except AttributeError:
         module = ""
-    return module if type(module) is str else "", type.__dict__["__qualname__"].__get__(cls)
+    return module if type(module) is str else "", _qualified_name(cls)
 
 
 def find(module: object, qualname: str) -> Any:

@@ -60,7 +60,11 @@ def split_children(children: Iterable[Any]) -> tuple[list[Any], list[int]]:
     stored, links = [], []
     for child in children:
         cls = type(child)
-        if cls in _SCALARS or ((cls is str or cls is tuple or cls is bytes) and is_inline(child)):
+        if cls in _SCALARS or (
+            len(child) <= MAX_INLINE_TEXT
+            if cls is str
+            else (cls is tuple or cls is bytes) and is_inline(child)
+        ):
             stored.append(child)
         else:
             links.append(key := id(child))

@@ -23,20 +23,32 @@ _SHAREABLE = frozenset({str, bytes, tuple})
 _RECORDED_KINDS = frozenset({"box", "cell", "function", "generator", "scope", "variables"})
 _INTERNED = 1  # in place of an address
 _MAX_GUESSED_LENGTH = 64  # where no identity is recorded, a string up to this length is taken as interned
+_MAX_KNOWN_INTERNED = 4096
+
+_known_interned: dict[int, str] = {}  # by address; mostly the names of attributes
 
 
 def identities_of(kind: str, stored: Sequence[Any]) -> dict[int, Any] | None:
     """Return `HeapNode.identities` for a node's children. They must stay alive for as long as the node is current."""
     if kind not in _RECORDED_KINDS:
         return None
-    return {index: _identity(child) for index, child in enumerate(stored) if type(child) in _SHAREABLE}
+    return {
+        index: _INTERNED if id(child) in _known_interned else _identity(child)
+        for index, child in enumerate(stored)
+        if type(child) in _SHAREABLE
+    }
 
 
 def _identity(value: Any) -> Any:
     cls = type(value)
     if cls is tuple:
         return (id(value), *(_identity(item) if type(item) in _SHAREABLE else 0 for item in value))
-    return _INTERNED if cls is str and is_interned(value) else id(value)
+    if cls is not str or not is_interned(value):
+        return id(value)
+    if len(_known_interned) >= _MAX_KNOWN_INTERNED:
+        _known_interned.clear()
+    _known_interned[id(value)] = value
+    return _INTERNED
 
 
 def share_values(table: Table, existing: Mapping[int, Any], own: Collection[Any]) -> None:

@@ -31,9 +31,10 @@ from keepstep.transparent.snapshot.pages import NodePages, pack, unpack
 from keepstep.transparent.snapshot.rules import UncopyableError, rule_for
 from keepstep.transparent.snapshot.sharing import identities_of
 from keepstep.transparent.snapshot.storages import StorageStore
-from keepstep.transparent.snapshot.watch import WatchedBatch, referents
+from keepstep.transparent.snapshot.watch import Batch, StampedBatch, WatchedBatch, referents
 
 _MIN_BATCH, _MAX_BATCH = 4, 128
+_MAX_FRAGMENTS = 16
 _MAX_PATIENCE = 256  # captures
 _REPORT_BUG = "Report this to Keepstep's maintainers."
 
@@ -43,7 +44,7 @@ class _Entry:
 
     Attributes:
         signature: The addresses of its referents, if it is watched.
-        stamp: Its kind and `ObjectKind.stamp`, if it has one.
+        stamp: Its kind and its result of `ObjectKind.stamps`, if it has one.
         token: Returns the object while it lives, if its description holds for that long.
         pins: Objects that are kept alive so that their addresses are not reused.
         batchable_at: The capture from which it may join a batch. Each change doubles the wait.
@@ -70,10 +71,14 @@ class _Entry:
         self.links: list[int] = []
         self.signature: bytes | None = None
         self.token: Callable[[], object] | None = None
-        self.stamp: tuple[ObjectKind, object] | None = None
+        self.stamp: tuple[ObjectKind, list[Any]] | None = None
         self.pins: object = None
         self.pinned = False
         self.patience, self.batchable_at = 0, 0
+
+    def delay_batching(self, number: int, *, has_changed: bool) -> None:
+        self.patience = min(_MAX_PATIENCE, 4 * self.patience + 4 if has_changed else self.patience)
+        self.batchable_at = number + 1 + self.patience
 
 
 class HeapWalker:
@@ -87,6 +92,7 @@ class HeapWalker:
         native: The name of each object that a restore cannot build.
         data_pages: The pages of bulk data that each node needs.
         known: Addresses that are not entered, because another walker has them.
+        added: The addresses that have entered the table since this set was last cleared.
     """
 
     def __init__(self, storages: StorageStore, *, isolated: bool) -> None:
@@ -103,8 +109,9 @@ class HeapWalker:
         self.native: dict[int, str] = {}
         self.data_pages: dict[int, tuple[bytes, ...]] = {}
         self.known: Collection[int] = ()
+        self.added: set[int] = set()
         self._referent_check = ReferentCheck()
-        self._batches: dict[int, list[WatchedBatch]] = {}  # by distance from the root
+        self._batches: dict[int, list[Batch]] = {}  # by distance from the root
 
     def keys(self) -> Any:
         return self._entries.keys()
@@ -116,6 +123,9 @@ class HeapWalker:
         """Return the kind of the node of `obj`, if it has one."""
         entry = self._entries.get(id(obj))
         return entry.kind if entry is not None and entry.type_address == id(type(obj)) else None
+
+    def tensors_born_after(self, number: int) -> list[int]:
+        return [key for key, entry in self._entries.items() if entry.kind == "tensor" and entry.born > number]
 
     def walk(self, root: object, births: dict[int, int] | None = None) -> object:
         """Bring the table up to date. All its objects stay alive for as long as the result does.
@@ -143,8 +153,8 @@ class HeapWalker:
             seen |= wave
             reached: set[int] = set()
             kept = self._batches[depth] = []
-            for batch in batches.get(depth, ()):
-                if batch.members <= wave and (checked := batch.check()) is not None:
+            for batch in _without_fragments(batches.get(depth, [])):
+                if batch.members <= wave and (checked := batch.check(self.capture)) is not None:
                     self.capture.held.append(checked)
                     wave -= batch.members
                     reached |= batch.links
@@ -156,14 +166,16 @@ class HeapWalker:
             wave, depth = reached - seen, depth + 1
         self._remove(self._entries.keys() - seen)
 
-    def _visit(self, keys: array[int], batches: list[WatchedBatch], births: dict[int, int]) -> list[int]:
+    def _visit(self, keys: array[int], batches: list[Batch], births: dict[int, int]) -> list[int]:
         """Check objects one by one, and batch those that have been quiet. Returns what they refer to."""
         found: list[int] = []
         quiet: list[tuple[int, Any, _Entry, list[Any]]] = []
+        stamped: dict[tuple[ObjectKind, int], list[int]] = {}
         entries, alive, number = self._entries, self.capture.held, self.number
         for key, obj in zip(keys, cpython.objects_at(keys), strict=True):
             entry = entries.get(key)
             if entry is None:
+                self.added.add(key)
                 entry = self._describe(key, obj, None, births)
             elif entry.pinned:
                 quiet.append((key, obj, entry, []))
@@ -175,16 +187,25 @@ class HeapWalker:
                 if number >= entry.batchable_at:
                     quiet.append((key, obj, entry, now))
             elif entry.stamp is not None and entry.type_address == id(type(obj)):
-                if entry.stamp[0].stamp(obj, self.capture) != entry.stamp[1]:
+                kind, stamps = entry.stamp
+                if kind.stamps([obj], self.capture) != stamps:
                     entry = self._describe(key, obj, entry, births)
+                elif number >= entry.batchable_at:
+                    stamped.setdefault((kind, entry.type_address), []).append(key)
             elif entry.token is None or entry.token() is not obj:
                 entry = self._describe(key, obj, entry, births)
             found += entry.links
-        if len(quiet) >= _MIN_BATCH:
-            for start in range(0, len(quiet), _MAX_BATCH):
-                if (batch := _batch(quiet[start : start + _MAX_BATCH])) is not None:
-                    batches.append(batch)
+        batches += filter(None, map(_batch, _portions(quiet)))
+        for (kind, type_address), members in stamped.items():
+            batches += [self._stamped_batch(kind, type_address, portion) for portion in _portions(members)]
         return found
+
+    def _stamped_batch(self, kind: ObjectKind, type_address: int, keys: list[int]) -> StampedBatch:
+        entries = {key: self._entries[key] for key in keys}
+        stamps = {key: entry.stamp[1][0] for key, entry in entries.items() if entry.stamp is not None}
+        return StampedBatch(
+            kind, type_address, stamps, {link for entry in entries.values() for link in entry.links}
+        )
 
     def _describe(self, key: int, obj: Any, entry: _Entry | None, births: dict[int, int]) -> _Entry:
         watched: list[Any] | None = None
@@ -200,9 +221,9 @@ class HeapWalker:
                 # Before the description, so that a change by another thread is noticed by the next walk.
                 if kind.watches(obj, self.capture) and rule_for(type(obj)) is None:
                     watched = referents(obj)
-                description = self._completed(obj, kind.describe(obj, self.capture))
-                if entry is not None and (value := kind.stamp(obj, self.capture)) is not None:
+                if entry is not None and (value := kind.stamps([obj], self.capture)) is not None:
                     stamp = kind, value
+                description = self._completed(obj, kind.describe(obj, self.capture))
             if entry is None or entry.name != description.name:
                 entry = _Entry(description.name, births.get(key, self.number))
             stored, links = split_children(description.children)
@@ -274,6 +295,9 @@ class HeapWalker:
     ) -> None:
         validity, changed = description.validity, entry.signature is not None
         entry.signature = entry.token = entry.pins = None
+        if entry.stamp is not None:
+            entry.pins = description.children if entry.stamp[0].makes_children else stored
+            entry.delay_batching(self.number, has_changed=True)
         if validity is Validity.CAPTURE:
             return
         if validity is Validity.PINNED:
@@ -286,8 +310,7 @@ class HeapWalker:
                     entry.token = functools.partial(_if_unextended, entry.token, len(namespace_of(obj)))
         elif watched is not None and set(map(id, watched)).issuperset(entry.links):
             entry.signature, entry.pins = cpython.item_addresses(watched), (stored, description.meta)
-            entry.patience = min(_MAX_PATIENCE, 4 * entry.patience + 4 if changed else entry.patience)
-            entry.batchable_at = self.number + 1 + entry.patience
+            entry.delay_batching(self.number, has_changed=changed)
 
     def _rename(self, named: dict[int, Any]) -> None:
         if named != self.capture.named:
@@ -327,6 +350,17 @@ def _has_grown(entries: dict[int, _Entry], key: int) -> bool:
 def _if_unextended(reference: Callable[[], object], attribute_count: int) -> object:
     obj = reference()
     return obj if len(namespace_of(obj)) == attribute_count else None
+
+
+def _portions(members: list[Any]) -> list[list[Any]]:
+    starts = range(0, len(members), _MAX_BATCH) if len(members) >= _MIN_BATCH else ()
+    return [members[start : start + _MAX_BATCH] for start in starts]
+
+
+def _without_fragments(batches: list[Batch]) -> list[Batch]:
+    """Drop the small batches that a growing container leaves behind, so that their members form a large one."""
+    large = [batch for batch in batches if len(batch.members) >= _MAX_BATCH // 2]
+    return large if len(batches) - len(large) > _MAX_FRAGMENTS else batches
 
 
 def _batch(members: list[tuple[int, Any, _Entry, list[Any]]]) -> WatchedBatch | None:

@@ -12,6 +12,7 @@ from itertools import chain
 from typing import Any
 
 from keepstep.transparent import cpython
+from keepstep.transparent.snapshot.kinds.base import CaptureContext, ObjectKind
 
 _SEPARATOR = (object(),)  # or an item could move unnoticed from the end of one list to the start of the next
 
@@ -51,10 +52,30 @@ class WatchedBatch:
             found += chain.from_iterable(map(dict.values, dicts))
         return found
 
-    def check(self) -> list[Any] | None:
+    def check(self, capture: CaptureContext) -> list[Any] | None:
         """Return what the members refer to, or None if that has changed. All members must be alive."""
         try:
             found = self._referents()
         except TypeError:  # another object has the address of a dict
             return None
         return found if cpython.item_addresses(found) == self._signature else None
+
+
+class StampedBatch:
+    """Objects of one type, such as parameters, whose stamps have stayed the same. It is used like a `WatchedBatch`."""
+
+    def __init__(
+        self, kind: ObjectKind, type_address: int, stamps: dict[int, object], links: set[int]
+    ) -> None:
+        self.members, self.links = frozenset(stamps), frozenset(links)
+        self._kind, self._type_address = kind, type_address
+        self._objects, self._stamps = array("Q", stamps), list(stamps.values())
+
+    def check(self, capture: CaptureContext) -> list[Any] | None:
+        """Return the members, or None if any has changed. All must be alive."""
+        objects = cpython.objects_at(self._objects)
+        is_same_type = set(map(id, map(type, objects))) == {self._type_address}
+        return objects if is_same_type and self._kind.stamps(objects, capture) == self._stamps else None
+
+
+Batch = WatchedBatch | StampedBatch

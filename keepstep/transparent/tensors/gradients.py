@@ -40,7 +40,7 @@ _METADATA = frozenset(
 IN_HEAP = "in the heap"  # in place of the dtype of a sparse gradient that the update has left as it was
 _CLEARING = frozenset({"zero_", "_foreach_zero_"})
 
-_watchers: weakref.WeakValueDictionary[int, _Gradient] = weakref.WeakValueDictionary()  # by the tensor's id
+_owners: weakref.WeakSet[Gradients] = weakref.WeakSet()
 
 
 @torch._disable_dynamo
@@ -52,8 +52,9 @@ def _intercept(cls: type, func: Any, types: Any, args: Any = (), kwargs: Any = N
         with torch._C.DisableTorchFunctionSubclass():
             return func(*args, **(kwargs or {}))
     for value in tree_leaves((args, kwargs)):
-        if _unwatch(value) and (kept := _watchers.pop(id(value), None)) is not None:
-            kept.owner.note_use(kept, value, read=name not in _CLEARING)
+        for owner in _owners if _unwatch(value) else ():
+            if (kept := owner.watched.pop(id(value), None)) is not None and kept.unused() is not None:
+                owner.note_use(kept, value, read=name not in _CLEARING)
     with torch._C.DisableTorchFunctionSubclass():
         return func(*args, **(kwargs or {}))
 
@@ -84,8 +85,9 @@ def register_watched_classes() -> None:
 
 def _unwatch_all() -> None:
     """Stop watching at exit. A script's `__del__` may use a gradient after this module's globals are gone."""
-    for kept in list(_watchers.values()):
-        _unwatch(kept.unused())
+    for owner in _owners:
+        for kept in list(owner.watched.values()):
+            _unwatch(kept.unused())
 
 
 def _unwatch(value: Any) -> bool:
@@ -107,11 +109,13 @@ def _dense(gradient: Tensor) -> Tensor | None:
 
 
 def _version(gradient: Tensor) -> int:
+    if type(gradient) is Tensor:
+        return gradient._version
     with torch._C.DisableTorchFunctionSubclass():
         return gradient._version + (local_of(gradient)._version if isinstance(gradient, DTensor) else 0)
 
 
-@dataclass(slots=True, weakref_slot=True)
+@dataclass(slots=True)
 class _Gradient:
     """A gradient after the update.
 
@@ -123,7 +127,6 @@ class _Gradient:
         reference: Set until its first use. `torch.utils.swap_tensors` rejects tensors with weak references.
     """
 
-    owner: Gradients
     name: str
     dtype: torch.dtype
     stepped: bool
@@ -161,6 +164,8 @@ class Gradients:
         self._in_snapshot: Collection[str] = ()
         self._sparse: dict[str, tuple[int, int]] = {}  # the id and version of each, at the commit point
         self._samples = memory.sample(())
+        self.watched: dict[int, _Gradient] = {}  # by the tensor's id
+        _owners.add(self)
 
     # ---- at a commit point ----------------------------------------------------------------------
 
@@ -181,11 +186,12 @@ class Gradients:
         return self._samples
 
     def _stop_watching(self) -> None:
-        for kept in self._kept.values():
-            if (gradient := kept.unused()) is not None and _unwatch(gradient):
-                _watchers.pop(id(gradient), None)
-                if self._is_attached(kept) and _version(gradient) != kept.version:
-                    self._learn(kept)  # autograd has added to it
+        for kept in list(self.watched.values()):
+            if (gradient := kept.unused()) is None or not _unwatch(gradient):
+                continue
+            if self._is_attached(kept) and _version(gradient) != kept.version:
+                self._learn(kept)  # autograd has added to it
+        self.watched = {}
 
     def _is_attached(self, kept: _Gradient) -> bool:
         parameter, gradient = self._parameters.get(kept.name), kept.unused()
@@ -279,7 +285,7 @@ class Gradients:
         self, parameters: Mapping[str, Tensor], stepped: Collection[int], missing: Collection[str] = ()
     ) -> None:
         """Copy or watch the gradients, right after an update."""
-        self._parameters, self._kept = parameters, {}
+        self._parameters, self._kept, self.watched = parameters, {}, {}
         found = [
             (name, one, gradient) for name, one in parameters.items() if (gradient := one.grad) is not None
         ]
@@ -290,7 +296,7 @@ class Gradients:
             if name in before and before[name] == (id(gradient), _version(gradient)):
                 self._sparse[name] = before[name]
                 continue
-            kept = _Gradient(self, name, gradient.dtype, id(parameter) in stepped, name in missing)
+            kept = _Gradient(name, gradient.dtype, id(parameter) in stepped, name in missing)
             self._kept[name] = kept
             if name in self._in_snapshot and not kept.stepped:
                 continue
@@ -304,7 +310,7 @@ class Gradients:
             # DDP reuses its bucket views. An alias dies when the script discards it, as other gradients do.
             parameter.grad = gradient = gradient.detach()
         kept.version, kept.reference = _version(gradient), weakref.ref(gradient)
-        _watchers[id(gradient)] = kept
+        self.watched[id(gradient)] = kept
         gradient.__class__ = _WATCHED[type(gradient)]
 
     def note_use(self, kept: _Gradient, gradient: Tensor, *, read: bool) -> None:

@@ -6,7 +6,8 @@ import enum
 import operator
 import zlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import compress
 from typing import Any
 
 import torch
@@ -41,15 +42,15 @@ class Region:
     data: Tensor
     tensor: Tensor
     used_bytes: int = 0  # by the tensors of its role
+    description: tuple[str, str, int, str] = field(init=False)
 
-    @property
-    def description(self) -> tuple[str, str, int, str]:
-        return ("replica", self.name, self.data.numel(), self.data.device.type)
+    def __post_init__(self) -> None:
+        self.description = ("replica", self.name, self.data.numel(), self.data.device.type)
 
 
 def local_of(tensor: Tensor) -> Tensor:
     """Return the tensor that holds this rank's bytes."""
-    if isinstance(tensor, DTensor):
+    if type(tensor) is not Tensor and isinstance(tensor, DTensor):
         tensor = tensor._local_tensor
         if hasattr(tensor, "elem"):  # the result of an asynchronous collective; a view waits for it
             tensor = tensor.view_as(tensor)
@@ -105,6 +106,7 @@ class StorageLayout:
             self._add_optimizer(f"optimizer{ordinal}" + f".{position}" * bool(position), ordinal, tree)
         self.by_key = {region.storage._cdata: region for region in self.regions}  # see `interception`
         self.names = [region.name for region in self.regions]
+        self._ordinals = [region.ordinal for region in self.regions]
         self.views = [region.data for region in self.regions]
         self._storages = [region.storage for region in self.regions]
         self._sizes = [data.numel() for data in self.views]
@@ -195,12 +197,9 @@ class StorageLayout:
 
     def digests(self, samples: Sequence[Segment]) -> dict[str, int]:
         """Reduce the regions' samples to one number per optimizer, which is equal on replicas."""
-        ordinals = [region.ordinal for region in self.regions]
         return {
-            str(own): zlib.crc32(
-                b"".join([one for one, ordinal in zip(samples, ordinals, strict=True) if ordinal == own])
-            )
-            for own in dict.fromkeys(ordinals)
+            str(ordinal): zlib.crc32(b"".join(compress(samples, map(ordinal.__eq__, self._ordinals))))
+            for ordinal in dict.fromkeys(self._ordinals)
         }
 
 

@@ -120,19 +120,22 @@ class Selection:
     """The bytes to read of some dense tensors: all, or a sample. It can be reused while their sizes stay the same.
 
     Attributes:
-        on_host: The index, tensor and stride of each CPU tensor.
         on_device: For each device, the views to read, and the index and size of each.
     """
 
     def __init__(self, views: Sequence[Tensor], *, sampled: bool) -> None:
-        self.count, self.is_sampled = len(views), sampled
-        self.on_host: list[tuple[int, Tensor, int]] = []
+        self._is_sampled = sampled
+        self._on_host: list[tuple[int, int, int]] = []  # the index, size and stride of each CPU tensor
+        self._host_views: list[Tensor] = []
+        self._addresses: list[int] = []
+        self._memories = [memoryview(b"")] * len(views)
         on_device: defaultdict[torch.device, dict[int, Tensor]] = defaultdict(dict)
         for index, data in enumerate(views):
             size = data.nbytes
             stride = (size // SAMPLE_BYTES) | 1 if sampled and size > _WHOLE_BYTES else 1
             if size and data.is_cpu:
-                self.on_host.append((index, data, stride))
+                self._on_host.append((index, size, stride))
+                self._host_views.append(data)
             elif size:
                 flat = data.as_strided((size // data.itemsize,), (1,)).view(torch.uint8)
                 on_device[data.device][index] = flat[::stride]
@@ -141,15 +144,20 @@ class Selection:
             for parts in on_device.values()
         ]
 
+    def read_host(self) -> list[Segment]:
+        """Return the bytes of each tensor, with none for those on a device."""
+        if (addresses := list(map(Tensor.data_ptr, self._host_views))) != self._addresses:
+            self._addresses = addresses
+            for address, (index, size, stride) in zip(addresses, self._on_host, strict=True):
+                self._memories[index] = host_memory(address, size)[::stride]
+        return list(map(memoryview.tobytes, self._memories) if self._is_sampled else self._memories)
+
 
 class Reading:
     """The bytes of some tensors. Those on a device are packed there at once, and reach the host in `fetch`."""
 
     def __init__(self, selection: Selection) -> None:
-        self._values: list[Segment] = [b""] * selection.count
-        for index, data, stride in selection.on_host:
-            memory = host_memory(data.data_ptr(), data.nbytes)[::stride]
-            self._values[index] = memory.tobytes() if selection.is_sampled else memory
+        self._values = selection.read_host()
         self._pending = [(torch.cat(parts), places) for parts, places in selection.on_device]
 
     @property

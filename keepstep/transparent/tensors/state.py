@@ -371,7 +371,7 @@ class TensorState:
             return region.description
         elif key in self._scratch and self._capturer.active:
             return self._describe_scratch(storage, tensor)
-        size_bytes, device_type = storage.nbytes(), storage.device.type
+        size_bytes, device_type = storage.nbytes(), "cpu" if tensor.is_cpu else storage.device.type
         if not size_bytes or device_type == "meta":
             return ("empty", size_bytes, device_type)
         # A gradient needs a slot, so that it can be attached to the restored storage.

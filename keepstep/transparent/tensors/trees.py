@@ -11,6 +11,7 @@ import sys
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
@@ -76,7 +77,7 @@ class Copier:
         parameters = parameters_of(optimizer)
         self.tensors += parameters
         self._in_state = True
-        state = self._mapping(optimizer.state, 0)
+        state = self._state(optimizer.state)
         self._in_state = False
         groups = {
             index: self._mapping({key: value for key, value in group.items() if key != "params"}, 1)
@@ -93,6 +94,15 @@ class Copier:
             "groups": groups,
             "attributes": self._mapping(attributes, 0),
         }
+
+    def _state(self, state: Any) -> dict[Any, Any]:
+        """Like `_mapping`, but without a loop for the usual state: a dict of tensors for each parameter."""
+        if set(map(type, state.values())) == {dict} and max(map(len, state.values())) <= _MAX_ITEMS:
+            values = list(chain.from_iterable(map(dict.values, state.values())))
+            if set(map(type, values)) == {Tensor}:
+                self.tensors += values
+                return dict(zip(state, map(dict.copy, state.values()), strict=True))
+        return self._mapping(state, 0)
 
     def _mapping(self, mapping: Any, depth: int) -> dict[Any, Any]:
         copied = dict(mapping)

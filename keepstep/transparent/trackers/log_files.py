@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
+from itertools import compress, repeat
 from typing import Any
 
 from keepstep.transparent.sandbox.patches import Patches
@@ -44,9 +45,13 @@ class LogFiles:
 
 
 def _file_handlers() -> Iterator[tuple[str, int, logging.FileHandler]]:
-    for name, logger in (("", logging.root), *list(logging.root.manager.loggerDict.items())):
+    loggers = {"": logging.root, **logging.root.manager.loggerDict}
+    # Few of the hundreds of loggers have a handler.
+    for name, logger in compress(
+        loggers.items(), map(getattr, loggers.values(), repeat("handlers"), repeat(None))
+    ):
         # Weights & Biases adds its own handler only outside the warm-up.
-        if isinstance(logger, logging.Logger) and logger.handlers and name != "wandb":
+        if isinstance(logger, logging.Logger) and name != "wandb":
             handlers = (handler for handler in logger.handlers if isinstance(handler, logging.FileHandler))
             yield from ((name, position, handler) for position, handler in enumerate(handlers))
 

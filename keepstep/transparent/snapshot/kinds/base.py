@@ -147,13 +147,18 @@ class ObjectKind:
 
     #: Whether `create` gets the object at the same path even if it is not restored in place.
     always_matched: ClassVar[bool] = False
+    #: Whether the children of a stamped object are made for its description, and so must be kept alive.
+    makes_children: ClassVar[bool] = False
 
     def watches(self, obj: Any, capture: CaptureContext) -> bool:
         """Return whether the description of `obj` may have the validity REFERENTS."""
         return False
 
-    def stamp(self, obj: Any, capture: CaptureContext) -> object:
-        """Return a value that is cheaper than the description and changes whenever that does, or None."""
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        """Return a value for each object that is cheaper than its description and changes whenever that does.
+
+        The objects have the same type. The result is None if any of them has no stamp.
+        """
         return None
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:

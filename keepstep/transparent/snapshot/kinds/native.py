@@ -63,6 +63,8 @@ _CALLBACK = vars(weakref.ref)["__callback__"]
 _DESCRIPTORS = (property, staticmethod, classmethod)
 # The replacement's own object of these types is reused if it was built from the same arguments.
 _REUSABLE = ("functools.", "_io.", "numpy.random.", *map(type_name, _DESCRIPTORS))
+# These have no state but their C fields and their children.
+_SELF_CONTAINED = ("numpy.random._mt19937.MT19937", "numpy.random.bit_generator.SeedSequence")
 _UNREADABLE_FIX = "Keep it in a function that does not span optimizer.step(), or delete it before training."
 _REDUCER_FIX = "If it has methods that save and load its whole state, register them with copyreg.pickle()."
 
@@ -186,8 +188,22 @@ def _importable(obj: Any, name: str | None = None) -> Description | None:
 class Reduced(ObjectKind):
     """An object that `pickle` could copy. Its parts are captured like any other objects."""
 
+    makes_children = True
+
     def watches(self, obj: Any, capture: CaptureContext) -> bool:
         return type(obj) in _DESCRIPTORS
+
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        """Stamp NumPy's global generator, which every script has and few use. It takes a dozen nodes."""
+        if not capture.with_storages:  # a restore may write to the children that a stamp would keep
+            return None
+        name = type_name(type(objects[0]))
+        if name in _SELF_CONTAINED:
+            return list(map(cpython.native_fields, objects))
+        if name != "numpy.random.mtrand.RandomState":
+            return None
+        inner = [self.stamps([state._bit_generator], capture) for state in objects]
+        return None if None in inner else list(zip(map(cpython.native_fields, objects), inner, strict=True))
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         name = type_name(type(obj))
@@ -337,8 +353,9 @@ class Locals(ObjectKind):
 
     always_matched = True
 
-    def stamp(self, obj: Any, capture: CaptureContext) -> object:
-        return plain_fields(obj)
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        stamps = list(map(plain_fields, objects))
+        return None if None in stamps else stamps
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         if (owning_global := owning_global_of(obj)) is not None:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import operator
 import sys
 from collections.abc import Sequence
+from itertools import repeat
 from typing import Any
 
 from keepstep.transparent import cpython
@@ -27,6 +29,10 @@ _COMPONENTS = {
     "torch.sparse_csr": ("crow_indices", "col_indices", "values"),
     "torch.sparse_csc": ("ccol_indices", "row_indices", "values"),
 }
+_IS_LEAF, _GRADIENT = operator.attrgetter("is_leaf"), operator.attrgetter("grad")
+_PROPERTIES = operator.attrgetter("dtype", "shape", "requires_grad", "is_meta")
+_HOOKS = tuple(map(operator.attrgetter, ("_backward_hooks", "_post_accumulate_grad_hooks")))
+_DISTRIBUTED_PARTS = tuple(map(operator.attrgetter, ("_local_tensor", "_spec.mesh", "_spec.placements")))
 
 
 def _torch() -> Any:
@@ -51,6 +57,14 @@ def _storage(tensor: Any, capture: CaptureContext) -> Any:
     storage = tensor.untyped_storage()
     capture.viewers[id(storage)] = tensor
     return storage
+
+
+def _bytes_of(storage: Any) -> Any:
+    return _torch().empty(0, dtype=_torch().uint8, device=storage.device).set_(storage)
+
+
+def _identities(attributes: dict[str, Any]) -> tuple[Any, ...]:
+    return *attributes, *map(id, attributes.values())
 
 
 def _geometry(tensor: Any) -> tuple[Any, ...]:
@@ -82,18 +96,36 @@ class Tensors(ObjectKind):
 
     always_matched = True
 
-    def stamp(self, obj: Any, capture: CaptureContext) -> object:
-        torch = _torch()
-        if (type(obj) is not torch.nn.Parameter and type(obj) is not torch.Tensor) or not obj.is_leaf:
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
+        torch, cls = _torch(), type(objects[0])
+        is_dense = cls is torch.nn.Parameter or cls is torch.Tensor
+        if not is_dense and type_name(cls) != "torch.distributed.tensor.DTensor":
             return None
-        if obj.layout is not torch.strided or obj.is_nested or obj.is_meta or obj.is_quantized:
-            return None
-        gradient = _gradient(obj, capture.storages)
-        hooks = obj._backward_hooks, obj._post_accumulate_grad_hooks
-        parts = (_storage(obj, capture), obj.__dict__ or None, gradient, *hooks)
-        capture.held.append(parts)
-        flags = (obj.requires_grad, obj.is_conj(), obj.is_neg(), len(gc.get_referents(obj)))
-        return *map(id, parts), obj.dtype, obj.storage_offset(), obj.shape, obj.stride(), flags
+        with torch._C.DisableTorchFunction():
+            if not all(map(_IS_LEAF, objects)):
+                return None
+            attributes, gradients = list(map(vars, objects)), list(map(_GRADIENT, objects))
+            if any(map(operator.is_not, gradients, repeat(None))):
+                gradients = list(map(_gradient, objects, repeat(capture.storages)))
+            getters = _HOOKS if is_dense else (*_HOOKS, *_DISTRIBUTED_PARTS)
+            parts = [attributes, gradients, *(list(map(getter, objects)) for getter in getters)]
+            values = [map(getter, objects) for getter in (_PROPERTIES, cls.stride)]
+            values.append(map(len, map(gc.get_referents, objects)))
+            try:
+                if is_dense:
+                    parts.append(list(map(cls.untyped_storage, objects)))
+                    capture.viewers.update(zip(map(id, parts[-1]), objects, strict=True))
+                    values += [
+                        map(getter, objects) for getter in (cls.storage_offset, cls.is_conj, cls.is_neg)
+                    ]
+                    values.append(map(bool, attributes))
+                else:  # the node has the attributes themselves, and not their dict
+                    capture.held.append(copies := [own.copy() for own in attributes])
+                    values.append(map(_identities, copies))
+                capture.held.append(parts)
+                return list(zip(*(map(id, part) for part in parts), *values, strict=True))
+            except RuntimeError:  # a sparse or nested tensor has no storage or no strides
+                return None
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
         with _torch()._C.DisableTorchFunction():  # a subclass would see these calls
@@ -236,16 +268,19 @@ def _build(cls: Any, form: str, details: Any, parts: list[Any]) -> Any:
 class Storages(ObjectKind):
     """An untyped storage."""
 
-    def stamp(self, obj: Any, capture: CaptureContext) -> object:
+    def stamps(self, objects: list[Any], capture: CaptureContext) -> list[Any] | None:
         if not capture.with_storages:
             return None
-        viewer = capture.viewers.get(id(obj))
-        if viewer is None:
-            viewer = _torch().empty(0, dtype=_torch().uint8, device=obj.device).set_(obj)
-        return capture.storages.describe(obj, viewer)
+        viewers = [
+            _bytes_of(storage) if viewer is None else viewer
+            for storage, viewer in zip(objects, map(capture.viewers.get, map(id, objects)), strict=True)
+        ]
+        with _torch()._C.DisableTorchFunction():
+            return list(map(capture.storages.describe, objects, viewers))
 
     def describe(self, obj: Any, capture: CaptureContext) -> Description:
-        return Description("storage", "storage", self.stamp(obj, capture))
+        stamps = self.stamps([obj], capture)
+        return Description("storage", "storage", stamps and stamps[0])
 
     def create(self, node: HeapNode, existing: Any, restore: RestoreContext) -> Any:
         return restore.storages.materialize(node.meta, existing)

@@ -1,0 +1,133 @@
+"""Objects that have been quiet are checked together, and a change to any of them still reaches the next snapshot."""
+
+import weakref
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor, Replicate, Shard, init_device_mesh
+
+from keepstep.transparent.snapshot import Heap, compare
+from keepstep.transparent.snapshot.walker import HeapWalker
+from tests.unit.transparent.snapshot.driver import InlineStorages
+
+
+def settled(items):
+    heap = Heap(InlineStorages(), isolated=True)
+    for _ in range(10):
+        assert not heap.capture([], items).problems
+    return heap
+
+
+def assert_noticed(items, change):
+    heap, fresh = settled(items), Heap(InlineStorages(), isolated=True)
+    before = heap.image()
+    exec(change, globals() | {"items": items, "x": items[5]})
+    assert not heap.capture([], items).problems and not fresh.capture([], items).problems
+    assert compare(before, heap.image())
+    assert not compare(fresh.image(), heap.image())
+
+
+@pytest.fixture
+def visited(monkeypatch):
+    """The addresses of the objects that were checked one by one."""
+    found, original = [], HeapWalker._visit
+    monkeypatch.setattr(HeapWalker, "_visit", lambda *args: found.extend(args[1]) or original(*args))
+    return found
+
+
+@pytest.fixture
+def shards():
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    mesh = init_device_mesh("cpu", (1,))
+    found = [DTensor.from_local(torch.rand(2, 2), mesh, [Shard(0)]) for _ in range(8)]
+    for shard in found:
+        shard.scale = float(torch.rand(()))
+    yield found
+    dist.destroy_process_group()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "x.data.add_(1)",
+        "x.detach().numpy()[0] = 7",
+        "x.data = torch.ones(2, 2)",
+        "x.data = x.data.t()",
+        "x.data = x.data[:1]",
+        "x.data = x.data.as_strided((2, 2), (2, 1), 1)",
+        "x.data = items[0].data",
+        "x.requires_grad_(False)",
+        "x.grad = torch.ones(2, 2)",
+        "x.note = 1",
+        "x.register_hook(abs)",
+        "x.register_post_accumulate_grad_hook(abs)",
+        "x.untyped_storage().resize_(64).fill_(0)",
+        "torch._C._set_neg(x, True)",
+        "torch.utils.swap_tensors(x, torch.nn.Parameter(torch.eye(2).to_sparse()))",
+        "x.__class__ = torch.Tensor",
+        "del x; items[5] = None; items[5] = torch.nn.Parameter(torch.ones(2, 2))",
+    ],
+)
+def test_change_to_a_quiet_tensor_is_captured(change):
+    assert_noticed([torch.nn.Parameter(torch.rand(3, 2)[:2]) for _ in range(8)], change)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "x._local_tensor.add_(1)",
+        "x._local_tensor = torch.ones(2, 2)",
+        "x._spec.placements = (Replicate(),)",
+        "x.scale = None; x.scale = len(items) / 3",
+        "x.other = vars(x).pop('scale')",
+        "x.requires_grad_()",
+    ],
+)
+def test_change_to_a_quiet_shard_is_captured(shards, change):
+    assert shards[5].placements != (Replicate(),)
+    assert_noticed(shards, change)
+
+
+@pytest.mark.parametrize("algorithm", [np.random.MT19937, np.random.PCG64, np.random.Philox])
+@pytest.mark.parametrize("change", ["x.rand()", "x.randn()", "x.bytes(4 * 624)", "x._bit_generator.spawn(1)"])
+def test_use_of_a_quiet_numpy_generator_is_captured(algorithm, change):
+    generators = [np.random.RandomState(algorithm(seed)) for seed in range(8)]
+    generators[5].randn()  # the next one only takes the value that this has left
+    assert_noticed(generators, change)
+
+
+def test_quiet_tensors_are_not_visited(shards, visited):
+    items = [*shards, *(torch.nn.Parameter(torch.rand(2)) for _ in range(200))]
+    heap = settled(items)
+    visited.clear()
+    heap.capture([], items)
+    assert visited and set(visited).isdisjoint(map(id, items))
+
+
+def test_quiet_tensor_is_freed_when_the_script_drops_it():
+    items = [torch.rand(2) for _ in range(8)]
+    heap, storage = settled(items), weakref.ref(items[5].untyped_storage())
+    del items[5]
+    assert storage() is None and not heap.capture([], items).problems
+
+
+def test_growing_list_forms_few_batches():
+    heap = settled(history := [])
+    for step in range(300):
+        history.append({"step": step})
+        heap.capture([], history)
+    assert sum(map(len, heap._walker._batches.values())) < 25
+
+
+@pytest.mark.parametrize("item", [lambda: torch.rand(()), lambda: {"loss": torch.rand(())}])
+def test_growing_history_of_tensors_is_named_once(item):
+    state = {"weights": [torch.rand(()) for _ in range(600)], "losses": []}
+    heap, reports = settled(state), []
+    for _ in range(9):
+        state["losses"] += [item() for _ in range(200)]
+        heap.capture([], state)
+        reports += filter(None, [heap.growing_history()])
+    ((path, count),) = reports
+    assert path.endswith("['losses']") and 1024 <= count <= 1800
