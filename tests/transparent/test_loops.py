@@ -54,3 +54,29 @@ def test_compiled_model(tmp_path):
         JobDescription("phases.py", ["--compile", "aot_eager"]),
         [Kill(5, ranks=(0,)), Kill(20, ranks=(1,))],
     )
+
+
+LOSS_HISTORY = """
+import torch
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(rank := torch.distributed.get_rank())
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(8, 1))
+optimizer, losses = torch.optim.Adam(model.parameters()), []
+for step in range(24):
+    errors = model(torch.randn(100, 8)).square()
+    errors.mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+    if rank == 0:
+        losses += [error.detach().clone() for error in errors]
+        losses[step].data.mul_(2)
+if rank == 0:
+    with open("losses.txt", "w") as file:
+        print(torch.cat(losses).tolist(), file=file)
+"""
+
+
+def test_long_history_of_loss_tensors_is_restored_after_a_warning(tmp_path):
+    (script := tmp_path / "history.py").write_text(LOSS_HISTORY)
+    outcome = check(tmp_path, JobDescription(script), [Kill(20, ranks=(0,))])
+    assert "tensors from earlier steps, as in losses." in outcome.console
