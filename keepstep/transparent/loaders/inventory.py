@@ -6,6 +6,7 @@ changed since it was taken, which is little or nothing for most datasets.
 
 from __future__ import annotations
 
+import builtins
 import ctypes
 import dis
 import enum
@@ -180,7 +181,7 @@ class Inventory:
             self._reach([(module.__name__, function.__globals__)], sampled=False)
             return
         for name in variables:
-            if name not in vars(module) and name in function.__builtins__:
+            if name not in vars(module) and name in vars(builtins):
                 continue
             self._add_variable(f"{module.__name__}.{name}", module, name, False)
             other = vars(module).get(name)
