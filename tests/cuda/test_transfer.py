@@ -19,10 +19,10 @@ import torch.distributed as dist
 from keepstep.core.scheduling import precopy
 from keepstep.core.timeouts import Workload
 from keepstep.model_aware.recovery import migration_source
-from keepstep.model_aware.recovery.device_transfer import chunk_checksum
 from keepstep.model_aware.recovery.manifests import state_checksums
 from keepstep.model_aware.recovery.migration_source import MigrationKeys, ModelAwareMigrationSource
 from keepstep.model_aware.state.registry import Protected
+from keepstep.worker.session.device_transfer import chunk_checksum
 from keepstep.worker.tensors import serialization
 from keepstep.worker.tensors.fingerprint import digests
 from keepstep.worker.transfer import TransferCancelledError, device_copy, fetch_manifest, receive

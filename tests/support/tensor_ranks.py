@@ -51,7 +51,9 @@ class Store(dict):
 
 
 def _session(rank: int, store: Store) -> Any:
-    welcome = SimpleNamespace(advertise="127.0.0.1", timeouts=dict.fromkeys(RULES, 30.0))
+    welcome = SimpleNamespace(
+        advertise="127.0.0.1", state_transport="tcp", timeouts=dict.fromkeys(RULES, 30.0)
+    )
     sent: list[Any] = []
     return SimpleNamespace(
         worker=rank,
@@ -63,7 +65,7 @@ def _session(rank: int, store: Store) -> Any:
         released=False,
         generation_number=1,
         copying=threading.Event(),
-        identity=SimpleNamespace(token="token"),
+        identity=SimpleNamespace(token="token", node=f"node{rank}"),
         link=SimpleNamespace(welcome=welcome, send=sent.append, sent=sent),
         groups=SimpleNamespace(warming_up=False, observing=False, collectives=0, faked_collectives=0),
         segment=SimpleNamespace(phase=None, enter=lambda phase: None),
@@ -236,9 +238,11 @@ class Job:
     def offer(self, source: Rank | None = None) -> None:
         (source or self.survivor).tensors.offer(ServeState(targets=(1,), recovery_plan=self._plan))
 
-    def receive(self, replacement: Rank, source: int = 0) -> Any:
+    def receive(self, replacement: Rank, source: int = 0, *others: int) -> Any:
         with replacement.running():
-            result = replacement.tensors.receive(ReceiveState(sources=(source,), recovery_plan=self._plan))
+            result = replacement.tensors.receive(
+                ReceiveState(sources=(source, *others), recovery_plan=self._plan)
+            )
         replacement.session.machine.step_count = self.lost.step
         return result
 

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from keepstep.core.events import MigrationSourceReady
 from keepstep.core.scheduling.precopy import reason_to_skip
 from keepstep.core.worker.events import PlanDue
-from keepstep.model_aware.recovery.device_transfer import uses_nccl
 from keepstep.model_aware.recovery.manifests import build_manifest, state_checksums
 from keepstep.model_aware.state.gradients import gradients_of
+from keepstep.worker.session.device_transfer import uses_nccl
 from keepstep.worker.session.recovery_steps import all_sources_ready
 from keepstep.worker.session.state_server import start_state_server
 from keepstep.worker.tensors.tensors import local_part

@@ -8,6 +8,7 @@ state comes from the lost rank's state record.
 from __future__ import annotations
 
 import dataclasses
+import functools
 import ssl
 import time
 from collections.abc import Sequence
@@ -17,7 +18,6 @@ import torch
 
 from keepstep.core.worker.events import CopyCompleted, CopyStarted, ReceiveState, ServeState
 from keepstep.errors import ProtectionError
-from keepstep.model_aware.recovery import device_transfer
 from keepstep.model_aware.recovery.manifests import build_manifest
 from keepstep.model_aware.replicas.checker import ReplicaChecker
 from keepstep.model_aware.session import ModelAwareSession
@@ -25,6 +25,7 @@ from keepstep.model_aware.state.gradients import fit_gradients, gradients_of
 from keepstep.model_aware.state.recorder import StateRecorder, decode_record
 from keepstep.wire.shared_memory import Phase
 from keepstep.wire.tls import TlsFiles
+from keepstep.worker.session import device_transfer
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.fetch import fetch_record
 from keepstep.worker.session.recovery_steps import TransferResult
@@ -86,7 +87,7 @@ class StateExchange:
         waits = any(tensor.is_cuda for tensor in tensors.values())
         try:
             if waits:
-                session.store.set(f"waits/{session.worker}", b"1")
+                device_transfer.announce(session)
             # Targets connect and wait for the offer.
             session.store.set(f"serve/{session.worker}", self._server.address)
             checked = self.replicas.as_source(session.store, alone=len(sources) == 1)
@@ -116,7 +117,9 @@ class StateExchange:
         phase = session.segment.phase
         session.segment.enter(Phase.WAITING)
         try:
-            device_transfer.serve(session, self._faults, self._targets, manifest, buffers)
+            device_transfer.serve(
+                session, lambda: self._faults.at("transfer_source"), self._targets, manifest, buffers
+            )
         except (ProtectionError, TransferError, TimeoutError) as error:
             session.groups.abort(f"sending state: {error}")
         finally:
@@ -184,8 +187,7 @@ class StateExchange:
         manifest = fetch_manifest(first, token, key, limit_s, tls=tls, cancelled=session.copying)
         session.dispatch(CopyStarted())
         gradients = fit_gradients(session.protected.parameters(), {one.name for one in manifest.tensors})
-        nccl = device_transfer.uses_nccl(session)
-        waiting = [worker for worker in sources if nccl and store.check([f"waits/{worker}"])]
+        waiting = device_transfer.announced(session, sources)
         result = copy_in_place(
             session, self._faults, list(addresses.values()), key, manifest, tls, own, gradients, waiting
         )
@@ -251,8 +253,9 @@ def copy_in_place(
         raise ProtectionError(f"this worker has no {missing[0]}: does the script build the same model?")
     landing = ReceiveBuffers(tensors[spec.name] for spec in manifest.tensors)
     filled: set[int] = set()
+    on_chunk = functools.partial(faults.at, "transfer_target")
     if device_sources is not None:
-        filled = device_transfer.fetch(session, faults, device_sources, manifest, landing.views)
+        filled = device_transfer.fetch(session, on_chunk, device_sources, manifest, landing.views)
     result = receive(
         sources,
         session.identity.token,
@@ -262,7 +265,7 @@ def copy_in_place(
         timeout_s(session, "copy"),
         session.copying,
         tls=tls,
-        on_chunk=lambda: faults.at("transfer_target"),
+        on_chunk=on_chunk,
         skip=filled,
     )
     landing.commit()

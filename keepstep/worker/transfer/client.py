@@ -121,6 +121,7 @@ def receive(
     on_chunk: Callable[[], None] = lambda: None,
     sockets_only: bool = False,
     skip: Collection[int] = (),
+    by_name: bool = False,
 ) -> Received:
     """Fill `buffers`, one per tensor of the manifest, from all sources in parallel.
 
@@ -130,6 +131,8 @@ def receive(
         on_chunk: Called on a transfer thread after each chunk is in place.
         sockets_only: Do not read the memory of same-host sources directly.
         skip: Indices of buffers that are already filled.
+        by_name: Accept any offer under `key` that has tensors of these names and sizes. The caller must then
+            check that the sources' contents are the ones that it wants.
 
     Raises:
         TransferError: With each source's failure. The buffers' contents are then undefined.
@@ -146,6 +149,8 @@ def receive(
     stripes = StripeQueue(plan_stripes(sizes, list(numbers), CHUNK_BYTES), list(numbers), on_chunk)
     stop_at = begin + deadline_s
     request: dict[str, Any] = {"op": "stream", "key": key, "identity": manifest.identity()}
+    if by_name:
+        request["sizes"] = {spec.name: spec.bytes for spec in manifest.tensors}
     if not sockets_only and all(isinstance(view, memoryview) for view in views):
         request["near"] = same_host.target_identity()
     connections = [_SourceConnection(address, token, tls, stop_at) for address in addresses]

@@ -1,6 +1,6 @@
 """Copy GPU state from one source to one target over NCCL, in chunks that are checksummed on the device.
 
-Both ends must call from their training thread with no other NCCL operation outstanding: communicators that are
+Both ends must call with no other NCCL operation outstanding: communicators that are
 used concurrently can deadlock. NCCL only ever touches a scratch buffer, so an abort cannot damage the state.
 """
 

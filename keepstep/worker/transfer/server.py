@@ -53,6 +53,14 @@ class _Offer:
     taken: bool = False
     withdrawn: bool = False
 
+    def select(self, identity: str, sizes: object) -> list[Buffer] | None:
+        """Return the buffers that `sizes` names, or else all of them. None if the request does not match."""
+        if not isinstance(sizes, dict):
+            return self.buffers if identity == self.manifest.identity() else None
+        named = {spec.name: buffer for spec, buffer in zip(self.manifest.tensors, self.buffers, strict=True)}
+        matches = all(name in named and named[name].nbytes == size for name, size in sizes.items())
+        return [named[name] for name in sizes] if matches else None
+
 
 class StateServer:
     """Serves offered state on a free port until `close`. The constructor raises OSError if it cannot listen.
@@ -179,15 +187,15 @@ class StateServer:
             connection.send_frame(offer.text)
         elif message.get("op") != "stream":
             send_json(sock, {"refused": "unknown operation"})
-        elif identity != offer.manifest.identity():
+        elif (buffers := offer.select(identity, message.get("sizes"))) is None:
             send_json(
                 sock,
                 {"refused": f"{key!r} has a different state on this source (step {offer.manifest.step})"},
             )
         else:
-            on_host = [buffer for buffer in offer.buffers if isinstance(buffer, memoryview)]
-            reader = message.get("near") if len(on_host) == len(offer.buffers) else None
-            self._stream(connection, offer, same_host.describe_buffers(on_host, reader))
+            on_host = [buffer for buffer in buffers if isinstance(buffer, memoryview)]
+            reader = message.get("near") if len(on_host) == len(buffers) else None
+            self._stream(connection, offer, buffers, same_host.describe_buffers(on_host, reader))
 
     def _wait_for(self, key: str, sock: socket.socket, wait_s: float, after: int) -> _Offer | None:
         """Wait up to `wait_s` for an offer under `key` of a step later than `after`."""
@@ -208,7 +216,13 @@ class StateServer:
             if readable(sock, 0) and not socket.socket.recv(sock, 1, socket.MSG_PEEK):
                 raise ConnectionResetError("the target disconnected")
 
-    def _stream(self, connection: BulkConnection, offer: _Offer, memory: dict[str, Any] | None) -> None:
+    def _stream(
+        self,
+        connection: BulkConnection,
+        offer: _Offer,
+        buffers: Sequence[Buffer],
+        memory: dict[str, Any] | None,
+    ) -> None:
         sock, chunks = connection.socket, 0
         self._on_chunk(chunks)
         with self._changed:
@@ -229,8 +243,8 @@ class StateServer:
                             return
                     sock.sendall(CHUNK.pack(piece, offset, length, 0))
                     continue
-                fits = piece < len(offer.buffers) and length <= _MAX_REQUEST_BYTES
-                if not fits or offset + length > offer.buffers[piece].nbytes:
+                fits = piece < len(buffers) and length <= _MAX_REQUEST_BYTES
+                if not fits or offset + length > buffers[piece].nbytes:
                     _reject(sock, f"piece {piece}, offset {offset}, {length} bytes: out of range")
                     return
                 with self._changed:
@@ -238,7 +252,7 @@ class StateServer:
                         return
                     offer.sending += 1
                 try:
-                    data = _read(offer.buffers[piece], offset, length)
+                    data = _read(buffers[piece], offset, length)
                     _send_chunk(sock, CHUNK.pack(piece, offset, length, checksum(data)), data)
                     chunks += 1
                     self._on_chunk(chunks)
