@@ -32,6 +32,7 @@ from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
 from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
+from keepstep.worker.session import device_transfer
 from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
@@ -115,7 +116,9 @@ class RecoveryThread:
             case CastVote(vote=vote):
                 attempt(session, self._vote, generation, vote)
             case ServeState():
-                attempt(session, lambda _: self._tensors.offer(action), generation)
+                # Only a donor that has stopped at a commit point has no collective in flight.
+                is_idle = not self.migration.stale
+                attempt(session, lambda _: self._tensors.offer(action, nccl_is_idle=is_idle), generation)
             case LoadCheckpoint(recovery_plan=recovery_plan):
                 session.log(f"rollback: {recovery_plan.reason}")
                 session.await_restart()
@@ -189,7 +192,7 @@ class RecoveryThread:
         if serving is None and is_peer and self._tensors.held_for_peers():
             serving = ServeState(targets=(), recovery_plan=recovery_plan)
         if serving is not None:
-            self._tensors.offer(serving)
+            self._tensors.offer(serving, nccl_is_idle=True)
         if self.receiver is not None and receives:
             action: ReceiveState | RebuildState = ReceiveState(sources=sources, recovery_plan=recovery_plan)
             if course is Course.REBUILD:
@@ -197,6 +200,7 @@ class RecoveryThread:
             if not self.receiver.receive(generation, action):
                 return
             self.receiver = None
+            device_transfer.decline(session)
         self._collectives.start_replay(plan)
         with session.lock:
             if session.segment.phase is Phase.WAITING:

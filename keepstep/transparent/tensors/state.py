@@ -34,7 +34,7 @@ from keepstep.transparent.tensors import (
 )
 from keepstep.transparent.tensors.capture import Capturer, OptimizerCapture
 from keepstep.transparent.tensors.division import mirrored_optimizers
-from keepstep.transparent.tensors.download import Connection, PieceSource, verify
+from keepstep.transparent.tensors.download import Connection, PieceSource, ReplicaConnection, verify
 from keepstep.transparent.tensors.gradients import register_watched_classes
 from keepstep.transparent.tensors.layout import (
     OptimizerValues,
@@ -53,7 +53,7 @@ from keepstep.transparent.tensors.served_state import (
     used_generators,
 )
 from keepstep.transparent.tensors.slots import StorageFlag
-from keepstep.transparent.tensors.source import MAX_SOURCES, TensorSource, state_key
+from keepstep.transparent.tensors.source import MAX_SOURCES, TensorSource, preferred_sources, state_key
 from keepstep.wire.shared_memory import Phase
 from keepstep.worker.session.recovery_steps import TransferResult, report_inexact
 from keepstep.worker.session.timeouts import timeout_s
@@ -406,9 +406,9 @@ class TensorState:
 
     # ---- as a source ----------------------------------------------------------------------------
 
-    def offer(self, action: ServeState) -> None:
+    def offer(self, action: ServeState, *, nccl_is_idle: bool = False) -> None:
         """Serve the state as it was right after the last update. Any thread; the script may be running."""
-        self._source.offer(action)
+        self._source.offer(action, nccl_is_idle=nccl_is_idle)
 
     def withdraw(self) -> None:
         """Stop serving. Any thread."""
@@ -488,26 +488,23 @@ class TensorState:
         if lineage is None or store is None or generation is None:
             raise ProtectionError("asked to receive state without a target")
         started_s, key = time.monotonic(), state_key(session, lineage.digest)
-        # A donor has stopped right after its update only in a planned generation.
-        turn = session.worker % max(1, len(action.sources))
-        sources = [*action.sources[turn:], *action.sources[:turn]]
-        sources.sort(key=lambda worker: (worker in generation.donors) != generation.planned)
+        sources = preferred_sources(generation, action.sources, session.worker)
         errors: list[Exception] = [ProtectionError("the recovery plan has no source")]
         for source in sources[:MAX_SOURCES]:
-            address = store.get_within(f"serve/{source}", timeout_s(session, "offer")).decode()
+            connection = ReplicaConnection(session, source, sources, self._on_chunk)
             try:
-                copied = self._copy(self._connect(address), key, confirm=True)
+                copied = self._copy(connection, key, confirm=True)
             except TransferCancelledError:
                 raise
             except (RestoreError, TransferError) as error:
                 errors.append(error)
                 continue
             if source in generation.ranks and (copied.unguarded or self._served.slots.held):
-                self._unverified = (source, address, copied.unguarded)
+                self._unverified = (source, connection.address, copied.unguarded)
             for reason in copied.inexact:
                 session.inexact.mark(reason, once=True)
             return TransferResult(
-                copied.size_bytes, time.monotonic() - started_s, (source,), not copied.inexact
+                copied.size_bytes, time.monotonic() - started_s, tuple(connection.senders), not copied.inexact
             )
         # A source that failed may still have a valid copy in the next generation.
         raise next((error for error in errors if isinstance(error, TransferError)), errors[-1])
