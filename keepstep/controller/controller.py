@@ -179,6 +179,7 @@ class Controller:
             abort=lambda reason: self.request_stop(refusal=reason),
             fail=self._put,
             hang_timeout_s=spec.hang_timeout_s,
+            collective_timeout_s=spec.timeouts.get("collective"),
             snapshot=partial(machine.snapshot, 0),
         )
         entries = ledger.entries()

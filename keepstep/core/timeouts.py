@@ -43,6 +43,7 @@ RULES = {
     "abort": TimeoutRule(60.0, steps=4),
     "connect": TimeoutRule(15.0),
     "communicator": TimeoutRule(120.0),
+    "collective": TimeoutRule(15.0),
     "vote": TimeoutRule(120.0, steps=10),
     "offer": TimeoutRule(120.0, steps=10, copies=1),
     "copy": TimeoutRule(3600.0, copies=10),

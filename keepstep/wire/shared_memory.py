@@ -48,7 +48,7 @@ _WORD_LOOP_EXIT = 23
 # Totals for metrics: steps and their ns, commit barriers and their ns, size of the latest record.
 _WORD_STEPS_TIMED, _WORD_STEPS_NS, _WORD_GATES, _WORD_GATES_NS, _WORD_RECORD_SIZE = range(24, 29)
 _WORD_STATE_BYTES, _WORD_STARTUP_NS, _WORD_INHERITED_STEP_NS = range(40, 43)
-_WORD_OVERDUE_MS, _WORD_EXPIRED = 43, 44
+_WORD_OVERDUE_MS, _WORD_EXPIRED, _WORD_STALLED_MS = 43, 44, 45
 # A ring buffer of this rank's compute time in its latest steps, in ns (0 if not known yet).
 _WORD_COMPUTED, _COMPUTED = 128, 128
 
@@ -349,6 +349,15 @@ class WorkerSegment:
     @is_expired.setter
     def is_expired(self, value: bool) -> None:
         self._words[_WORD_EXPIRED] = value
+
+    @property
+    def stalled_s(self) -> float:
+        """How long the rank's communication has stood still. 0 below the `collective` timeout, or if it cannot retry."""
+        return self._words[_WORD_STALLED_MS] / 1000
+
+    @stalled_s.setter
+    def stalled_s(self, value: float) -> None:
+        self._words[_WORD_STALLED_MS] = math.ceil(1000 * value)
 
     # ---- records ------------------------------------------------------------------------------------
 

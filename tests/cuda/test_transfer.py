@@ -31,10 +31,14 @@ from keepstep.worker.transfer.nccl_link import NcclLink
 from keepstep.worker.transfer.staging import ReceiveBuffers
 from tests.cuda.lane import TRAIN, Lane
 from tests.cuda.stub import control
+from tests.integration.recovery.test_stalled_network import SCRIPT
+from tests.transparent.harness import JobDescription, check
+from tests.transparent.test_migration import command
 
 pytestmark = pytest.mark.timeout(300)
 
 DDP = "--parallel ddp --norm --steps 20"
+UNMODIFIED = (SCRIPT, "transparent", "cuda")
 KILL = "rank=1,step=5,at=backward"
 
 
@@ -53,12 +57,30 @@ def test_recovery_over_tcp(lane: Lane) -> None:
     assert "over NCCL" not in job.worker_log()
 
 
+def test_transparent_recovery_uses_nccl_and_survives_the_death_of_a_target(lane: Lane) -> None:
+    job = lane.assert_recovers(UNMODIFIED, KILL, "rank=1,step=5,at=transfer_target")
+    assert "over NCCL" in job.worker_log() and "falling back" not in job.worker_log()
+
+
+def test_transparent_recovery_survives_the_death_of_the_source(lane: Lane) -> None:
+    job = lane.assert_recovers((*UNMODIFIED, "1030"), KILL, "rank=2,step=5,at=transfer_source", ranks=3)
+    assert job.worker_log().count("from worker 0 over NCCL") == 2
+
+
+def test_transparent_migration_uses_nccl(lane: Lane, tmp_path: Path) -> None:
+    job = JobDescription(SCRIPT, ["transparent", "cuda", "8", "120"], baseline="keepstep")
+    check(tmp_path, job, [command("migrate", "--rank", "1")])
+    assert any(
+        "from worker 1 over NCCL" in log.read_text() for log in tmp_path.glob("protected/run/logs/*.stderr")
+    )
+
+
 def _train() -> None:
     sys.argv = [TRAIN, *DDP.split(), *sys.argv[3:]]
     runpy.run_path(TRAIN, run_name="__main__")
 
 
-def train_with_a_faulty_link() -> None:
+def _corrupt_received_chunks() -> None:
     intact = NcclLink.receive
 
     def corrupt(self: NcclLink, data: torch.Tensor) -> None:
@@ -66,7 +88,22 @@ def train_with_a_faulty_link() -> None:
         data[-1] ^= 1
 
     NcclLink.receive = corrupt
+
+
+def train_with_a_faulty_link() -> None:
+    _corrupt_received_chunks()
     _train()
+
+
+def train_unmodified_with_a_faulty_link() -> None:
+    _corrupt_received_chunks()
+    sys.argv = [*UNMODIFIED, "1030"]
+    runpy.run_path(SCRIPT, run_name="__main__")
+
+
+def test_transparent_recovery_falls_back_to_tcp(lane: Lane) -> None:
+    job = lane.assert_recovers(train_unmodified_with_a_faulty_link, KILL, ranks=3)
+    assert "wrong checksum); falling back to TCP" in job.worker_log()
 
 
 def test_two_targets_fall_back_to_tcp_after_corrupted_chunks(lane: Lane) -> None:

@@ -76,17 +76,29 @@ def _group_brief(log: GroupLog, generation: int) -> dict[str, Any]:
     calls = [call for call in log.calls if call.generation == generation]
     newest = calls[-REPORTED_CALLS:]
     unfinished = [call for call in calls[:-REPORTED_CALLS] if _is_open(call)][:REPORTED_OPEN_CALLS]
+    oldest = next((call for call in calls if _is_open(call) and call.peer is None), None)
     return {
         "identity": log.identity,
         "label": log.label,
         "size": log.size,
         "group_rank": log.group_rank,
         "entered": log.entered(generation),
+        "usual_s": None if oldest is None else _usual_s(log, oldest),
         "calls": [
             [call.sequence, call.operation, call.bytes, _is_open(call), call.peer]
             for call in (*unfinished, *newest)
         ],
     }
+
+
+def _usual_s(log: GroupLog, pending: RecordedCall) -> float | None:
+    """Return the longest time of the completed calls with this operation and at least half the size."""
+    similar = (
+        call for call in log.calls if call.operation == pending.operation and 2 * call.bytes >= pending.bytes
+    )
+    return max(
+        ((call.ended_ns - call.entered_ns) / 1e9 for call in similar if not _is_open(call)), default=None
+    )
 
 
 def _is_open(call: RecordedCall) -> bool:

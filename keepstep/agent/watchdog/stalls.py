@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from keepstep.agent.diagnostics import stacks
+from keepstep.agent.peers.client import probe
 from keepstep.agent.rpc import RpcHandlers
 from keepstep.agent.watchdog.sampler import Sampler
 from keepstep.agent.workers.counters import phase_name
@@ -18,6 +19,7 @@ from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
 from keepstep.wire.shared_memory import Phase
 
 STACKS_WAIT_S = 3.0
+PROBE_WAIT_S = 2.0
 MAX_EXCEPTION_CHARACTERS = 8000
 # Keepstep's functions that wait for other ranks without a limit, and those that have one of the script's.
 _WAITS = frozenset({"wait", "wait_idle", "reduce", "_await_members"})
@@ -49,6 +51,7 @@ class StallRequests:
         rpc_handlers.add("stacks", self._stacks)
         rpc_handlers.add("suspect-inactive", self._suspect_inactive)
         rpc_handlers.add("expire-timeouts", self._expire_timeouts)
+        rpc_handlers.add("reach-peers", _reach_peers)
 
     def _ranks(self) -> dict[int, WorkerProcess]:
         ranks = ((self._announcements.rank_of(worker.number), worker) for worker in self._workers.living())
@@ -59,7 +62,8 @@ class StallRequests:
 
         The reply has the distinct `steps` at which ranks left the loop (null if still in it), a `marker` that changes
         with any progress, and the ranks whose timeout is `overdue`, each with its length. All ranks that are not at the
-        commit barrier have been running the script for `script_s` at least.
+        commit barrier have been running the script for `script_s` at least, and all ranks have been stalled for
+        `stalled_s`.
         """
         ranks, now_ns = self._ranks(), time.monotonic_ns()
         running = [
@@ -71,6 +75,7 @@ class StallRequests:
             "overdue": [
                 [rank, limit_s] for rank, worker in ranks.items() if (limit_s := worker.segment.overdue_s)
             ],
+            "stalled_s": min((worker.segment.stalled_s for worker in ranks.values()), default=None),
             "script_s": min(((now_ns - segment.phase_since_ns) / 1e9 for segment in running), default=None),
         }
         return json.dumps(reply).encode()
@@ -93,6 +98,12 @@ class StallRequests:
             if rank in about["ranks"] and worker.segment.overdue_s:
                 worker.segment.is_expired = True
         return b"{}"
+
+
+async def _reach_peers(params: Mapping[str, Any]) -> bytes:
+    """Handle "reach-peers" {addresses}: return whether this node can connect to all these agents."""
+    results = await asyncio.gather(*(probe(address, PROBE_WAIT_S) for address in params["addresses"]))
+    return json.dumps({"reached": all(result == "reached" for result in results)}).encode()
 
 
 async def _dump(worker: WorkerProcess) -> str:

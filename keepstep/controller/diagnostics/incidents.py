@@ -236,6 +236,7 @@ def _view(worker: Mapping[str, Any]) -> RankView:
                 group_rank=int(group["group_rank"]),
                 entered=int(group["entered"]),
                 calls=tuple(_call(*call) for call in group["calls"]),
+                usual_s=None if (usual_s := group.get("usual_s")) is None else float(usual_s),
             )
             for group in worker["groups"]
         ),

@@ -3,8 +3,8 @@
 An agent sees only its own ranks, so the controller tells it when ranks on other nodes wait for one of them.
 The agent still decides whether that rank hangs or is just slow (`keepstep.core.detection.hangs`). A stall
 caused by ranks that disagree on the number of steps, or by collectives that can never match, ends the job. The
-controller also decides what follows when a process group's timeout has passed. No requests are sent while training
-makes progress.
+controller also decides what follows when a process group's timeout has passed, and retries a collective that lacks
+nobody (`keepstep.core.detection.retries`). No requests are sent while training makes progress.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from keepstep.controller.diagnostics.incidents import AskAll, parse_summaries, rank_views
@@ -23,9 +23,11 @@ from keepstep.core.detection.deadlocks import RankStack, confirms, describe_stac
 from keepstep.core.detection.desync import RankView, find_missing_rank, name_ranks
 from keepstep.core.detection.hangs import DEFAULT_HANG_TIMEOUT_S
 from keepstep.core.detection.heartbeats import progress_s
-from keepstep.core.events import Event, NodeProgressed, Progressed, ScriptFailed
+from keepstep.core.detection.retries import CollectiveRetryPolicy
+from keepstep.core.events import Event, FailureReported, NodeProgressed, Progressed, ScriptFailed
 from keepstep.core.job.step_mismatch import diagnose_deadlock
 from keepstep.core.state.launch import TRANSPARENT
+from keepstep.core.timeouts import RULES
 
 log = logging.getLogger("keepstep.controller")
 
@@ -36,6 +38,7 @@ LONGEST_PAUSE_S = 60.0
 LOG_AFTER_S = 30.0
 CHECK_INTERVAL_S = 1.0
 ANSWER_TIMEOUT_S = 5.0
+MAX_PROBED_NODES = 8
 OBSERVATION_TIMEOUT_S = 20.0  # the agent first watches a worker for a few seconds
 
 
@@ -46,6 +49,7 @@ class _Positions:
     markers: Mapping[str, int | None]
     exit_steps: set[int | None]
     overdue: list[int]
+    stalled_s: Mapping[str, float] = field(compare=False)  # by node, without those that have no rank
 
 
 class StallDetector:
@@ -53,7 +57,7 @@ class StallDetector:
 
     Args:
         abort: Ends the job with a usage error.
-        fail: Ends the job as for an exception in the script.
+        fail: Takes an event that ends the job as for an exception in the script, or that reconnects its ranks.
     """
 
     def __init__(
@@ -63,8 +67,9 @@ class StallDetector:
         nodes: Callable[[], Sequence[str]],
         log_line: Callable[[str, str], None],
         abort: Callable[[str], None] | None = None,
-        fail: Callable[[ScriptFailed], None] = lambda event: None,
+        fail: Callable[[ScriptFailed | FailureReported], None] = lambda event: None,
         hang_timeout_s: float | None = None,
+        collective_timeout_s: float | None = None,
         snapshot: Callable[[], Mapping[str, Any]] = dict,
     ) -> None:
         self._ask_all = ask_all
@@ -74,6 +79,8 @@ class StallDetector:
         self._log_line = log_line
         self._abort = abort or (lambda reason: log_line(reason, "error"))
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
+        self._may_retry = hang_timeout_s != 0
+        self._retries = CollectiveRetryPolicy(collective_timeout_s or RULES["collective"].minimum_s)
         self._progress_s = 0.0
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
@@ -131,6 +138,11 @@ class StallDetector:
             markers={node: answer.get("marker") for node, answer in answers.items()},
             exit_steps={step for answer in answers.values() for step in answer.get("steps", ())},
             overdue=sorted(rank for rank, limit_s in overdue if limit_s <= script_s),
+            stalled_s={
+                node: stalled_s
+                for node, answer in answers.items()
+                if (stalled_s := answer.get("stalled_s", 0.0)) is not None
+            },
         )
 
     async def _watch(self) -> None:
@@ -148,13 +160,64 @@ class StallDetector:
             is_due = positions == previous != examined and self._is_undisturbed()
             if positions is not None and is_due and not await self._check_deadlock(positions):
                 examined = positions
-            if positions is not None and positions.overdue and self._is_undisturbed():
+            if positions is not None and positions.overdue and self._timeouts_apply():
                 await self._decide_timeouts(positions)
+            elif positions is not None:
+                await self._check_retry(positions)
             previous = positions
 
     def _is_undisturbed(self) -> bool:
         """Return whether all ranks run the script, with no recovery or migration under way."""
         return self._snapshot().get("state") in ("setup", "running")
+
+    def _timeouts_apply(self) -> bool:
+        """Return whether no rank waits for a replacement. A collective that a retry has not helped must time out."""
+        incident = self._snapshot().get("incident")
+        if incident is None:
+            return self._is_undisturbed()
+        return incident["cause"] == "complaint" and not (
+            incident["victims"] or incident.get("restarted_in_place")
+        )
+
+    def _can_retry(self, positions: _Positions) -> bool:
+        if not (self._may_retry and min(positions.stalled_s.values(), default=0.0)):
+            return False
+        job = self._snapshot()
+        # A failure report would force a pending switch in the middle of the step.
+        is_switching = any(move["stage"] == "switching" for move in job["moves"])
+        return job["state"] == "running" and job["protection"]["on"] and not is_switching
+
+    async def _check_retry(self, positions: _Positions) -> None:
+        """Reconnect the ranks if a collective is stuck although all its members have entered it."""
+        if not self._can_retry(positions):
+            return
+        job, views = self._snapshot(), await self._ask_views()
+        if len(views) != job["world_size"]:
+            return
+        stalled_s = min(positions.stalled_s.values())
+        retry = await asyncio.to_thread(self._retries.decide, views, stalled_s, time.monotonic())
+        peers = {node["node"]: node["peer"] for node in job["nodes"] if node["node"] in positions.stalled_s}
+        if retry is None or not await self._can_reconnect(peers):
+            return
+        latest = await self._ask_positions()
+        if latest is not None and latest.markers == positions.markers and self._can_retry(latest):
+            self._retries.note_retry(views, time.monotonic())
+            self._fail(
+                FailureReported(
+                    worker=retry.worker,
+                    generation=job["generation"],
+                    reason=retry.reason,
+                    first_evidence_s=time.monotonic() - stalled_s,
+                )
+            )
+
+    async def _can_reconnect(self, peers: Mapping[str, str]) -> bool:
+        """Return whether these nodes reach each other. Old connections may outlast an outage, but a recovery fails."""
+        if len(peers) < 2:
+            return True
+        addresses = list(peers.values())[:: math.ceil(len(peers) / MAX_PROBED_NODES)]
+        answers = await self._ask("reach-peers", {"addresses": addresses})
+        return all(answers.get(node, {}).get("reached") for node in peers)
 
     async def _check_step_counts(self) -> bool:
         """End the job and return True if its ranks are deadlocked because they disagree on the number of steps."""
@@ -212,7 +275,7 @@ class StallDetector:
             if any(answer.get("suspected", True) for answer in answers.values()):
                 return
         latest = await self._ask_positions()
-        if latest is None or None in latest.markers.values() or not self._is_undisturbed():
+        if latest is None or None in latest.markers.values() or not self._timeouts_apply():
             return
         if overdue := [rank for rank in latest.overdue if rank in positions.overdue]:
             self._log_line(

@@ -34,7 +34,10 @@ class CallView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupView:
-    """A rank's view of one process group. `identity` is equal on all members, and `calls` is oldest first."""
+    """A rank's view of one process group. `identity` is equal on all members, and `calls` is oldest first.
+
+    `usual_s` is the longest recent time of calls like its oldest open collective, or None if there were none.
+    """
 
     identity: str
     label: str
@@ -42,6 +45,7 @@ class GroupView:
     group_rank: int
     entered: int
     calls: tuple[CallView, ...] = ()
+    usual_s: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,7 +236,7 @@ def _missing_rank_finding(
     waiting = tuple(sorted({wait.rank for wait in here}))
     indirect = sorted({wait.rank for wait in waits} - set(waiting))
     text = (
-        f"{name_ranks(named)} had not entered {_name(label, operation, sequence)}, in which "
+        f"{name_ranks(named)} had not entered {name_call(label, operation, sequence)}, in which "
         f"{_count(waiting)} waited"
     )
     if indirect:
@@ -320,7 +324,7 @@ def _describe(kind: tuple[str, int]) -> str:
 
 def _deadlock(ranks: Mapping[int, RankView], waits: Sequence[_Wait]) -> DesyncFinding:
     parts = [
-        f"rank {wait.rank} waits in {_name(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
+        f"rank {wait.rank} waits in {name_call(wait.label, wait.operation, wait.sequence)} for {name_ranks(wait.missing)}"
         for wait in sorted(waits, key=lambda wait: wait.rank)
     ]
     involved = tuple(sorted({wait.rank for wait in waits}))
@@ -343,7 +347,8 @@ def _no_finding(ranks: Mapping[int, RankView]) -> DesyncFinding:
     return DesyncFinding(kind="nobody", text="no rank was missing from a collective in which others waited")
 
 
-def _name(label: str, operation: str, sequence: int) -> str:
+def name_call(label: str, operation: str, sequence: int) -> str:
+    """Format a call, or the commit barrier of a step, for a message."""
     if operation == "gate":
         return f"the commit barrier of step {sequence}"
     name = _NAMES.get(operation, operation)

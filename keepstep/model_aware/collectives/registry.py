@@ -56,6 +56,8 @@ class GroupRegistry(GroupStatus, Generic[Group]):
         self.on_misplaced: Callable[[str, str], None] = lambda collective, reason: reject(reason)
         self.close_loop: Callable[[], None] = lambda: None
         self.on_setup_failure: Callable[[], None] = lambda: None
+        self.any_pending = self._any_pending
+        self.can_retry = lambda: self.in_step or self.in_aside
 
     @property
     def in_aborted_step(self) -> bool:
@@ -132,6 +134,18 @@ class GroupRegistry(GroupStatus, Generic[Group]):
                 else:
                     pending += 1
         return pending
+
+    def _any_pending(self) -> bool:
+        """Return whether a collective is running, and mark the others as complete in the flight recorder."""
+        found = self.host_waits()
+        for operation in self.outstanding.copy():
+            if (work := operation.work) is None:
+                continue
+            if work.has_ended() if isinstance(work, DeviceWork) else work.is_completed():
+                operation.note_end()
+            else:
+                found = True
+        return found
 
     def host_waits(self) -> bool:
         return any(group.waiting for group in self.members)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -47,6 +48,7 @@ class Agreement:
     batched: frozenset[str] = frozenset()
     expected: Mapping[str, Expected] = field(default_factory=dict)
     has_replacements: bool = False
+    reached_s: float = field(default_factory=time.monotonic)
 
     def replayed(self, name: str) -> int:
         """Return how many entries of a channel must go through the log, because another member has them in its own."""

@@ -23,6 +23,11 @@ class BucketResult(NamedTuple):
         data = as_bytes(bucket.detach())
         return cls(data, _checksum(data))
 
+    def is_intact(self) -> bool:
+        """Return whether the bucket still holds the result."""
+        torch.cuda.set_device(self.data.device)  # a new thread would create a context on GPU 0
+        return bool(_checksum(self.data) == self.checksum)
+
     def to_host(self) -> Tensor | None:
         """Return the result's bytes, or None if they are overwritten or the host has no room for them."""
         if not has_room_for_copies(self.data.nbytes):

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch._subclasses.fake_tensor import FakeTensor
 
 from keepstep.errors import UsageError
+from keepstep.inputs.host_memory import has_room_for_copies
 from keepstep.transparent.collectives import channels
 from keepstep.transparent.collectives.agreement import Agreement
 from keepstep.transparent.collectives.calls import MESSAGES, CollectiveCall, is_replayable, tensors_in
@@ -37,6 +38,7 @@ from keepstep.worker.groups.work import BatchWork, DoneWork
 from keepstep.worker.process import error_classifier
 from keepstep.worker.process.devices import has_current_context
 from keepstep.worker.session.session import Session
+from keepstep.worker.session.timeouts import timeout_s
 
 POLL_S = 0.05  # a failure does not notify the log's condition
 _UNSET_TIMEOUT = torch.distributed.BarrierOptions().timeout
@@ -109,10 +111,33 @@ class Issuer:
         self.timed_out: dict[str, str] = {}
         self.tap: Tap | None = None
         self.redirected: dict[tuple[int, str], Callable[..., Any]] = {}
+        session.groups.any_pending, session.groups.can_retry = lambda: log.pending > 0, self._can_retry
 
     def is_recovering(self) -> bool:
         """Return whether a peer may be late because of a failure."""
-        return self.dispatcher is None or self._groups.aborted or self.agreement is not None
+        if self.dispatcher is None or self._groups.aborted:
+            return True
+        if (agreement := self.agreement) is None:
+            return False
+        # The same workers only need new communicators. A collective that is stuck again must still time out.
+        is_connecting = time.monotonic() - agreement.reached_s < timeout_s(self._session, "communicator")
+        return agreement.has_replacements or is_connecting
+
+    def _can_retry(self) -> bool:
+        """Return whether this rank could replay its segment without a restart, and has no save to repeat."""
+        log = self._log
+        with log.lock:
+            if (
+                log.problems
+                or self.lasting_problems
+                or self.redirected
+                or not (log.retains and log.is_replayable)
+            ):
+                return False
+            buckets = [entry.in_bucket for entry in log.entries() if entry.in_bucket is not None]
+        if buckets and not has_room_for_copies(sum(bucket.data.nbytes for bucket in buckets)):
+            return False
+        return all(bucket.is_intact() for bucket in buckets)
 
     @torch.compiler.disable
     def issue(self, group: LoggedGroup, calls: list[RawCall], mode: Mode) -> Any:

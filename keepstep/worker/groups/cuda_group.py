@@ -160,11 +160,14 @@ class NcclGroup:
             self.connecting = bool(new)
             try:
                 self._fabric.check()
+                reached = torch.cuda.current_stream(self._fabric.device).record_event()
                 native = self._enqueue_group(calls) if grouped else self._enqueue(calls[0])
             finally:
                 self.connecting = False
         for call in calls:
-            call.work.native = native
+            call.work.native, call.work.reached = native, reached
+            call.work.is_message = call.name in ("send", "recv")
+            self._fabric.note_launch(call.work)
         if any(key == "communicator" for key, _ in new):
             with contextlib.suppress(AttributeError, RuntimeError), torch.cuda.device(self._fabric.device):
                 self._communicator = self.backend._comm_ptr()

@@ -20,6 +20,8 @@ class Communicators(Protocol):
     retries_steps: bool
     aborting: threading.Event
 
+    def note_launch(self, work: DeviceWork) -> None: ...
+
     def check(self) -> None: ...
 
     def fail(self, error: Exception) -> None: ...
@@ -49,6 +51,9 @@ class DeviceWork:
         self._preserved = None if preserved is None else (preserved.data, preserved.data.clone())
         self.native: Any = None  # PyTorch's handle, until a stream waits: it keeps the tensors alive
         self.event: Any = None  # follows the operation on the first stream that waited
+        self.reached: Any = None  # an event that precedes the operation on the stream that launched it
+        self.is_message = False
+        self._outcome: Any = None  # a future that PyTorch's watchdog completes; it holds no tensors
         self._succeeded = False
 
     def block_stream(self) -> None:
@@ -62,6 +67,7 @@ class DeviceWork:
             elif (native := self.native) is not None:
                 native.block_current_stream()  # after an error, `wait` would abort the communicator
                 self._restore_if_aborted()
+                self._outcome = native.get_future_result()
                 self.event, self.native = stream.record_event(), None
         except RuntimeError as error:
             self._fabric.fail(error)
@@ -99,6 +105,10 @@ class DeviceWork:
         except RuntimeError as error:
             fabric.fail(error)
             return True
+
+    def has_ended(self) -> bool:
+        """Like `is_completed`, but also true if only other kernels keep the waiting stream from the result."""
+        return self.is_completed() or (self._outcome is not None and self._outcome.done())
 
     def _note_error(self, native: Any) -> None:
         """Tell the fabric if PyTorch has completed the operation with an error, while its kernel still waits."""

@@ -31,7 +31,7 @@ import time
 import weakref
 from array import array
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -47,6 +47,7 @@ OPERATION_TIMEOUT = timedelta(days=7)
 # By this time every live member has received the new generation.
 HOLD_S = 5.0
 POLL_S = 0.005
+_TCP_BYTE_COUNTS = slice(120, 136)  # tcpi_bytes_acked and tcpi_bytes_received in struct tcp_info
 
 # The destructors of devices and groups join their threads. A forked child (a DataLoader worker) inherits the
 # objects without the threads, so it must never free them, even by garbage collection.
@@ -165,6 +166,30 @@ class GlooFabric:
         if not self._is_watched:
             self._is_watched = True
             watch(self._connections(), self._hung_up)
+
+    def is_held_up_locally(self) -> bool:
+        """Return whether this rank has issued a collective that it is not yet ready to run."""
+        return False
+
+    def activity(self) -> Hashable:
+        """Return a value that changes whenever a collective advances, or None while gloo is computing."""
+        threads = {task: state for task, state in _thread_states().items() if state[1]}  # not the event loop
+        if any(state != "S" for state, _ in threads.values()):
+            return None
+        counts = {}
+        for descriptor, inode in _descriptors():
+            with contextlib.suppress(OSError):
+                # With this type, Python does not apply the script's default timeout to the borrowed descriptor.
+                borrowed = socket.socket(
+                    socket.AF_INET6, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, descriptor
+                )
+                try:
+                    info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTE_COUNTS.stop)
+                    if self._is_connection(borrowed):
+                        counts[inode] = info[_TCP_BYTE_COUNTS]
+                finally:
+                    borrowed.detach()
+        return frozenset(threads.items()), frozenset(counts.items())
 
     def abort(self) -> int:
         """Shut down this generation's connections, and return how many were open. Safe to call again."""

@@ -9,7 +9,8 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterable
+import weakref
+from collections.abc import Callable, Hashable, Iterable
 from typing import Any
 
 import torch
@@ -69,6 +70,7 @@ class NcclFabric(GlooFabric):
         self.may_abort: Callable[[], bool] = lambda: True  # polled before the communicators are aborted
         self.on_device_error: Callable[[Exception], None] = lambda error: None
         self._aborted_flag: torch.Tensor | None = None
+        self._launched: weakref.WeakKeyDictionary[DeviceWork, None] = weakref.WeakKeyDictionary()  # in order
 
     def connect(
         self, store: dist.Store, rank: int, size: int, connect_timeout_s: float, requested: Any = None
@@ -119,6 +121,33 @@ class NcclFabric(GlooFabric):
         if self.failure or self.aborting.is_set():
             self._aborted_flag.fill_(True)
         return self._aborted_flag.to(self.device, non_blocking=True)
+
+    # ---- progress -------------------------------------------------------------------------------
+
+    def note_launch(self, work: DeviceWork) -> None:
+        self._launched[work] = None
+
+    def _running(self) -> list[DeviceWork]:
+        works = (reference() for reference in self._launched.keyrefs())
+        return [work for work in works if work is not None and not work.has_ended()]
+
+    def is_held_up_locally(self) -> bool:
+        """Return whether NCCL is connecting, or the GPU has yet to reach the oldest collective. Selects the GPU."""
+        if any(group.connecting or group.in_rendezvous for group in self.groups):
+            return True
+        if self._launched:
+            torch.cuda.set_device(self.device)
+        for work in self._running():
+            if not work.reached.query():
+                return True
+            # Later ones may wait for this collective. A receive, however, may be posted long before its send.
+            if not work.is_message:
+                break
+        return False
+
+    def activity(self) -> Hashable:
+        on_host = super().activity()
+        return None if on_host is None else (on_host, len(self._running()))
 
     # ---- waiting --------------------------------------------------------------------------------
 

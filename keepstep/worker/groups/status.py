@@ -69,6 +69,9 @@ class GroupStatus:
         self.fabric: GlooFabric | None = None
         self.on_failure: Callable[[str], None] = lambda reason: None
         self.on_aborted: Callable[[bool], None] = lambda lost: None
+        # Each mode answers these for the thread of `StallWatch`.
+        self.any_pending: Callable[[], bool] = lambda: False
+        self.can_retry: Callable[[], bool] = lambda: False  # in a new generation, without a restart
         _statuses.add(self)
 
     def set_state(

@@ -25,6 +25,7 @@ from keepstep.worker.session.recovery_steps import open_fabric, rendezvous
 from keepstep.worker.session.session import Session
 from keepstep.worker.session.shutdown import ExitHooks
 from keepstep.worker.session.spare_check import SpareCheck
+from keepstep.worker.session.stall_watch import StallWatch
 from keepstep.worker.session.timeouts import timeout_s
 
 
@@ -38,6 +39,7 @@ def start_session(
     session.subscribe(DumpStacks, lambda _: exit_hooks.dump_stacks())
     session.subscribe(CheckSpare, lambda _: spare_check.recheck())
     session.start()
+    StallWatch(session).start()
     session.link.send(ModeChosen(worker=session.worker, mode=mode))
     enter_init(session)
     configure_multiprocessing(os.path.dirname(session.identity.socket_path), session.identity.segment_path)

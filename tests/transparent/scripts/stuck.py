@@ -48,6 +48,9 @@ def before_forward(step):
     if CASE == "receives":
         dist.recv(torch.zeros(1), src=peer)
         dist.send(torch.zeros(1), dst=peer)
+    if CASE == "roots":
+        _set_pg_timeout(timedelta(seconds=25))
+        dist.broadcast(torch.zeros(10_000), src=peer)
     if CASE == "new-group" and rank == 0:
         dist.new_group([0, 1], timeout=TIMEOUT)
     if CASE == "loop" and rank == 0:

@@ -252,3 +252,43 @@ def test_collection_at_job_end_finishes_or_times_out() -> None:
         assert len(notes) == 1
 
     run(scenario)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "condition", ["stuck", "unprotected", "recovering", "disabled", "partitioned", "active", "moved"]
+)
+def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> None:
+    class StalledNodes(Nodes):
+        def _answer(self, node: str, what: str, about: Mapping[str, Any]) -> Answer:
+            summary = json.loads(super()._answer(node, what, about).data) | {
+                "marker": len(self.asked) if condition == "moved" else 1,
+                "stalled_s": 0.0 if (node, condition) == ("b", "active") else 1000.0,
+                "reached": (node, condition) != ("b", "partitioned"),
+            }
+            return Answer(request=1, ok=True, data=json.dumps(summary).encode())
+
+    async def scenario() -> None:
+        nodes, events = StalledNodes(*(rank_state(rank, 5) for rank in range(3))), []
+        job = {
+            "state": "recovering" if condition == "recovering" else "running",
+            "protection": {"on": condition != "unprotected"},
+            "nodes": [{"node": node, "peer": node} for node in "ab"],
+            "moves": [],
+            "world_size": 3,
+            "generation": 4,
+        }
+        detector = StallDetector(
+            ask_all=nodes.ask_all,
+            nodes=lambda: ["a", "b"],
+            log_line=lambda *_: None,
+            fail=events.append,
+            hang_timeout_s=0 if condition == "disabled" else None,
+            snapshot=lambda: job,
+        )
+        detector.on_event(progress(7))
+        await wait_until_async(lambda: len(nodes.requests("positions")) >= 8)
+        detector.close()
+        assert [(event.worker, event.generation) for event in events] == [(10, 4)] * (condition == "stuck")
+
+    run(scenario)

@@ -9,6 +9,7 @@ import pytest
 from tests.support.tensor_ranks import LARGE, Job, Script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["equal", "differs", "disconnects", "lacks a tensor", "unneeded"])
 def test_result_does_not_depend_on_the_other_replica(other):
     job = Job(Script, LARGE)
