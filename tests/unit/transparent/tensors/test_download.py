@@ -20,6 +20,8 @@ def test_result_does_not_depend_on_the_other_replica(other):
     average = extra.script.optimizers[0].state[weight]["exp_avg_sq"].numpy()  # no guard sees its writes
     if other == "lacks a tensor":
         average += 1
+        # It would take the other ranks' tensors in this process for its script's backups.
+        extra.tensors._served.retention._search = lambda layout, regions: {}
     job.offer(extra)
     if other == "differs":
         average += 1
