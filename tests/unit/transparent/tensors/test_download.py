@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from keepstep.transparent.tensors import memory
 from tests.support.tensor_ranks import LARGE, Job, Script
 
 
@@ -23,8 +24,10 @@ def test_result_does_not_depend_on_the_other_replica(other):
         # It would take the other ranks' tensors in this process for its script's backups.
         extra.tensors._served.retention._search = lambda layout, regions: {}
     job.offer(extra)
-    if other == "differs":
-        average += 1
+    if other == "differs":  # in every chunk, but in no sample
+        for region in extra.tensors.layout.regions:
+            if region.data.nbytes == weight.nbytes:
+                region.data.numpy()[1 :: weight.nbytes // memory.SAMPLE_BYTES | 1] ^= 1
     has_sent = threading.Event()
 
     def on_chunk(count):
