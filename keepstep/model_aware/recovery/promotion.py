@@ -104,8 +104,10 @@ class Promotion:
         session = self._session
         modules = with_wrappers(session.protected.modules.values())
         resets.reset(modules)
-        reranker = Reranker(list(session.groups), modules)
+        # A reranker scans the heap. At the switch of a migration, all ranks would wait for that.
+        reranker = functools.cache(lambda: Reranker(list(session.groups), modules))
         if session.announced is None and session.prepare is None:
+            reranker()
             exit_if_child_read_rank(session)
             session.segment.enter(Phase.PARKED)
             held = held_bytes(device_of(session))
@@ -115,13 +117,13 @@ class Promotion:
             priority.deprioritize()
             assert session.prepare is not None
             if session.prepare.rank != self._warmup_rank:
-                self._change_rank(reranker, session.prepare.rank)
+                self._change_rank(reranker(), session.prepare.rank)
             return False
         priority.restore_priority()
         rank = generation.rank_of(session.worker)
         assert rank is not None
         if rank != self._warmup_rank:
-            self._change_rank(reranker, rank)
+            self._change_rank(reranker(), rank)
             session.dispatch(CopyStarted())  # any pre-copied state belongs to another rank
         set_rank_environment(rank)
         session.learn_shard()

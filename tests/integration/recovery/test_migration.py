@@ -66,7 +66,12 @@ def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Pa
     arguments, ranks, kind, rank = CASES[name]
     baseline = reference(references, arguments, ranks)
     with paused_job(
-        tmp_path, arguments, ranks=ranks, spares=1 if kind else 0, KEEPSTEP_SLOTS=str(ranks + 1)
+        tmp_path,
+        arguments,
+        ranks=ranks,
+        spares=1 if kind else 0,
+        KEEPSTEP_SLOTS=str(ranks + 1),
+        TEST_LOG_HEAP_SCANS="1",
     ) as job:
         job.ready(kind)
         # The copy cannot finish while the job is paused, so the command's polling cannot miss that phase.
@@ -84,6 +89,9 @@ def test_migration_recomputes_no_steps(name: str, references: Path, tmp_path: Pa
     assert incident["steps_lost"] == incident["steps_recomputed"] == 0 and incident["bit_exact"]
     (moved,) = incident["evidence"]["moves"]
     assert (moved["rank"], moved["source"], moved["target"]) == (rank, first[rank], target)
+    target_log = (ended.run_dir / "logs" / f"worker-{target}.stderr").read_text()
+    scans = target_log.count("heap scan in keepstep.model_aware")
+    assert scans == (kind == "hot"), "only an idle spare has time for one"
     update_differs = "--live-only" in arguments
     assert ("could not verify the last step's update" in ended.worker_log()) == update_differs, (
         ended.worker_log()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
+import sys
 import time
 from collections import OrderedDict
 from functools import partial
@@ -129,6 +130,11 @@ def pause(permit: Path, step: int, limit_s: float = 120.0) -> None:
         time.sleep(0.01)
 
 
+def log_heap_scan(event: str, arguments: object) -> None:
+    if event == "gc.get_objects":
+        print("heap scan in", sys._getframe(1).f_globals["__name__"], file=sys.stderr)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--parallel", default="ddp", choices=["ddp", "hsdp", "tp", "pp", "plain"])
@@ -181,6 +187,8 @@ def main() -> None:
     arguments = parser.parse_args()
 
     torch.set_num_threads(1)
+    if "TEST_LOG_HEAP_SCANS" in os.environ:
+        sys.addaudithook(log_heap_scan)
     run = keepstep.init(symmetric=arguments.symmetric)
     torch.manual_seed(7)
     net = Net(arguments.width, arguments.depth, arguments.norm, arguments.sparse)
