@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import importlib.util
 import os
 import shutil
@@ -21,6 +22,7 @@ from keepstep.core.state.launch import BOOTSTRAP_VARIABLE
 from keepstep.exit_codes import EXIT_WARMUP_FAILED
 from keepstep.transparent import launch, spare
 from keepstep.transparent.checkpointing import start as checkpoint_start
+from keepstep.transparent.collector import collector_paused
 from keepstep.worker.process import script_runner
 from keepstep.worker.process.patching import replace_function
 from keepstep.worker.session import rank_environment, spare_start
@@ -53,10 +55,15 @@ class _AfterImport:
 
         def exec_module(module: ModuleType) -> None:
             del vars(loader)["exec_module"]
-            execute(module)
-            if self in sys.meta_path:
-                sys.meta_path.remove(self)
-                self._then()
+            # These imports create little garbage, so one collection can replace hundreds.
+            collects = gc.isenabled()
+            with collector_paused():
+                execute(module)
+                if self in sys.meta_path:
+                    sys.meta_path.remove(self)
+                    self._then()
+                if collects:
+                    gc.collect()
 
         vars(loader)["exec_module"] = exec_module
         return spec
