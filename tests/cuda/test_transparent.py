@@ -32,7 +32,10 @@ UNMODIFIED = SCRIPTS / "unmodified.py"
 
 def test_ddp_and_other_collectives(tmp_path: Path) -> None:
     kills = [Kill(2, ranks=(2,), at="before backward"), Kill(6, ranks=(0,), at="communicated")]
-    check(tmp_path, JobDescription(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120), kills)
+    job = JobDescription(UNMODIFIED, ["10"], ranks=3, baseline="keepstep", timeout_s=120)
+    logs = [path.read_text() for path in check(tmp_path, job, kills).run_dir.glob("logs/*.stderr")]
+    # The script's is_available() leaves NVML's device file open, which must not stop spares from running ahead.
+    assert logs and not any("initialized a GPU driver" in log for log in logs)
 
 
 def test_every_collective_is_replayed_or_restarts_its_rank(tmp_path: Path) -> None:
@@ -75,6 +78,23 @@ def fail_communicator_while_a_peer_is_busy() -> None:
 def test_nccl_error_aborts_nothing_before_all_logs_are_frozen(stub: Lane) -> None:
     job = stub.run(fail_communicator_while_a_peer_is_busy)
     assert job.status == 0 and [one["steps_lost"] for one in job.ledger("incident_closed")] == [0], job.output
+
+
+def train_with_rank_1_compiled() -> None:
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+    dist.init_process_group("nccl")
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(4, 4).cuda())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    loss_of = torch.compile(lambda outputs: outputs.sum(), backend="eager", disable=dist.get_rank() == 0)
+    for _ in range(4):
+        loss_of(model(torch.ones(4, device="cuda"))).backward()
+        optimizer.step()
+
+
+def test_compiled_rank_names_the_gpu_for_which_spares_must_fill_caches(lane: Lane) -> None:
+    job = lane.run(train_with_rank_1_compiled)
+    sources = [note for note in job.ledger("note") if note.get("check") == "source"]
+    assert {note["rank"]: note["traits"][3:] for note in sources} == {0: [], 1: ["cuda:1"]}, job.output
 
 
 def test_hsdp_restarts_the_ranks_that_have_communicated(tmp_path: Path) -> None:

@@ -54,6 +54,7 @@ JOBS = [
 ]
 NOT_DRILLED_HERE = {
     "arrow_readers.py": "drilled in test_data.py",
+    "cached.py": "drilled in test_caches.py",
     "collectives.py": "sends clocks and random ids on purpose",
     "corrupted.py": "corrupts a weight on purpose",
     "drill_results.py": "fails its drills on purpose",

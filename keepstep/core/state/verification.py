@@ -43,6 +43,10 @@ class Verification:
         drill_skipped: Why the latest drill had no result.
         crashes: Rank -> how many of its drills have crashed since the last one with a result.
         next_drill_s: None if the time is yet to be chosen, as after a controller restart.
+        cached: Node -> the ranks that have run there, as a worker or in a drill, and so have filled its caches.
+        cache_attempts: (node, rank) -> how many drills have been started to fill those caches.
+        next_cache_drill_s: The earliest time for another such drill.
+        cache_drill: The next one's spare and rank. It is chosen again when `cache_drill_key` no longer matches.
     """
 
     census_passed: set[int] = field(default_factory=set)
@@ -61,6 +65,11 @@ class Verification:
     running: RunningDrill | None = None
     next_drill_s: float | None = None
     retry_s: float = FIRST_RETRY_S
+    cached: dict[str, set[int]] = field(default_factory=dict)
+    cache_attempts: dict[tuple[str, int], int] = field(default_factory=dict)
+    next_cache_drill_s: float = 0.0
+    cache_drill: tuple[int, int] | None = None
+    cache_drill_key: object = None
 
     def census(self, world_size: int) -> str:
         """Return "passed", "failed" or "pending"."""
@@ -126,6 +135,7 @@ class Verification:
         """Return what still holds once all ranks have started again. They run the same script."""
         return Verification(
             drills=self.drills,
+            cached=self.cached,
             unrestorable=self.unrestorable,
             state_differs=self.state_differs,
             steps_differ=self.steps_differ,
@@ -162,4 +172,6 @@ class Verification:
             case "drill", outcome:
                 result = body.get("result", PASSED if outcome == "passed" else STATE_DIFFERS)
                 self.record_drill(int(body["rank"]), str(result), str(body.get("detail", "")))
+        if "node" in body:
+            self.cached.setdefault(str(body["node"]), set()).add(int(body["rank"]))
         self.drills = max(self.drills, int(body.get("drill", 0)))

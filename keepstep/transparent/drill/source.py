@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sys
 import threading
 import time
 import traceback
@@ -34,6 +35,7 @@ def traits_of(rank: int, script: ScriptState) -> tuple[str, ...]:
     """Return the rank's role, a digest of what its setup has built, and one of its parameters' shapes.
 
     Call it after a capture. Values and sizes of data are left out, because they differ on every rank.
+    A rank that has compiled code for a GPU adds its devices, whose indices are part of Inductor's cache keys.
     """
     role = "first" if rank == 0 else "first on its node" if os.environ.get("LOCAL_RANK") == "0" else "other"
     image, layout = script.heap.image(), script.tensors.layout
@@ -49,7 +51,10 @@ def traits_of(rank: int, script: ScriptState) -> tuple[str, ...]:
             )
     parameters = {} if layout is None else layout.parameters
     shapes = (f"{name}/{tensor.dtype}/{tuple(tensor.shape)}" for name, tensor in parameters.items())
-    return role, _digest(sorted(built)), _digest(shapes)
+    counters = getattr(sys.modules.get("torch._dynamo.utils"), "counters", {})
+    has_compiled = counters.get("stats", {}).get("unique_graphs")
+    devices = {str(tensor.device) for tensor in parameters.values() if has_compiled and tensor.is_cuda}
+    return role, _digest(sorted(built)), _digest(shapes), *sorted(devices)
 
 
 def _digest(parts: Iterable[str]) -> str:

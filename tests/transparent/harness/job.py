@@ -22,7 +22,7 @@ class JobDescription:
             KEEPSTEP_TEST_PRELOAD=0.
         launcher: The words before the script in a command that starts the ranks itself. It is the baseline too.
         options: More flags for `keepstep run`.
-        environment: More variables, for the baseline too.
+        environment: More variables, for the baseline too. `{node}` stands for the node's name.
         inputs: Files that exist in the working directory before the job starts.
         volatile: Patterns of output files that must exist, but whose content may differ.
         ignored: Patterns of output files that are not compared at all.

@@ -132,9 +132,8 @@ class Launch:
             command = as_user(list(command))
         console = self.folder / f"{name}.txt"
         console.write_bytes(b"")
-        self._commands[name] = spawn(
-            command, console, self._environment | {"TEST_NODE": name}, cwd=self.outputs
-        )
+        variables = {key: value.replace("{node}", name) for key, value in self._environment.items()}
+        self._commands[name] = spawn(command, console, variables | {"TEST_NODE": name}, cwd=self.outputs)
 
     def _controller_url(self) -> str:
         return wait_until(

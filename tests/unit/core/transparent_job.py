@@ -9,12 +9,14 @@ from keepstep.core.state.launch import BEFORE_INIT
 from tests.unit.core.harness import Job, of
 
 
-def launched(world_size: int = 2, spares: int = 1, max_restarts: int | None = None, **config) -> Job:
+def launched(
+    world_size: int = 2, spares: int = 1, max_restarts: int | None = None, slots: int = 0, **config
+) -> Job:
     """Return a job whose ranks run a script that has not chosen a mode."""
     budget = {"default_restart_budget": True} if max_restarts is None else {"max_restarts": max_restarts}
     config = {"expects_init": False, "transparent": True, **budget, **config}
     job = Job(JobMachine(JobConfig(world_size=world_size, spares=spares, **config)))
-    job.send(AgentJoined(node="here", slots=world_size + spares))
+    job.send(AgentJoined(node="here", slots=slots or world_size + spares))
     return job
 
 

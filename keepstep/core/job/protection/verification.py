@@ -3,6 +3,8 @@
 A snapshot cannot be known to be complete. A recovery is labelled bit-exact only if a census has passed on every
 rank and a drill has passed for each kind of rank, and is otherwise unverified. A drill that cannot restore its rank
 turns protection off until another one can. A failure is then still given to a spare, because the attempt may succeed.
+
+A drill also fills the download and compiler caches of its node, so every node with a spare gets its own drills.
 """
 
 from __future__ import annotations
@@ -27,6 +29,8 @@ MAX_DETAIL_CHARS = 2000
 _CONSEQUENCE = "Training continues; recoveries are unverified"
 BYTES_PER_INTERVAL = 4 << 30  # at 1.2 GB/s, copying this much takes 0.1% of the default hour
 MAX_KINDS = 16  # the first drills run back to back
+KIND_TRAITS = 3  # further traits only tell which ranks need the same cache entries
+CACHE_DRILL_BYTES_PER_S = 12e6  # at 1.2 GB/s, the copies for drills that fill caches take 1% of the time
 UNRESTORABLE_RETRY_S = 60.0  # the least pause before a rank that could not be restored is tried again
 _RESULTS = {
     "passed": PASSED,
@@ -66,11 +70,21 @@ def _add_source(state: JobState, event: CensusTaken, rank: int) -> None:
     found, address = state.verification, event.drill_address
     found.addresses[event.worker] = address
     traits = found.traits.setdefault(rank, event.traits)
-    _note(state, "source", "found", worker=event.worker, rank=rank, address=address, traits=list(traits))
+    facts = {"worker": event.worker, "rank": rank, "address": address, "traits": list(traits)}
+    _note(state, "source", "found", **facts, **_record_caches(state, event.worker, rank))
     if rank in found.unrestorable:  # a replacement may have restored it after all
         found.next_drill_s, found.retry_s = None, FIRST_RETRY_S
     if len(found.traits) == state.config.world_size and not found.first_ranks:
         _choose_first_ranks(state)
+
+
+def _record_caches(state: JobState, number: int, rank: int) -> dict[str, str]:
+    """Record that `rank` has run on a worker's node, and return the fields for the ledger's note."""
+    if (worker := state.members.workers.get(number)) is None:
+        return {}
+    state.verification.cached.setdefault(worker.node, set()).add(rank)
+    state.verification.cache_drill_key = None
+    return {"node": worker.node}
 
 
 def _choose_first_ranks(state: JobState) -> None:
@@ -79,16 +93,22 @@ def _choose_first_ranks(state: JobState) -> None:
     found, workers = state.verification, state.newest.ranks
     ranks = sorted(found.traits, key=lambda rank: (not found.addresses.get(workers[rank]), rank))
     kinds: dict[tuple[str, ...], int] = {}
-    for count in range(max(map(len, found.traits.values())), -1, -1):
+    for count in range(KIND_TRAITS, -1, -1):
         kinds = {found.traits[rank][:count]: rank for rank in reversed(ranks)}
         if len(kinds) <= MAX_KINDS:
             break
     found.first_ranks = tuple(sorted(kinds.values()))
     _note(state, "kinds", "chosen", ranks=list(found.first_ranks))
-    if (layouts := len(set(found.traits.values()))) > len(kinds):
+    if (layouts := len({traits[:KIND_TRAITS] for traits in found.traits.values()})) > len(kinds):
         state.log(
             f"the ranks have {layouts} different state layouts, which is more than the limit of {MAX_KINDS} first "
             f"drills: these cover {len(kinds)} broader kinds of rank, and later drills take all ranks in turn",
+            "warning",
+        )
+    elif (variants := len({traits[1:] for traits in found.traits.values()})) > MAX_KINDS:
+        state.log(
+            f"the ranks compile {variants} variants of their code, and spares fill their caches for only "
+            f"{MAX_KINDS}. Put TORCHINDUCTOR_CACHE_DIR on shared storage, so that no replacement has to compile",
             "warning",
         )
 
@@ -115,6 +135,7 @@ def drill_finished(state: JobState, event: DrillFinished, now_s: float) -> None:
     if not awaited:
         return
     found.running, found.drill_skipped = None, ""
+    found.next_cache_drill_s = now_s + event.copied_bytes / CACHE_DRILL_BYTES_PER_S
     if found.pending_ranks():
         found.next_drill_s, found.retry_s = now_s, FIRST_RETRY_S
     elif result == CANNOT_RESTORE:
@@ -138,6 +159,7 @@ def _record_result(state: JobState, event: DrillFinished, result: str, detail: s
     }[result]
     found.record_drill(rank, result, text)
     facts = {"drill": event.drill, "rank": rank, "step": step, "result": result}
+    facts |= _record_caches(state, event.worker, rank)
     if result == PASSED:
         _note(state, "drill", "passed", **facts)
         state.log(text + ("; recoveries are verified" if doubt and not state.doubt() else ""))
@@ -176,10 +198,13 @@ def advance_drills(state: JobState, now_s: float) -> None:
     if found.next_drill_s is None:
         urgent = found.pending_ranks() or found.unrestorable or not found.restored
         found.next_drill_s = now_s + (0.0 if urgent else state.config.drill_interval_s)
-    if now_s < found.next_drill_s or (rank := _next_rank(state)) is None:
+    if now_s < _due_s(state) or (rank := _next_rank(state)) is None:
         return
     assert state.newest is not None
     spare = state.spares()[-1]  # the last one that a recovery would take
+    if (cache_drill := _cache_drill(state)) is not None:
+        spare, rank = state.members.workers[cache_drill[0]], cache_drill[1]
+        found.cache_attempts[spare.node, rank] = found.cache_attempts.get((spare.node, rank), 0) + 1
     found.drills += 1
     timeout_s = state.config.setup_timeout_s
     found.running = RunningDrill(
@@ -199,17 +224,58 @@ def drill_deadlines(state: JobState, now_s: float) -> list[float | None]:
     if found.next_drill_s is None:
         return []
     # A drill that is overdue and cannot start waits for an event, such as a spare becoming idle.
-    is_awaited = found.next_drill_s > now_s or (_may_drill(state) and _next_rank(state) is not None)
-    return [found.next_drill_s] if is_awaited else []
+    due_s = _due_s(state)
+    is_awaited = due_s > now_s or (_may_drill(state) and _next_rank(state) is not None)
+    return [due_s] if is_awaited else []
+
+
+def _due_s(state: JobState) -> float:
+    found = state.verification
+    assert found.next_drill_s is not None
+    if found.drill_skipped or _cache_drill(state) is None:
+        return found.next_drill_s
+    return min(found.next_drill_s, found.next_cache_drill_s)
+
+
+def _cache_drill(state: JobState) -> tuple[int, int] | None:
+    """Return a spare, and a rank whose cache entries its node lacks. Drills that verify the job come first."""
+    found = state.verification
+    if state.newest is None or not found.first_ranks or found.unrestorable or found.pending_ranks():
+        return None
+    spares = {spare.node: spare.number for spare in state.spares()}
+    key = (spares, found.drills, state.newest.number)
+    if key != found.cache_drill_key:  # the choice looks at every rank, and this runs after every event
+        found.cache_drill_key, found.cache_drill = key, _choose_cache_drill(state, spares)
+    return found.cache_drill
+
+
+def _choose_cache_drill(state: JobState, spares: dict[str, int]) -> tuple[int, int] | None:
+    assert state.newest is not None
+    found, workers = state.verification, state.newest.ranks
+    kinds: dict[tuple[str, ...], int] = {}
+    for rank, traits in sorted(found.traits.items()):
+        if len(kinds) < MAX_KINDS and found.addresses.get(workers[rank]):
+            kinds.setdefault(traits[1:], rank)  # without the role
+    choices = []
+    for node, spare in spares.items():
+        present = {found.traits[rank][1:] for rank in found.cached.get(node, ()) if rank in found.traits}
+        for kind, rank in kinds.items():
+            attempts = found.cache_attempts.get((node, rank), 0)
+            if kind not in present and attempts < state.config.start_failure_limit:
+                choices.append((attempts, len(present), spare, rank))
+    # A node's first drill gains the most, since most entries are common to all ranks.
+    return min(choices)[2:] if choices else None
 
 
 def _may_drill(state: JobState) -> bool:
     found = state.verification
-    # Once a state has differed, only the first drills and those that may turn protection on again are worth their cost.
+    # Once a state has differed, the periodic drills are no longer worth their cost.
     return (
         state.config.drill_interval_s > 0
         and bool(found.first_ranks)
-        and bool(not found.state_differs or found.unrestorable or found.pending_ranks())
+        and bool(
+            not found.state_differs or found.unrestorable or found.pending_ranks() or _cache_drill(state)
+        )
         and state.setup_over
         and state.incident is None
         and not state.moves.by_rank

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from keepstep.core.accounting.classify import FailureRecord, classify
 from keepstep.core.actions import Log, StartDrill
-from keepstep.core.events import CensusTaken, DrillFinished, RecoveryInexact
+from keepstep.core.events import AgentJoined, CensusTaken, DrillFinished, RecoveryInexact
 from keepstep.exit_codes import EXIT_UNPROTECTED
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
@@ -233,3 +233,50 @@ def test_a_drill_that_copies_much_delays_the_next() -> None:
     )
     assert not of(StartDrill, job.advance_time(3 * 3600 - 10))
     assert of(StartDrill, job.advance_time(20))
+
+
+def with_spare_nodes(traits: list[tuple[str, ...]]) -> Job:
+    """Return a job whose spares are on two further nodes, and whose first drill has started."""
+    job = training(world_size=len(traits), spares=2, slots=len(traits))
+    for node in ("a", "b"):
+        job.send(AgentJoined(node=node, slots=1))
+        job.advance_time(1)
+        wait_for_ranks(job)
+    report_traits(job, traits)
+    return job
+
+
+def drilled_places(job: Job) -> list[tuple[str, int]]:
+    workers = job.machine.state.members.workers
+    return [(workers[drill.worker].node, drill.rank) for drill in of(StartDrill, job.past)]
+
+
+def test_each_spare_node_fills_its_caches_for_each_device_without_delaying_verification() -> None:
+    job = with_spare_nodes([("other", "setup", "shapes", f"cuda:{rank % 2}") for rank in range(4)])
+    for _ in range(4):
+        finish_drill(job, "passed")
+        assert verification(job)["verified"]
+    job.advance_time(1)
+    assert drilled_places(job) == [("b", 0), ("a", 0), ("a", 1), ("b", 1)]
+    cached = after_controller_restart(job).machine.state.verification.cached
+    assert cached == {"here": {0, 1, 2, 3}, "a": {0, 1}, "b": {0, 1}}
+
+
+def test_drills_that_fill_caches_are_spaced_by_what_they_copy() -> None:
+    job = with_spare_nodes([("other",)] * 2)
+    [drill] = of(StartDrill, job.past)
+    job.send(DrillFinished(worker=drill.worker, drill=1, rank=0, outcome="passed", copied_bytes=120_000_000))
+    job.advance_time(9)
+    assert drilled_places(job) == [("b", 0)]
+    job.advance_time(2)
+    assert drilled_places(job) == [("b", 0), ("a", 0)]
+
+
+def test_a_node_that_cannot_fill_its_caches_does_not_hold_up_other_drills() -> None:
+    job = with_spare_nodes([("other",)] * 2)
+    finish_drill(job, "passed")
+    for pause_s in (5, 10, 20):
+        finish_drill(job, "skipped", "no memory")
+        assert job.machine.state.verification.running is None
+        job.advance_time(pause_s + 0.1)
+    assert [node for node, _ in drilled_places(job)] == ["b", "a", "a", "a", "b"]

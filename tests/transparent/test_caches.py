@@ -1,0 +1,65 @@
+"""Idle spares fill their nodes' caches, so that a replacement downloads and compiles nothing."""
+
+import dataclasses
+import io
+
+import pytest
+import torch
+
+from tests.transparent.harness import (
+    Call,
+    JobDescription,
+    Kill,
+    assert_equivalent,
+    run_baseline,
+    run_protected,
+)
+from tests.transparent.harness.drills import DRILLS, Drills
+
+SPARE_NODES = ("node2", "node3")
+
+
+def entries(cache):
+    files = (path for path in cache.rglob("*") if path.is_file() and path.suffix not in (".lock", ".pyc"))
+    return {str(path.relative_to(cache)): path.stat().st_mtime_ns for path in files}
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    ("sandbox", "arguments", "expected"),
+    [
+        pytest.param("auto", [], ["weights.pt", "fxgraph/"], id="graphs"),
+        pytest.param(
+            "redirect", ["full"], [".arrow", ".so"], id="kernels and datasets", marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_a_replacement_adds_nothing_to_the_caches_of_a_spare_node(tmp_path, sandbox, arguments, expected):
+    torch.save({"weight": torch.eye(4)}, weights := io.BytesIO())
+    homes, before = tmp_path / "homes", {}
+    for node in ("launcher", *SPARE_NODES):
+        (homes / node).mkdir(parents=True)
+    for node in ("node0", "node1"):  # the ranks reuse what the baseline has compiled
+        (homes / node).symlink_to("launcher")
+    caches = {
+        name: f"{homes}/{{node}}/{name}" for name in ("TORCH_HOME", "HF_HOME", "TORCHINDUCTOR_CACHE_DIR")
+    }
+    job = JobDescription(
+        "cached.py",
+        arguments,
+        environment={**caches, "KEEPSTEP_SANDBOX": sandbox, "TORCHINDUCTOR_COMPILE_THREADS": "1"},
+        inputs={"weights.pt": weights.getvalue(), "lines.txt": b"a\nb\n"},
+        timeout_s=600,
+    )
+    baseline = run_baseline(tmp_path / "baseline", job)
+
+    def list_caches(run_dir):
+        before.update({node: entries(homes / node) for node in SPARE_NODES})
+
+    plan = [Drills(count=3), Call(0, list_caches, pace_s=60), Kill(node=True)]
+    outcome = run_protected(tmp_path, dataclasses.replace(job, nodes=2, spares=2, options=DRILLS), plan)
+
+    assert_equivalent(baseline, outcome)
+    for node in SPARE_NODES:
+        assert all(any(part in name for name in before[node]) for part in expected), before
+        assert entries(homes / node) == before[node]
