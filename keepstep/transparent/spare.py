@@ -18,6 +18,7 @@ from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
+from keepstep.wire import background
 from keepstep.worker.process import local_rank
 from keepstep.worker.session import rank_environment, spare_start
 
@@ -33,6 +34,7 @@ class _Spare:
         self._waiter = spare_start.RankWaiter(self._on_message)
         self._drills = DrillLauncher(self._waiter.send)
         self._marker = Path(os.environ["KEEPSTEP_PAGE"]).with_name(_WAIT_AT_START)
+        self._background = background.mark(self._marker.parent, background.SPARE, os.getpid())
         self._ran_ahead = False
         self._set_nvml_check = False
 
@@ -49,6 +51,7 @@ class _Spare:
             os.environ[_NVML_CHECK], self._set_nvml_check = "1", True
 
     def _wait(self) -> int:
+        self._background.unmark()
         if self._ran_ahead and not rank_environment.local_rank_is_virtual():
             self._exit_if_device_order_is_fixed()
         _prepare_census()

@@ -12,6 +12,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from keepstep.agent.tasks import tick
 from keepstep.agent.watchdog.timings import INTERVAL_S, MAX_INTERVAL_S, TimingReporter
@@ -19,6 +20,7 @@ from keepstep.agent.workers import procfs
 from keepstep.agent.workers.counters import phase_name, step_of, validation_error
 from keepstep.agent.workers.membership import AnnouncedMembership
 from keepstep.agent.workers.pool import NodeWorkers, WorkerProcess
+from keepstep.agent.workers.priorities import BackgroundPriorities
 from keepstep.core.detection.hangs import HangConfig, HangDetector, Sample, Suspicion
 from keepstep.core.events import HealthSeen, NodeProgressed
 
@@ -87,6 +89,7 @@ class Sampler:
         self._reported_published = -1
         self._children_due_s = 0.0
         self._timings = TimingReporter(node, announcements.rank_of)
+        self._priorities = BackgroundPriorities()
 
     def set_hang_timeout(self, timeout_s: float | None) -> None:
         """Apply the job's `--hang-timeout`. None keeps the configured limit."""
@@ -108,6 +111,7 @@ class Sampler:
                 if (timed := self._timings.report(self._workers.living(), now_s)) is not None:
                     self._send(timed)
             watched = [worker for worker in self._workers.living() if not worker.killed_on_purpose]
+            self._update_priorities(watched, now_s)
             waited = self._waited_for(watched) | {w.number for w in watched if w.blocks_other_nodes}
             children_s: Mapping[int, float] = {}
             if now_s >= self._children_due_s and (
@@ -146,6 +150,16 @@ class Sampler:
                 return True
             await tick(CHILD_POLL_INTERVAL_S)
         return len(samples) < len(workers)  # one has exited
+
+    def _update_priorities(self, workers: Sequence[WorkerProcess], now_s: float) -> None:
+        if not workers:
+            return
+        spares = list(filter(self._workers.is_spare, workers))
+        ranks = [worker.pid for worker in workers if worker not in spares]
+        # Until one spare is idle, a failure would make all ranks wait for what is left of its start.
+        covered = any(phase_name(spare.segment) == "PARKED" for spare in spares)
+        needed = [] if covered else [spare.pid for spare in spares]
+        self._priorities.update(Path(workers[0].segment.path).parent, ranks, needed, now_s)
 
     def _waited_for(self, watched: Iterable[WorkerProcess]) -> set[int]:
         """Return the ranks' workers that are furthest behind, provided that another one is ahead."""

@@ -12,12 +12,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 from keepstep.core.actions import StartDrill
 from keepstep.core.events import DrillFinished
 from keepstep.transparent import launch, sandbox
 from keepstep.transparent.drill import room
 from keepstep.transparent.drill.outcome import LOG_NAME, MAX_OUTCOME_BYTES, DrillReport
+from keepstep.wire import background
 
 EXIT_TIMEOUT_S = 10.0
 _POLL_S = 0.1
@@ -60,7 +62,8 @@ class DrillLauncher:
         with self._lock:
             process, self._process = self._process, None
             if process is not None:
-                _kill(process)
+                with background.unmarked(_segment_dir(), process.pid):  # exiting takes CPU time too
+                    _kill(process)
 
     def _await_outcome(
         self, order: StartDrill, process: subprocess.Popen[bytes], link: socket.socket
@@ -121,7 +124,7 @@ def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
     original = launch.original()
     arguments = [str(descriptor), str(order.rank), order.address, *original.command]
     with open(os.path.join(original.environment["KEEPSTEP_RUN_DIR"], "logs", LOG_NAME), "wb") as log:
-        return sandbox.start_outside(
+        process = sandbox.start_outside(
             [sys.executable, "-u", "-m", "keepstep.transparent.drill_main", *arguments],
             env=original.environment,
             cwd=original.directory,
@@ -131,6 +134,12 @@ def _spawn(order: StartDrill, descriptor: int) -> subprocess.Popen[bytes]:
             pass_fds=(descriptor,),
             start_new_session=True,
         )
+    background.mark(_segment_dir(), background.DRILL, process.pid)
+    return process
+
+
+def _segment_dir() -> Path:
+    return Path(os.environ["KEEPSTEP_PAGE"]).parent
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:

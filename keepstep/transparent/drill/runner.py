@@ -11,6 +11,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 from typing import Any, NoReturn, cast
 
 import torch
@@ -33,11 +34,11 @@ from keepstep.transparent.session import TransparentSession
 from keepstep.transparent.snapshot import Difference, Heap, decode
 from keepstep.transparent.tensors import TensorState
 from keepstep.transparent.warmup import Restored, WarmUp
+from keepstep.wire import background
 from keepstep.wire.messages import Welcome
 from keepstep.wire.shared_memory import WorkerSegment
 from keepstep.wire.tls import TlsFiles
 from keepstep.worker.mirror.rebuild import RebuildError
-from keepstep.worker.process import priority
 from keepstep.worker.process.agent_client import AgentClient, Identity
 from keepstep.worker.session.joining import configure_nccl
 from keepstep.worker.transfer import StateServer, TransferError
@@ -113,11 +114,10 @@ class DrillRunner:
         identity, tls = self._identity, self._tls
         records = RecordCodec(identity.token, identity.job, self._rank)
         try:
-            served = case.download(address, identity.token, records, None if tls is None else tls.client())
+            with background.unmarked(Path(identity.segment_path).parent, os.getpid()):
+                return case.download(address, identity.token, records, None if tls is None else tls.client())
         except (KeepstepError, OSError, MemoryError) as error:
             self._reporter.finish(DrillReport("skipped", f"no step of rank {self._rank} was copied: {error}"))
-        priority.deprioritize_for_good()  # not earlier, because the rank waits for the copy
-        return served
 
     # ---- the script's calls ---------------------------------------------------------------------
 

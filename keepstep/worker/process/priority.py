@@ -21,6 +21,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from keepstep.wire.background import can_raise_priority, threads_of
+
 NICE_INCREMENT = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")
 RETRY_FOR_S, PAUSE_S = (
@@ -47,16 +49,9 @@ def deprioritize() -> None:
     """Lower the CPU priority of this process and its children."""
     global _setting
     if _setting is None:
-        _setting = _lower_priority() if _can_raise_priority() else _one_core()
+        _setting = _lower_priority() if can_raise_priority() else _one_core()
         _change(_setting, _setting.before, _setting.lowered)
         _set_session_nice(NICE_INCREMENT)
-
-
-def deprioritize_for_good() -> None:
-    """Lower the CPU priority without a way back. It needs no privilege, and leaves the process all its cores."""
-    setting = _lower_priority()
-    _change(setting, setting.before, setting.lowered)
-    _set_session_nice(NICE_INCREMENT)
 
 
 def restore_priority() -> None:
@@ -106,43 +101,17 @@ def _one_core() -> _Setting:
     return _Setting(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
 
 
-def _can_raise_priority() -> bool:
-    """Return whether a lowered priority can be raised again. Tested on a temporary thread."""
-    allowed = [False]
-
-    def attempt() -> None:
-        before = os.getpriority(os.PRIO_PROCESS, 0)
-        with contextlib.suppress(OSError):
-            os.setpriority(os.PRIO_PROCESS, 0, min(before + 1, 19))
-            os.setpriority(os.PRIO_PROCESS, 0, before)
-            allowed[0] = True
-
-    thread = threading.Thread(target=attempt, name="keepstep-niceness")
-    thread.start()
-    thread.join()
-    return allowed[0]
-
-
 def _change(setting: _Setting, old: Any, new: Any) -> None:
     """Change the setting from `old` to `new` in all threads. Threads with any other value keep it."""
     for _ in range(PASSES if old != new else 0):
         changed = False
-        for thread in _threads("self"):
+        for thread in threads_of("self"):
             with contextlib.suppress(OSError):  # the thread has exited
                 if setting.read(thread) == old:
                     setting.write(thread, new)
                     changed = True
         if not changed:
             return
-
-
-def _threads(process: str) -> Iterator[int]:
-    """Yield the thread ids of a process and all its descendants."""
-    with contextlib.suppress(OSError):
-        for task in list(Path("/proc", process, "task").iterdir()):
-            yield int(task.name)
-            for child in (task / "children").read_text().split():
-                yield from _threads(child)
 
 
 @contextlib.contextmanager
