@@ -13,6 +13,7 @@ from typing import Protocol
 
 import torch
 
+from keepstep.core.state.generations import changed_ranks
 from keepstep.core.types import Course, Generation, Vote
 from keepstep.core.worker.events import (
     CastVote,
@@ -29,6 +30,8 @@ from keepstep.exit_codes import EXIT_PEER_LOST, EXIT_RESTART_IN_PLACE
 from keepstep.transparent.collectives import Collectives
 from keepstep.transparent.migration import TransparentMigrationSource
 from keepstep.transparent.mirroring.rank_mirror import TransparentMirror
+from keepstep.transparent.mirroring.sources import is_stored
+from keepstep.transparent.mirroring.stash import stash_rank
 from keepstep.transparent.problems import REPLICA_CHECK
 from keepstep.transparent.tensors import TensorState
 from keepstep.wire.shared_memory import Phase
@@ -37,6 +40,8 @@ from keepstep.worker.session.faults import Faults
 from keepstep.worker.session.progress import LoopProgress
 from keepstep.worker.session.recovery_steps import attempt, exchange_votes, open_fabric, rendezvous
 from keepstep.worker.session.session import Released, Session
+
+_CANNOT_REPLAY = "it cannot replay the collectives that the replacement needs"
 
 
 class Receiver(Protocol):
@@ -132,6 +137,7 @@ class RecoveryThread:
         self.migration.before_connect(generation)
         self._tensors.withdraw()
         self._collectives.disconnect()
+        self._restart_if_certain(generation)
         open_fabric(session, generation)
         assert session.store is not None
         self._tensors.before_rendezvous(session.store)
@@ -182,7 +188,7 @@ class RecoveryThread:
         if session.rank in plan.restart:
             if not receives:
                 self._keep_state(generation, sources, plan.restart)
-            self._restart("it cannot replay the collectives that the replacement needs")
+            self._restart(_CANNOT_REPLAY)
         if plan.restart:
             return  # their exits lead to another generation
         self._collectives.abort_old_communicators()
@@ -207,6 +213,27 @@ class RecoveryThread:
                 session.segment.enter(Phase.STEP)
             self._settled, self.verification_due, self._progress.resumption_due = generation, True, True
             session.lock.notify_all()
+
+    def _restart_if_certain(self, generation: Generation) -> None:
+        """Restart while the replacements warm up, if the vote that follows could only lead to the same.
+
+        A rank that has entered the commit barrier stays, because the plan may need its gradients. So does one whose
+        tensors no agent holds. If a replica is stashing them, its exit brings another generation and another call.
+        """
+        session, machine = self._session, self._session.machine
+        with session.lock:
+            if self._settled is None or generation.donors or not session.is_current(generation):
+                return
+            if machine.attempt is not None or machine.needs_mirror or self.migration.stale:
+                return
+            ranks = changed_ranks(self._settled.ranks, generation.ranks)
+            replaced = {rank for rank in ranks if generation.ranks[rank] not in self._settled.donors}
+        if not replaced or not self._collectives.must_restart(replaced):
+            return
+        stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
+        self._keep_state(generation, holders=(), restart={session.rank})
+        if stored_as is not None and is_stored(session, stored_as):
+            self._restart(f"{_CANNOT_REPLAY}, so it does not wait for the warm-up")
 
     def _keep_state(self, generation: Generation, holders: Sequence[int], restart: Set[int | None]) -> None:
         """Make sure that this rank's shard outlives the restart of these ranks. `holders` are workers."""

@@ -9,7 +9,7 @@ The plan is a pure function of the ranks' log states, so every member arrives at
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import dataclass
 
 
@@ -98,6 +98,17 @@ def compute_replay_plan(logs: Sequence[LogState], members: Mapping[str, Collecti
     states = _states_by_channel(logs, members)
     restart = _ranks_to_restart(logs, states)
     return ReplayPlan({name: _plan_channel(states[name], restart) for name in sorted(states)}, restart)
+
+
+def must_restart(log: LogState, members: Mapping[str, Collection[int]], replaced: Set[int]) -> bool:
+    """Return whether the plan restarts a rank that keeps `log`, whatever the other survivors report.
+
+    Args:
+        members: The ranks of every channel in `log`.
+        replaced: The ranks whose workers are new, and so need every channel from its first entry.
+    """
+    trimmed = (name for name, state in log.channels.items() if state.retained_from)
+    return not log.is_replayable or any(not replaced.isdisjoint(members[name]) for name in trimmed)
 
 
 def _states_by_channel(

@@ -10,16 +10,16 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from typing import Any
 
 import torch
 
 from keepstep.core.events import ScriptFailed
 from keepstep.core.types import Generation
-from keepstep.core.worker.replay_plan import ReplayPlan
+from keepstep.core.worker.replay_plan import ChannelState, LogState, ReplayPlan, must_restart
 from keepstep.exit_codes import EXIT_FAILED, EXIT_PEER_LOST
-from keepstep.transparent.collectives import objects
+from keepstep.transparent.collectives import channels, objects
 from keepstep.transparent.collectives.agreement import Agreement, agree
 from keepstep.transparent.collectives.alignment import (
     AlignmentCheck,
@@ -354,6 +354,19 @@ class Collectives:
             return False
         link.fail(f"lost the connection to a rank at {host}")
         return self._session.groups.aborted or self._session.groups.observing
+
+    def must_restart(self, replaced: Set[int]) -> bool:
+        """Return whether the frozen log cannot serve new workers of these ranks. Its problems are left to `agree`."""
+        log, session = self._log, self._session
+        assert session.rank is not None
+        with log.lock:
+            if log.problems:
+                return False
+            states = {
+                name: ChannelState(one.completed, one.retained_from) for name, one in log.channels.items()
+            }
+            own = LogState(session.worker, session.rank, states, log.is_replayable)
+        return must_restart(own, {name: channels.members(name) for name in states}, replaced)
 
     def agree(self, generation: Generation, target_step: int, *, keeps: bool) -> ReplayPlan:
         """Exchange the states of all logs. Only ranks call this, not donors. Store errors propagate.

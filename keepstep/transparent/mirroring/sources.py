@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Mapping
 
@@ -13,17 +14,27 @@ from keepstep.transparent.mirroring.shared_tensors import read_stored
 from keepstep.transparent.mirroring.stash import stashed_lineage
 from keepstep.transparent.tensors.division import shard_of
 from keepstep.worker.mirror.attachments import has_attachment, read_attachment
-from keepstep.worker.mirror.client import MirrorReader
+from keepstep.worker.mirror.client import MirrorError, MirrorReader
 from keepstep.worker.mirror.codec import CODEC
 from keepstep.worker.mirror.rebuild import Rebuilt, reachable, rebuild
 from keepstep.worker.mirror.shard import Shard
 from keepstep.worker.session.recovery_steps import TransferResult
+from keepstep.worker.session.session import Session
 
 
 def restorable(reader: MirrorReader) -> list[Lineage]:
     """Return the lineages to which a replacement can be restored from a mirror."""
     stashed = stashed_lineage(reader)
     return [*reachable(reader), *([] if stashed is None else [stashed])]
+
+
+def is_stored(session: Session, rank: int) -> bool:
+    """Return whether a mirror or stash of `rank` reaches this worker's last update."""
+    found = False
+    for reader in session.mirrors.lookup(rank, None, near=session.identity.node):
+        with contextlib.closing(reader), contextlib.suppress(MirrorError):
+            found = found or session.machine.lineage in restorable(reader)
+    return found
 
 
 class MirrorSource:

@@ -12,7 +12,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from keepstep.core.types import Generation
 from keepstep.core.worker.phase import WorkerPhase as P
+from keepstep.core.worker.replay_plan import must_restart
 from tests.model.mirrors.store import History, Store
 from tests.model.mirrors.transparent import (
     MirroredState,
@@ -20,7 +22,7 @@ from tests.model.mirrors.transparent import (
     TransparentMirrorRules,
     history_of,
 )
-from tests.model.transparent.collectives import rank_of
+from tests.model.transparent.collectives import number_of, rank_of
 from tests.model.transparent.model import Option
 from tests.model.transparent.world import Update, Worker, World
 
@@ -39,6 +41,10 @@ class ParkingRules(TransparentMirrorRules):
     park: bool = True  # park before a restart in place, unless a mirror reaches the step
     index_last: bool = True  # list parked tensors only when all are stored
     keep_parked: bool = True  # keep them after the successor has read them
+    stay_in_barrier: bool = (
+        True  # a rank that has entered the commit barrier does not restart before the vote
+    )
+    park_early: bool = True  # nor does one whose tensors no agent holds
 
 
 class Parked(NamedTuple):
@@ -126,6 +132,29 @@ class ParkingModel(TransparentMirrorModel):
             yield f"w{x} has parked its tensors", partial(self.finish_parking, x=x)
         else:
             yield from super()._recovery_thread(state, x, worker)
+            unseen = state.ledger[number_of(worker) + 1 :]
+            if any(self.is_restart_certain(state, worker, generation) for generation in unseen):
+                yield f"w{x} restarts before the vote", partial(self.restart_early, x=x)
+
+    def is_restart_certain(self, state: ParkingState, worker: Worker, new: Generation) -> bool:
+        machine, rank = worker.machine, rank_of(worker)
+        if rank is None or new.donors or worker.stale or machine.needs_mirror or machine.masked:
+            return False
+        if not machine.has_state or (machine.attempt is not None and self.mirror_rules.stay_in_barrier):
+            return False
+        others = [state.workers[x] for x in new.ranks]
+        replaced = {at for at, other in enumerate(others) if other is None or other.stage == "warm"}
+        log = self.log_state(rank, len(worker.updates), self.reported(worker))
+        return bool(replaced) and must_restart(log, self.members, replaced)
+
+    def restart_early(self, state: ParkingState, x: int) -> None:
+        worker = state.worker(x)
+        rank, history = rank_of(worker), history_of(worker)
+        if history in self.offers(state, rank) or not self.mirror_rules.park_early:
+            state.workers[x] = None
+        else:
+            state.park(rank, Parked(tensors=history))
+            state.change(x, stage="parking")
 
     def finish_parking(self, state: ParkingState, x: int) -> None:
         worker = state.worker(x)

@@ -155,6 +155,8 @@ MUTANTS = {
     "report direct": _without(DIRECT, "output of an aborted collective", report_direct=False),
     "abort late": _without(DIRECT, "output of an aborted collective", abort_late=False),
     "stash last copy": _without(DIRECT, "is lost although", park=False),
+    "stay in barrier": _without(NODE_LOSS, "is lost although", stay_in_barrier=False),
+    "stash before the vote": _without(DIRECT, "is lost although", park_early=False),
     "read replica": _without(DIRECT, "is lost although", read_replica=False),
     "index last": replace(_without(PARKED_CRASH, "incomplete parked tensors", index_last=False), slow=True),
     "keep parked": replace(_without(PARKED_CRASH, "is lost although", keep_parked=False), slow=True),

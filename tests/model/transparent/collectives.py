@@ -63,17 +63,14 @@ class Collectives:
             return None
         key = (logs, step)
         if key not in self._replay_plans:
-            states = [
-                LogState(rank, rank, {}, is_replayable=False)
-                if count == NOT_REPLAYABLE
-                else self._log_state(rank, self.script(step)[:count])
-                for rank, count in logs
-            ]
+            states = [self.log_state(rank, step, count) for rank, count in logs]
             self._replay_plans[key] = compute_replay_plan(states, self.members)
         return self._replay_plans[key]
 
-    def _log_state(self, rank: int, completed: tuple[Collective, ...]) -> LogState:
-        channels = {}
+    def log_state(self, rank: int, step: int, reported: int) -> LogState:
+        if reported == NOT_REPLAYABLE:
+            return LogState(rank, rank, {}, is_replayable=False)
+        completed, channels = self.script(step)[:reported], {}
         for group in {one.group for one in completed}:  # like a real rank, it omits unused channels
             count = sum(one.group == group for one in completed)
             trimmed = count - self.rules.trim_late if group == "shard" else 0
