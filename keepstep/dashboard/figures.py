@@ -13,7 +13,7 @@ from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.text import counted
 from keepstep.dashboard.charts import HEIGHT, WIDTH, charts
 from keepstep.dashboard.stats import RunStats, is_starting
-from keepstep.ledger.incidents import PHASES, phase_label
+from keepstep.ledger.incidents import labeled_phases
 
 MAX_INCIDENTS = 200
 
@@ -134,13 +134,11 @@ def time_shares(stats: RunStats) -> list[tuple[str, str, float, str]]:
 
 def incident_card(incident: Mapping[str, Any], stats: RunStats) -> dict[str, Any]:
     """Describe an incident. Its `phases` are (name, start, length, time), positioned in percent."""
-    phases = [(name, float(incident.get("phases_s", {}).get(name, 0.0))) for name in PHASES]
+    phases = labeled_phases(incident)
     whole, at, bars = sum(length for _, length in phases), 0.0, []
     for name, length in phases:
         if length > 0:
-            bars.append(
-                (phase_label(incident, name), 100 * at / whole, 100 * length / whole, seconds(length))
-            )
+            bars.append((name, 100 * at / whole, 100 * length / whole, seconds(length)))
         at += length
     return {
         "number": incident["number"],

@@ -13,7 +13,8 @@ from typing import Any
 from keepstep.core.state.incident import RECOVERED, WARM_UP
 from keepstep.ledger.store import LedgerEntry, LedgerReader
 
-PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
+PHASES = ("detect", "decide", "warm_up", "connect", "vote", "restore", "transfer", "resume")
+_OPTIONAL_PHASES = ("warm_up", "restore")
 _KINDS = ("incident", "incident_phase", "incident_closed")
 
 
@@ -103,9 +104,19 @@ def resumed_inexactly(incident: Mapping[str, Any]) -> bool:
     return resumed and not incident.get("bit_exact", True) and "unverified" not in incident
 
 
-def phase_label(incident: Mapping[str, Any], phase: str) -> str:
-    """Return the name to show for a phase. Survivors cannot connect until a replacement has warmed up."""
-    return "warm-up" if phase == "connect" and (incident.get("evidence") or {}).get(WARM_UP) else phase
+def labeled_phases(incident: Mapping[str, Any]) -> list[tuple[str, float]]:
+    """Return an incident's phases in order, each with the name to show and its seconds."""
+    phases = incident.get("phases_s") or {}
+    labels = {"warm_up": "warm-up"}
+    if "warm_up" not in phases:
+        if (incident.get("evidence") or {}).get(WARM_UP):  # release 0.2.0 counted it as connecting
+            labels["connect"] = "warm-up"
+    elif incident.get("steps_recomputed") and incident.get("resolution") in RECOVERED:
+        labels["resume"] = "repeated step"
+    names = [
+        name for name in dict.fromkeys((*PHASES, *phases)) if name in phases or name not in _OPTIONAL_PHASES
+    ]
+    return [(labels.get(name, name), float(phases.get(name, 0.0))) for name in names]
 
 
 def read_incidents(run_dir: Path) -> list[dict[str, Any]]:

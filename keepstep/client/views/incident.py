@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from keepstep.core.process_status import describe_status
-from keepstep.core.state.incident import RECOVERED, RECOVERY_FAILED, RESTORE_FAILURES
+from keepstep.core.state.incident import RECOVERED, RECOVERY_FAILED, RESTORE_FAILURES, announced_after_s
 from keepstep.core.text import counted, size
 from keepstep.escaping import for_terminal
-from keepstep.ledger.incidents import PHASES, phase_label, resumed_inexactly
+from keepstep.ledger.incidents import labeled_phases, resumed_inexactly
 
 AXIS_WIDTH = 48
 MAX_RANK_STATES = 24
@@ -110,20 +110,18 @@ def format_incident(incident: Mapping[str, Any], redact: Callable[[str], str] = 
 
 def timeline(incident: Mapping[str, Any]) -> list[str]:
     """Draw each phase between the first sign of failure and resumption, followed by the slowest ranks."""
-    phases: Mapping[str, float] = incident.get("phases_s", {})
-    names = [*PHASES, *(name for name in phases if name not in PHASES)]
-    whole = sum(phases.get(name, 0.0) for name in names)
+    phases = labeled_phases(incident)
+    whole = sum(value for _, value in phases)
     head = f"  {'phase':<11} {'seconds':>10}"
     if whole:
         end = f"{whole:.3f} s"
         head += f"  0{end:>{AXIS_WIDTH - 1}}"
     lines, at = ["", head], 0.0
-    for name in names:
-        value = phases.get(name, 0.0)
-        lines.append(f"  {phase_label(incident, name):<11} {value:>10.4f}  {_bar(at, value, whole)}".rstrip())
+    for name, value in phases:
+        lines.append(f"  {name:<13}{value:>9.4f}  {_bar(at, value, whole)}".rstrip())
         at += value
     lines.append(f"  {'total':<11} {_seconds(incident.get('total_s')):>10}")
-    return lines + _members(incident, phases, whole)
+    return lines + _members(incident, whole)
 
 
 def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
@@ -135,11 +133,11 @@ def _bar(start: float, length: float, whole: float, fill: str = "█") -> str:
     return " " * first + (fill * (last - first) or "▏")
 
 
-def _members(incident: Mapping[str, Any], phases: Mapping[str, float], whole: float) -> list[str]:
+def _members(incident: Mapping[str, Any], whole: float) -> list[str]:
     members: Sequence[Mapping[str, Any]] = incident.get("members") or []
     if not members or not whole:
         return []
-    announced = phases.get("detect", 0.0) + phases.get("decide", 0.0)
+    announced = incident["phases_s"].get("detect", 0.0) + announced_after_s(incident)
     title = "each rank" if len(members) < 16 else "the slowest ranks"
     lines = [
         "",

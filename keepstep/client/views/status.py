@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from keepstep.client.views.incident import format_outcome, span
 from keepstep.core.text import counted, name_ranks
-from keepstep.ledger.incidents import PHASES, phase_label
+from keepstep.ledger.incidents import labeled_phases
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -382,10 +382,7 @@ def incident_lines(
     when = "" if not age else f", open for {age}" if incident["state"] == "open" else f", {age} ago"
     lines = [f"incident {incident['number']}{when}: {incident.get('reason', '')}"]
     if incident["state"] == "open":
-        phases = incident.get("phases_s", {})
-        fields = "  ".join(
-            f"{phase_label(incident, name)} {phases[name]:.3f} s" for name in PHASES if phases.get(name)
-        )
+        fields = "  ".join(f"{name} {spent_s:.3f} s" for name, spent_s in labeled_phases(incident) if spent_s)
         lines += [f"  so far: {fields}"] if fields else []
     else:
         lines.append(f"  {format_outcome(incident)}")

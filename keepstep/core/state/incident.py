@@ -47,6 +47,21 @@ class MemberTimes:
         self._reported.update(dict.fromkeys(ranks))
         self._resumed.append((ranks, at_s))
 
+    def last_arrival(self) -> tuple[float, float]:
+        """Return when the last member began to connect, and how long that took. The others were waiting for it."""
+        return max(
+            (
+                (at_s - vote_s.get(worker, 0.0) - connect_s[worker], connect_s[worker])
+                for workers, connect_s, vote_s, at_s in self._votes
+                for worker in workers
+            ),
+            default=(0.0, 0.0),
+        )
+
+    def last_received_s(self) -> float:
+        """Return when the last replacement had its state, or 0."""
+        return max((float(facts["received_s"]) for facts in self._received.values()), default=0.0)
+
     def slowest(self, count: int) -> list[dict[str, Any]]:
         """Return the timings of `count` members: those that received state first, then the slowest to resume."""
         last, since_s = dict[int, float](), 0.0
@@ -86,7 +101,7 @@ RESTORE_FAILURES = "restore_failures"  # key of `evidence`: why replacements cou
 SCRIPT_ERROR = "script_error"  # key of `evidence`: all ranks were restarted because the script failed
 CHECKPOINT = "checkpoint"  # key of `evidence`: the checkpoint that a rollback loaded, and its step
 RECOVERY_FAILED = "recovery_failed"  # key of `evidence`: why a job that was protected did not recover
-WARM_UP = "warm_up"  # key of `evidence`: the connect phase includes a replacement's warm-up
+WARM_UP = "warm_up"  # key of `evidence`: the recovery includes a replacement's warm-up
 RECOVERED = ("rebuilt", "moved", "same_map")  # the resolutions that can be bit-exact
 MAX_ASSUMED = 256  # variables in `assumed_constant`
 MAX_MEMBER_TIMES = 16  # members whose individual timings are stored
@@ -145,6 +160,7 @@ class Incident:
     replacements: dict[int, int] = field(default_factory=dict)
     resolution: str = ""
     announced_s: float | None = None
+    warm_up_began_s: float | None = None
     closed_s: float | None = None
     connect_s: float = 0.0
     vote_s: float = 0.0
@@ -179,10 +195,12 @@ class Incident:
             self.victims.append(victim)
 
     def decide(self, generation: Generation, replacements: Mapping[int, int], now_s: float) -> None:
-        """Record a new generation. Time spent in earlier generations now counts toward the decide phase."""
+        """Record a new generation. Time spent in earlier generations now counts toward the decide or warm-up phase."""
         self.generations.append(generation.number)
         self.replacements.update(replacements)
         self.announced_s = now_s
+        if self.warm_up_began_s is None and self.evidence.get(WARM_UP):
+            self.warm_up_began_s = now_s
         self.connect_s = self.vote_s = self.transfer_s = 0.0
         self.members = MemberTimes()
         self.published_then = None
@@ -248,14 +266,27 @@ class Incident:
         """Return the seconds spent in each phase. For a closed incident they add up to the total.
 
         Connect, vote and transfer are each the maximum over all members. The maxima may come from different
-        members, and a migration begins them before the switch, so they are clipped to the total.
+        members, and a migration begins them before the switch, so they are clipped to the total. Only a recovery
+        with a warm-up has the phases "warm_up" and "restore".
         """
         detect = max(0.0, self.opened_s - self.first_evidence_s)
-        decide = 0.0 if self.announced_s is None else self.announced_s - self.opened_s
+        decided_s = self.announced_s
         reports = {"connect": self.connect_s, "vote": self.vote_s, "transfer": self.transfer_s}
+        if self.warm_up_began_s is not None and self.announced_s is not None:
+            decided_s = self.warm_up_began_s
+            arrived_s, connect_s = self.members.last_arrival()
+            voted_s = arrived_s + connect_s + self.vote_s
+            reports = {
+                "warm_up": max(0.0, self.announced_s + arrived_s - decided_s),
+                "connect": connect_s,
+                "vote": self.vote_s,
+                "restore": max(0.0, self.members.last_received_s() - self.transfer_s - voted_s),
+                "transfer": self.transfer_s,
+            }
+        decide = 0.0 if decided_s is None else decided_s - self.opened_s
         left = 0.0
-        if self.closed_s is not None and self.announced_s is not None:
-            left = self.closed_s - self.announced_s
+        if self.closed_s is not None and decided_s is not None:
+            left = self.closed_s - decided_s
             for name, seconds in reports.items():
                 reports[name] = min(seconds, left)
                 left -= reports[name]
@@ -293,6 +324,7 @@ class Incident:
             "opened_s": self.opened_s,
             "first_evidence_s": self.first_evidence_s,
             "closed_s": self.closed_s,
+            **({} if self.warm_up_began_s is None else {"announced_s": self.announced_s}),
             "generations": list(self.generations),
             "replacements": {str(rank): worker for rank, worker in sorted(self.replacements.items())},
             "target": self.target,
@@ -314,6 +346,13 @@ class Incident:
         }
 
 
+def announced_after_s(body: Mapping[str, Any]) -> float:
+    """Return the seconds from an incident's opening to its last generation, from which its members' times count."""
+    if "announced_s" in body:
+        return float(body["announced_s"]) - float(body["opened_s"])
+    return float(body["phases_s"].get("decide", 0.0))
+
+
 def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> Incident:
     """Restore an open incident from `Incident.body`. `clock_shift_s` is this clock minus the writer's clock.
 
@@ -332,7 +371,10 @@ def incident_from_body(body: Mapping[str, Any], clock_shift_s: float = 0.0) -> I
         generations=generations,
         replacements={int(rank): int(worker) for rank, worker in body["replacements"].items()},
         resolution=str(body["resolution"]),
-        announced_s=opened_s + float(body["phases_s"]["decide"]) if generations else None,
+        announced_s=opened_s + announced_after_s(body) if generations else None,
+        warm_up_began_s=opened_s + float(body["phases_s"]["decide"])
+        if "warm_up" in body["phases_s"]
+        else None,
         steps_lost=int(body["steps_lost"]),
         steps_recomputed=int(body["steps_recomputed"]),
         bit_exact=bool(body["bit_exact"]) or "unverified" in body,

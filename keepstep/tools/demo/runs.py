@@ -45,7 +45,7 @@ STATUS_INTERVAL_S = 0.5
 # Runs in its own process, because it reads the interpreter's memory.
 SELF_TEST = "import sys; from keepstep.transparent import cpython; sys.exit(cpython.self_test() or 0)"
 
-PHASES = ("detect", "decide", "connect", "vote", "transfer", "resume")
+PHASES = ("detect", "decide", "warm_up", "connect", "vote", "restore", "transfer", "resume")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

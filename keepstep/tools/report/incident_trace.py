@@ -16,6 +16,7 @@ from statistics import median_high
 from typing import Any
 
 from keepstep.client.views.incident import format_outcome, member_parts
+from keepstep.core.state.incident import announced_after_s
 from keepstep.core.text import size
 from keepstep.errors import UsageError
 
@@ -88,18 +89,17 @@ def _announced_s(incident: Mapping[str, Any]) -> float:
     """Return when the resolving generation was announced. Without one, return the last known time."""
     if not incident.get("generations"):
         return float(incident.get("closed_s") or incident["opened_s"])
-    return float(incident["opened_s"]) + float(incident["phases_s"].get("decide", 0.0))
+    return float(incident["opened_s"]) + announced_after_s(incident)
 
 
 def _phases(incident: Mapping[str, Any]) -> list[Span]:
     """Return the phases back to back, as `keepstep incidents show` draws them."""
-    from keepstep.ledger.incidents import PHASES
+    from keepstep.ledger.incidents import labeled_phases
 
     at_s = _started_s(incident)
     found: list[Span] = []
     facts = {"reason": incident.get("reason", ""), "blame": (incident.get("blame") or {}).get("text", "")}
-    for name in PHASES:
-        seconds = float(incident.get("phases_s", {}).get(name, 0.0))
+    for name, seconds in labeled_phases(incident):
         if seconds > 0:
             found.append(
                 Span(name=name, start_s=at_s, end_s=at_s + seconds, facts=facts if not found else {})
