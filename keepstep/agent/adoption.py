@@ -55,7 +55,7 @@ class Adoption:
         cleanup.remake_socket_dir(saved.socket.parent)
         self._announcements.load(saved.announcements)
         self._workers.adopt(saved.workers, saved.segment_dir)
-        living = [worker.number for worker in self._workers.living()]
+        living = {worker.number: worker.process.pid for worker in self._workers.living()}
         # Kill a dead rank's DataLoader workers, which hold its sockets open, and workers that were never
         # saved.
         ended = cleanup.kill_orphans(saved.segment_dir, living)

@@ -23,7 +23,15 @@ from keepstep.core.job.validation import validate_report
 from keepstep.core.message import ExitReason, WorkerEvent
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.errors import WireError
-from keepstep.wire.messages import ExitReasonReceived, Fetch, Hello, JobSpec, ReplayLogStored, Welcome
+from keepstep.wire.messages import (
+    ExitReasonReceived,
+    Fetch,
+    Hello,
+    JobSpec,
+    PrestartSuccessor,
+    ReplayLogStored,
+    Welcome,
+)
 
 # Messages about a rank's state, which only the rank's worker may send.
 _RANK_STATE_MESSAGES = (FingerprintTaken, ReplayLogStored, StateDescribed)
@@ -97,6 +105,9 @@ class WorkerService:
                 self._send(replace(message, published=published, first_evidence_s=time.monotonic()))
             case Fetch():
                 self._peers.fetch(link.worker, message, link.send)
+            case PrestartSuccessor():
+                assert self.spec is not None
+                self._workers.prestart_successor(link.worker, self.spec, message.memory_bytes)
             case ReplayLogStored():
                 if self._announcements.may_report_for(
                     link.worker, message.rank

@@ -18,7 +18,7 @@ BESIDES_SETTINGS = (
 INTERNAL = (
     *("BOOTSTRAP", "DRY_RUN", "FAULTS", "FAULT_SEED", "FILL", "FIXED_RANK", "LOCAL_RANK_IS_VIRTUAL"),
     *("NCCL_ERROR_HANDLING_DEFAULT", "PAGE", "RESUME", "SOCKET", "STACKS", "WORKER"),
-    *("LAUNCHER_VARIABLES", "NUM_GPUS_GIVEN", "WRAPPER"),
+    *("IDENTITY_PIPE", "LAUNCHER_VARIABLES", "NUM_GPUS_GIVEN", "WRAPPER"),
 )
 # Set for workers too. Outside a worker, the user has mistaken them for settings.
 WORKER_ONLY = {

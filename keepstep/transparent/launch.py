@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from keepstep.core.events import SelfCheckFailed
 from keepstep.core.job.protection.self_checks import STARTUP
@@ -56,7 +56,8 @@ def is_spare() -> bool:
 def original() -> Invocation:
     """Return how this process was started."""
     assert _launch is not None
-    return _launch.invocation
+    invocation = _launch.invocation
+    return replace(invocation, environment={**invocation.environment, **spare_start.assigned_variables})
 
 
 def await_rank() -> None:

@@ -66,6 +66,17 @@ class DumpStacks:
     """Agent to worker: write the Python stacks of all threads to the file named by KEEPSTEP_STACKS."""
 
 
+@message("PrestartSuccessor")
+class PrestartSuccessor:
+    """Worker to agent: a peer's failure would restart this worker in place.
+
+    `memory_bytes` is what its script had used when it initialized its process group.
+    """
+
+    worker: int
+    memory_bytes: int
+
+
 @message("JournalKept")
 class ReplayLogStored:
     """A rank's replay log of setup collectives, for its replacement. If `whole`, it covers the first steps

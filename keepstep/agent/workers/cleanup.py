@@ -15,7 +15,7 @@ import shutil
 import signal
 import tempfile
 import time
-from collections.abc import Collection
+from collections.abc import Mapping
 from pathlib import Path
 
 from keepstep.agent.workers import procfs
@@ -105,12 +105,16 @@ def kill_users_of(segment_dir: Path) -> bool:
     return True
 
 
-def kill_orphans(segment_dir: Path, living: Collection[int]) -> int:
-    """Kill the directory's processes that belong to no live worker, and return how many there were."""
+def kill_orphans(segment_dir: Path, living: Mapping[int, int]) -> int:
+    """Kill the directory's processes that belong to no live worker, and return how many there were.
+
+    `living` maps workers to their PIDs. What a prestarted worker has started early lacks its ID, but has its session.
+    """
     found = [
         pid
         for pid in users_of(segment_dir)
         if procfs.environment(pid).get("KEEPSTEP_WORKER", "") not in map(str, living)
+        and ((stat := procfs.stat(pid)) is None or stat.session not in living.values())
     ]
     for pid in found:
         with contextlib.suppress(ProcessLookupError, PermissionError):

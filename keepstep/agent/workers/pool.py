@@ -26,6 +26,7 @@ from keepstep.agent.workers.environment import (
 from keepstep.agent.workers.forkserver import Preloader
 from keepstep.agent.workers.log_files import open_logs
 from keepstep.agent.workers.membership import AnnouncedMembership
+from keepstep.agent.workers.prestart import PrestartedProcess, has_room_for, warn_of_cold_start
 from keepstep.agent.workers.process import Process
 from keepstep.agent.workers.server import WorkerConnection
 from keepstep.agent.workers.state_file import SavedWorker
@@ -94,6 +95,7 @@ class WorkerProcess:
     segment: WorkerSegment
     stacks: Path
     process: Process
+    placement: WorkerPlacement | None = None  # unknown if it was adopted
     link: WorkerConnection | None = None
     python_pid: int | None = None
     suspected_since_s: float | None = None
@@ -160,6 +162,7 @@ class NodeWorkers:
         self._workers: dict[int, WorkerProcess] = {}
         self._oom = OomWatch()
         self._preloader = Preloader()
+        self._prestarted: dict[int, PrestartedProcess] = {}  # by slot
 
     def __iter__(self) -> Iterator[WorkerProcess]:
         return iter(list(self._workers.values()))
@@ -230,9 +233,29 @@ class NodeWorkers:
             segment.close()
             segment_path.unlink()
             raise
-        worker = WorkerProcess(number=number, slot=slot, segment=segment, stacks=stacks, process=process)
+        worker = WorkerProcess(
+            number=number, slot=slot, segment=segment, stacks=stacks, process=process, placement=placement
+        )
         self._workers[number] = worker
         return worker
+
+    def prestart_successor(self, number: int, spec: JobSpec, memory_bytes: int) -> None:
+        """Start the process of the next spare on a worker's slot, unless workers are forked."""
+        worker = self._workers[number]
+        if worker.placement is None or worker.slot in self._prestarted or self._preloader.server is not None:
+            return
+        if not has_room_for(memory_bytes * (spec.ranks_per_node or spec.world_size)):
+            warn_of_cold_start(number, f"there is no room for another {memory_bytes >> 20} MiB per rank")
+            return
+        placement = replace(worker.placement, rank=None, bootstrap="spare")
+        command, cpus = starter_command_line(spec, placement), self._cpus.get(worker.slot, ())
+        assert command is not None
+        start = partial(Process.start, command, directory=spec.working_dir or None, cpus=cpus)
+        environment = worker_environment(spec, placement, self._token, tls=self._tls)
+        try:
+            self._prestarted[worker.slot] = PrestartedProcess(start, environment, self._run_dir, number)
+        except OSError as error:
+            warn_of_cold_start(number, f"cannot prestart a process: {error}")
 
     def adopt(self, saved: Iterable[SavedWorker], segment_dir: Path) -> None:
         """Adopt a previous agent's workers. Dead ones are included for the state in their segments."""
@@ -352,12 +375,15 @@ class NodeWorkers:
 
     async def end_all(self, grace_s: float = 0.0) -> None:
         """Stop all workers and wait for them, allowing `grace_s` seconds after SIGTERM."""
-        await asyncio.gather(*(worker.process.end(grace_s) for worker in self.living()))
+        idle = [prestarted.end() for prestarted in self._prestarted.values()]
+        await asyncio.gather(*idle, *(worker.process.end(grace_s) for worker in self.living()))
 
     def release(self) -> None:
         """Stop monitoring all workers and leave them running."""
         for worker in self._workers.values():
             worker.process.release()
+        for prestarted in self._prestarted.values():
+            prestarted.discard()
         self.close()
 
     def close(self) -> None:
@@ -368,6 +394,11 @@ class NodeWorkers:
         self._workers.clear()
 
     def _spawn(self, spec: JobSpec, placement: WorkerPlacement) -> Process:
+        environment = worker_environment(spec, placement, self._token, tls=self._tls)
+        on_exit = partial(self._ended, placement.worker)
+        prestarted = self._prestarted.pop(placement.slot, None)
+        if prestarted is not None and (process := prestarted.assign(placement.worker, environment, on_exit)):
+            return process
         stdout, stderr = open_logs(self._run_dir, placement.worker)
         command = command_line(spec)
         try:
@@ -379,11 +410,11 @@ class NodeWorkers:
                 command = starter
             process = (Process.start if server is None else partial(Process.fork, server))(
                 command,
-                worker_environment(spec, placement, self._token, tls=self._tls),
+                environment,
                 directory=spec.working_dir or None,
                 stdout=stdout,
                 stderr=stderr,
-                on_exit=partial(self._ended, placement.worker),
+                on_exit=on_exit,
                 cpus=self._cpus.get(placement.slot, ()),
             )
             limits.restore_for_child(process.pid)

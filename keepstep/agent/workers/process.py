@@ -86,6 +86,7 @@ class Process:
         on_exit: Callable[[], None],
         kill_group_on_exit: bool = True,
         cpus: Collection[int] = (),
+        pass_fds: Collection[int] = (),
     ) -> Process:
         """Start a process. `on_exit()` runs in the event loop when it exits. Raises OSError.
 
@@ -100,6 +101,7 @@ class Process:
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
+                pass_fds=pass_fds,
                 start_new_session=True,  # detach from the terminal and the launcher's Ctrl-C
             )
         found = procfs.stat(child.pid)

@@ -40,6 +40,7 @@ from keepstep.transparent.collectives.groups import (
 from keepstep.transparent.collectives.issuer import POLL_S, Issuer, Tap
 from keepstep.transparent.collectives.link import LINK_ERRORS, GenerationGroups
 from keepstep.transparent.collectives.log import FULL, CollectiveLog
+from keepstep.transparent.collectives.prestart import PrestartRequest
 from keepstep.transparent.collectives.results import WarmupResultCache
 from keepstep.transparent.collectives.saves import AsyncSaves
 from keepstep.transparent.collectives.store import ScriptStore
@@ -115,6 +116,7 @@ class Collectives:
         self.saves = AsyncSaves(session, log, self._table, self._issuer)
         self._alignment = AlignmentCheck(self._log, self._table)
         self._clock = TimeoutClock(log, self._issuer.direct, self._table, session.segment)
+        self._prestart = PrestartRequest(session)
         self._link: GenerationGroups | None = None
         self._closed_links: list[GenerationGroups] = []
         self._recorders: dict[str, GroupRecorder | None] = {}
@@ -500,6 +502,7 @@ class Collectives:
 
     def commit(self) -> None:
         """Drop the log, after the barrier was passed or when the rank rolls."""
+        self._prestart.segment_ended(self._log)
         with self._log.lock:
             self._log.clear()
             self._results.clear()

@@ -7,7 +7,9 @@ be intercepted, so it starts only when the rank is known. This module must not i
 from __future__ import annotations
 
 import contextlib
+import json
 import os
+import select
 import shutil
 import signal
 import socket
@@ -19,10 +21,10 @@ from typing import Any, NoReturn
 
 from keepstep.core.actions import Announce, Prepare, Release
 from keepstep.core.events import WorkerIdle
-from keepstep.core.state.launch import BEFORE_INIT
+from keepstep.core.state.launch import BEFORE_INIT, IDENTITY_PIPE_VARIABLE
 from keepstep.core.types import Generation
 from keepstep.errors import WireError
-from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED
+from keepstep.exit_codes import EXIT_FENCED, EXIT_ORPHANED, EXIT_RANK_READ
 from keepstep.wire import codec, framing
 from keepstep.wire.messages import Fenced, Welcome
 from keepstep.wire.shared_memory import Phase, WorkerSegment
@@ -31,6 +33,36 @@ from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2
+
+#: The variables that a prestarted process received when it became a worker.
+assigned_variables: dict[str, str] = {}
+
+
+def _await_identity() -> Identity:
+    """Return this worker's identity. A prestarted process first waits for one, for as long as its agent lives."""
+    descriptor = os.environ.pop(IDENTITY_PIPE_VARIABLE, None)
+    if descriptor is not None and "KEEPSTEP_WORKER" not in os.environ:
+        with open(int(descriptor), "rb") as pipe:
+            poller = select.poll()
+            poller.register(pipe, select.POLLIN)
+            if not poller.poll(0) and local_rank.cuda_driver_is_initialized():
+                print(
+                    "keepstep: exiting: the script has opened a GPU that a rank is using",
+                    file=sys.stderr,
+                    flush=True,
+                )
+                os._exit(EXIT_RANK_READ)
+            print(
+                "keepstep: this process was prestarted, and waits for its slot", file=sys.stderr, flush=True
+            )
+            if not (data := pipe.read()):
+                os._exit(EXIT_ORPHANED)
+        assigned_variables.update(json.loads(data))
+        os.environ.update(assigned_variables)
+        with contextlib.suppress(OSError):  # only affects what /proc shows
+            variables = {os.fsdecode(name): os.fsdecode(value) for name, value in os.environb.items()}
+            script_runner.set_proc_cmdline(sys.orig_argv, variables)
+    return Identity.from_environment()
 
 
 @contextlib.contextmanager
@@ -45,7 +77,7 @@ def _connection(identity: Identity) -> Iterator[socket.socket]:
 
 def report_once(event_of: Callable[[int], object]) -> None:
     """Send `event_of(worker)` from a worker that has no connection to its agent. It is lost if the agent is down."""
-    identity = Identity.from_environment()
+    identity = _await_identity()
     with _connection(identity) as agent:
         framing.send_frame(agent, codec.encode(event_of(identity.worker)))
         agent.shutdown(socket.SHUT_WR)
@@ -68,8 +100,6 @@ class RankWaiter:
         self._sending = threading.Lock()
         self._agent: socket.socket | None = None
         self._last_sent: object | None = None
-        self._identity = Identity.from_environment()
-        self._segment = WorkerSegment.open(self._identity.segment_path)
         self._orphan_timeout_s = HANDSHAKE_TIMEOUT_S
         self._welcomed = False
 
@@ -82,6 +112,8 @@ class RankWaiter:
 
     def wait(self) -> int:
         """Report this worker as idle and return its rank. Exits the process if it will never get one."""
+        self._identity = _await_identity()
+        self._segment = WorkerSegment.open(self._identity.segment_path)
         self._segment.enter(Phase.PARKED)
         lost_s = time.monotonic()
         while (rank := self._listen()) is None:

@@ -33,7 +33,7 @@ class Rank:
             lock=threading.Condition(threading.RLock()),
             groups=GroupStatus(len(shards)),
             segment=SimpleNamespace(workload=Workload(), collectives=0),
-            link=SimpleNamespace(welcome=SimpleNamespace(timeouts={})),
+            link=SimpleNamespace(welcome=SimpleNamespace(timeouts={}), send=lambda message: None),
             directory=SimpleNamespace(dial_store=lambda _: server.dial),
             store=None,
             fabric=None,

@@ -1,0 +1,131 @@
+"""Prestarted processes, which have run the script's imports when a rank has to restart on its own slot.
+
+Such a process is a spare of transparent mode without a worker ID, so the controller does not know it. It runs the
+script in the sandbox until that needs its rank. There it waits on a pipe for the variables of its slot's next worker,
+and exits if the pipe closes first. See `keepstep.worker.session.spare_start` for its side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from keepstep.agent.workers import limits
+from keepstep.agent.workers.log_files import STREAMS, log_path, open_logs
+from keepstep.agent.workers.process import Process
+from keepstep.core.process_status import describe_status
+from keepstep.core.state.launch import IDENTITY_PIPE_VARIABLE
+from keepstep.inputs.host_memory import read_host_memory
+
+MEMORY_SHARE = 0.25  # of what is available beyond the headroom, for all prestarted processes of a node
+MEMORY_CHECK_S = 1.0
+_IDENTITY = ("KEEPSTEP_WORKER", "KEEPSTEP_PAGE", "KEEPSTEP_STACKS", "TORCHELASTIC_ERROR_FILE")
+_LOG_PREFIX = "successor-of"
+
+log = logging.getLogger(__name__)
+
+
+def has_room_for(size_bytes: int) -> bool:
+    """Return whether prestarted processes may take this much more memory."""
+    memory = read_host_memory()
+    return size_bytes <= MEMORY_SHARE * (memory.available_bytes - memory.headroom_bytes)
+
+
+def warn_of_cold_start(worker: int, reason: str) -> None:
+    """Say that a worker has no prestarted successor."""
+    log.warning("a restart of worker %s in place will include the script's imports: %s", worker, reason)
+
+
+def _without_identity(environment: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in environment.items() if name not in _IDENTITY}
+
+
+class PrestartedProcess:
+    """The future successor of the worker `predecessor`. The constructor raises OSError.
+
+    Args:
+        start: `Process.start`, with the command, directory and CPUs of a spare on that slot.
+        environment: That of such a spare, with any worker ID.
+    """
+
+    def __init__(
+        self, start: Callable[..., Process], environment: Mapping[str, str], run_dir: Path, predecessor: int
+    ) -> None:
+        self._environment = _without_identity(environment)
+        self._run_dir, self._predecessor = run_dir, predecessor
+        self._on_exit: Callable[[], None] = self._exited_while_idle
+        # The sandbox and the cleanup only need the directory.
+        segment = Path(environment["KEEPSTEP_PAGE"]).with_name("prestarted")
+        with contextlib.ExitStack() as inherited, contextlib.ExitStack() as on_error:
+            reader, writer = os.pipe()
+            inherited.callback(os.close, reader)
+            self._pipe = on_error.enter_context(open(writer, "wb", buffering=0))
+            stdout, stderr = open_logs(run_dir, predecessor, _LOG_PREFIX)
+            inherited.callback(os.close, stdout)
+            inherited.callback(os.close, stderr)
+            self._process = start(
+                self._environment | {"KEEPSTEP_PAGE": str(segment), IDENTITY_PIPE_VARIABLE: str(reader)},
+                stdout=stdout,
+                stderr=stderr,
+                on_exit=lambda: self._on_exit(),
+                pass_fds=[reader],
+            )
+            on_error.pop_all()
+        limits.restore_for_child(self._process.pid)
+        self._timer = asyncio.get_running_loop().call_later(MEMORY_CHECK_S, self._check_memory)
+
+    def assign(
+        self, worker: int, environment: Mapping[str, str], on_exit: Callable[[], None]
+    ) -> Process | None:
+        """Make it `worker` and return it. If it has exited or has another environment, discard it and return None."""
+        if not self._pipe.closed and _without_identity(environment) == self._environment:
+            with contextlib.suppress(OSError):
+                for stream in STREAMS:
+                    self._log_path(stream).rename(log_path(self._run_dir, worker, stream))
+                self._pipe.write(json.dumps({name: environment[name] for name in _IDENTITY}).encode())
+                self._end_wait(on_exit)
+                return self._process
+        self.discard()
+        return None
+
+    def discard(self) -> None:
+        """Kill the process and remove its logs, unless it has exited or become a worker."""
+        if self._pipe.closed:
+            return
+        self._process.kill()
+        self._end_wait()
+        for stream in STREAMS:
+            with contextlib.suppress(OSError):
+                self._log_path(stream).unlink()
+
+    async def end(self) -> None:
+        """Discard the process, and wait for its exit."""
+        self.discard()
+        await self._process.end()
+
+    def _end_wait(self, on_exit: Callable[[], None] = lambda: None) -> None:
+        self._on_exit = on_exit
+        self._timer.cancel()
+        self._pipe.close()
+
+    def _log_path(self, stream: str) -> Path:
+        return log_path(self._run_dir, self._predecessor, stream, _LOG_PREFIX)
+
+    def _exited_while_idle(self) -> None:
+        self._end_wait()
+        fate = describe_status(self._process.status, False)
+        warn_of_cold_start(
+            self._predecessor, f"its prestarted process {fate} (see {self._log_path('stderr')})"
+        )
+
+    def _check_memory(self) -> None:
+        if has_room_for(0):
+            self._timer = asyncio.get_running_loop().call_later(MEMORY_CHECK_S, self._check_memory)
+        else:
+            self.discard()
+            warn_of_cold_start(self._predecessor, "its prestarted process was ended, because memory is short")
