@@ -8,9 +8,10 @@ import pytest
 
 from keepstep.client.views.incident import format_incident
 from keepstep.core.actions import EndJob, KillWorker
-from keepstep.core.events import RestoreFailed, ScriptFailed, StateReceived, WorkerSuspected
+from keepstep.core.events import RecoveryPlanned, RestoreFailed, ScriptFailed, StateReceived, WorkerSuspected
+from keepstep.core.state.incident import announced_after_s, incident_from_body
 from keepstep.exit_codes import EXIT_RESTART_IN_PLACE, EXIT_WARMUP_FAILED
-from keepstep.ledger.incidents import IncidentIndex
+from keepstep.ledger.incidents import IncidentIndex, labeled_phases
 from keepstep.ledger.status import live_status
 from tests.unit.core.harness import Job, of
 from tests.unit.core.transparent_job import (
@@ -40,6 +41,38 @@ def test_one_failure_in_a_shard_group_takes_one_spare(survivor_first: bool) -> N
     assert [victim["rank"] for victim in incident["victims"]] == [1] and incident["restarted_in_place"] == [0]
     status = job.machine.snapshot()
     assert status["restarts"] == 0 and [spare["worker"] for spare in status["spares"]] == [5]
+
+
+def test_timeline_names_the_warm_up_of_all_generations() -> None:
+    job = training(world_size=4)
+    kill_rank(job, 1)
+    job.advance_time(2.0)
+    exit_to_restart(job, 0)
+    wait_for_ranks(job)
+    stored = job.persisted("incident_phase")[-1]
+    assert incident_from_body(stored).phases_s() == pytest.approx(stored["phases_s"])
+    job.advance_time(9.0)
+    plan = {"generation": 2, "target": 5, "course": "keep", "reason": "", "vote_s": 0.0}
+    for worker, connect_s in zip(job.generation.ranks, (1.0, 3.0, 9.0, 9.0), strict=True):
+        job.send(RecoveryPlanned(worker=worker, connect_s=connect_s, **plan))
+    job.send(
+        StateReceived(worker=job.generation.ranks[0], generation=2, transfer_s=3.0, bytes=1, sources=()), 5.0
+    )
+    job.advance_time(4.0)
+    job.resume_all(6)
+    [incident] = job.persisted("incident_closed")
+    shown = [(name, round(seconds)) for name, seconds in labeled_phases(incident) if round(seconds)]
+    assert shown == [("warm-up", 10), ("connect", 1), ("restore", 2), ("transfer", 3), ("repeated step", 4)]
+    assert sum(incident["phases_s"].values()) == pytest.approx(incident["total_s"])
+    assert round(announced_after_s(incident)) == 2
+
+
+def test_timeline_of_an_older_ledger_shows_its_connect_phase_as_the_warm_up() -> None:
+    phases = dict(labeled_phases({"phases_s": {"connect": 3.0}, "evidence": {"warm_up": True}}))
+    assert (
+        list(phases) == ["detect", "decide", "warm-up", "vote", "transfer", "resume"]
+        and phases["warm-up"] == 3.0
+    )
 
 
 def test_a_successor_in_place_is_not_counted_as_the_worker_for_a_lost_rank() -> None:
