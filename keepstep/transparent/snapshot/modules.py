@@ -29,7 +29,8 @@ _module_name, _qualified_name = vars(type)["__module__"].__get__, vars(type)["__
 
 @functools.cache
 def _is_user_file(path: str) -> bool:
-    return os.path.realpath(path).endswith(".py") and origin_of(path) is CodeOrigin.SCRIPT
+    # In this order, since resolving the path of every library's module is slow in a sandbox or on a file server.
+    return origin_of(path) is CodeOrigin.SCRIPT and os.path.realpath(path).endswith(".py")
 
 
 def per_class(function: Callable[[Any], _T]) -> Callable[[Any], _T]:
