@@ -39,22 +39,26 @@ class WarmUp:
         self._visited: set[int] = set()  # waypoints, by step
         self._steps_without_waypoint = 0
         self._image: tuple[CommitState, Image] | None = None
+        self._obstacles: tuple[Image, list[str]] | None = None  # of this commit point
 
     def arrive(self, point: CommitPoint) -> None:
         """Capture this process's own state, which a restore is matched against."""
-        self._step += 1
+        self._step, self._obstacles = self._step + 1, None
         self._site = self._script.capture(point, self._step).state.site
 
     def obstacles(self, state: CommitState) -> list[str]:
         """Return why `state` cannot be restored at this commit point."""
         if state.site != self._site:
             return ["the script is at another call of optimizer.step()"]
-        return self._script.heap.obstacles(self._decoded(state))
+        image = self._decoded(state)
+        if self._obstacles is None or self._obstacles[0] is not image:
+            self._obstacles = (image, self._script.heap.obstacles(image))
+        return self._obstacles[1]
 
     def restore(self, point: CommitPoint, state: CommitState, *, final: bool = True) -> Restored:
         """Take on `state`, which must have no obstacles. Raises RestoreError."""
         loss, inexact_reason = self._script.restore(point, state, self._decoded(state), final=final)
-        self._step, self._image = state.step, None
+        self._step, self._image, self._obstacles = state.step, None, None
         return Restored(loss, inexact_reason=inexact_reason)
 
     def next_waypoint(self, record: CommitRecord) -> Waypoint | None:
