@@ -11,6 +11,7 @@ from keepstep.transparent.collectives.log import SHARD_LIMIT_VARIABLE
 from tests.transparent.harness import (
     CATCH_UP,
     RESTORE,
+    WARM_UP,
     JobDescription,
     Kill,
     Outcome,
@@ -70,6 +71,33 @@ def test_survivor_whose_mirror_was_on_the_lost_node_stashes_its_tensors(
     assert rebuilt_ranks(outcome) == [[0, 1], [0]]
     mirrors = [incident["rebuilt_from_mirrors"]["0"] for incident in outcome.incidents]
     assert mirrors == ["node0", "node2"]  # its own agent, and then its new mirror
+
+
+def restarted_before_the_vote(outcome: Outcome, worker: int) -> bool:
+    logs = outcome.folder.rglob(f"worker-{worker}.stderr")
+    return any("does not wait for the warm-up" in log.read_text() for log in logs)
+
+
+def test_restart_during_the_warm_up_survives_the_loss_of_the_replacement(
+    tmp_path: Path, fsdp_baseline: Outcome
+) -> None:
+    plan = [Kill(5, ranks=(1,), at="before clipping", node=True), Kill(at=WARM_UP)]
+    outcome = run_protected(tmp_path, dataclasses.replace(FSDP, nodes=2, options=MIRROR), plan)
+    assert_equivalent(fsdp_baseline, outcome)
+    assert restarted_before_the_vote(outcome, 0), outcome.describe()
+    assert rebuilt_ranks(outcome) == [[0, 1]]
+    assert outcome.incidents[0]["rebuilt_from_mirrors"]["0"] == "node0"  # its stash
+
+
+def test_ranks_restart_from_prestarted_processes(tmp_path: Path, fsdp_baseline: Outcome) -> None:
+    job = dataclasses.replace(FSDP, spares=0, preload=None, options=MIRROR)
+    outcome = run_protected(tmp_path, job, [Kill(20, ranks=(1,), at="before clipping")])
+    assert_equivalent(fsdp_baseline, outcome)
+    assert restarted_before_the_vote(outcome, 0), outcome.describe()
+    assert rebuilt_ranks(outcome) == [[0, 1]]
+    for worker in outcome.incidents[0]["replacements"].values():
+        assert "was prestarted" in (outcome.run_dir / "logs" / f"worker-{worker}.stderr").read_text()
+    assert not list(outcome.run_dir.glob("logs/successor-of-*"))
 
 
 def test_zero_is_rebuilt_with_and_without_a_survivor(tmp_path: Path) -> None:

@@ -75,6 +75,7 @@ def backward():
     batch = table[torch.randint(len(table), (4,))]
     if LAYOUT != "pipeline":
         (model(batch) - batch.flip(1)).square().mean().backward()
+        mark("before clipping")
         nn.utils.clip_grad_norm_(model.parameters(), 1.0, foreach=False)
     elif stage.is_first:
         pipeline.step(batch)
