@@ -88,24 +88,20 @@ def _kill_after(job: SteppedJob, step: int) -> tuple[float, list[float]]:
 
 
 def _settle(job: SteppedJob, size: ShardedSize) -> None:
-    """Train until the first drill has passed, and the spare and the prestarted processes are idle."""
+    """Train until the first drill has passed, and all processes have finished starting."""
     job.advance_to(FIRST_STEPS)
     deadline_s = time.monotonic() + SETTLE_TIMEOUT_S
-    while True:
+    while time.monotonic() < deadline_s:
+        if not job.is_quiet():
+            continue
         status = _status(job)
-        logs = (job.folder / "run" / "logs").glob("successor-of-*.stderr")
-        if (
-            (status["verification"]["verified"] or not size.drills)
-            and any(worker["state"] == "warm" for worker in status["workers"])
-            and all("waits for its slot" in log.read_text() for log in logs)
-        ):
+        has_spare = any(worker["state"] == "warm" for worker in status["workers"])
+        if has_spare and (status["verification"]["verified"] or not size.drills):
             return
-        if time.monotonic() > deadline_s:
-            raise SystemExit(
-                f"the sharded job did not settle within {SETTLE_TIMEOUT_S:.0f} s: {status['verification']}"
-            )
-        time.sleep(2.0)  # leaves them the cores
         job.advance()
+    raise SystemExit(
+        f"the sharded job did not settle within {SETTLE_TIMEOUT_S:.0f} s: {_status(job)['verification']}"
+    )
 
 
 def _status(job: SteppedJob) -> Any:

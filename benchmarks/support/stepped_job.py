@@ -20,6 +20,7 @@ SCRIPT = Path(__file__).resolve().parents[1] / "workloads" / "trainer_job.py"
 RANKS = 2
 STEP_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 60.0
+QUIET_CPU_S = 0.2
 
 
 class SteppedJob:
@@ -60,6 +61,19 @@ class SteppedJob:
         """Let the waiting ranks continue."""
         while self._waiting:
             self._waiting.pop().close()
+
+    def is_quiet(self) -> bool:
+        """Watch the waiting job for two seconds, and return whether it has left the cores idle."""
+        before_s = self._cpu_s()
+        time.sleep(2.0)
+        return abs(self._cpu_s() - before_s) < QUIET_CPU_S
+
+    def _cpu_s(self) -> float:
+        total_s = 0.0
+        for process in psutil.Process(self._process.pid).children(recursive=True):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                total_s += sum(process.cpu_times()[:4])  # with that of its finished children
+        return total_s
 
     def rank_memory_mb(self) -> float:
         """Return the mean resident memory of the ranks."""

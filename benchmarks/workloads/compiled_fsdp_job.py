@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
-VOCABULARY, BATCH, TOKENS, HEADS = 512, 16, 128, 4
+VOCABULARY, BATCH, TOKENS, HEADS = 512, 4, 128, 4
 CHECKPOINT = "checkpoint"
 ANSWER_TIMEOUT_S = 1800.0
 
