@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from keepstep.transparent import sandbox
+from keepstep.transparent import preparation, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.problems import RestoreError
 from keepstep.transparent.records import CommitRecord, CommitState, Waypoint
@@ -44,6 +44,7 @@ class WarmUp:
     def arrive(self, point: CommitPoint) -> None:
         """Capture this process's own state, which a restore is matched against."""
         self._step, self._obstacles = self._step + 1, None
+        preparation.publish_compiler_settings()
         self._site = self._script.capture(point, self._step).state.site
 
     def obstacles(self, state: CommitState) -> list[str]:

@@ -13,7 +13,7 @@ from keepstep.core.events import CensusTaken, WorkerIdle
 from keepstep.core.state.launch import TRANSPARENT
 from keepstep.core.types import Generation
 from keepstep.core.worker.events import Connected
-from keepstep.transparent import sandbox
+from keepstep.transparent import preparation, sandbox
 from keepstep.transparent.capture import CommitPoint, ScriptState
 from keepstep.transparent.census import Census
 from keepstep.transparent.checkpointing import start
@@ -182,6 +182,7 @@ class TransparentWorker:
     def before_update(self, point: CommitPoint) -> Restored | None:
         """Handle a commit point. Returns None if the update must be applied, and `after_update` called."""
         self._saver.inspect(point)
+        preparation.publish_compiler_settings()
         if has_current_context():  # the hooks have selected the optimizer's GPU, if it has one
             gpu = torch.device("cuda", torch.cuda.current_device())
             if self._session.gpu not in (None, gpu):

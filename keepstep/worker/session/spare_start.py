@@ -33,19 +33,24 @@ from keepstep.worker.process.agent_client import HANDSHAKE_TIMEOUT_S, Identity
 from keepstep.worker.session.rank_environment import guard_rank_variables, set_rank_environment
 
 RECONNECT_S = 0.2
+IDLE_POLL_MS = 1000
 
 #: The variables that a prestarted process received when it became a worker.
 assigned_variables: dict[str, str] = {}
 
 
-def _await_identity() -> Identity:
+def _is_readable(descriptor: int, timeout_ms: int) -> bool:
+    poller = select.poll()
+    poller.register(descriptor, select.POLLIN)
+    return bool(poller.poll(timeout_ms))
+
+
+def _await_identity(while_idle: Callable[[], None] = lambda: None) -> Identity:
     """Return this worker's identity. A prestarted process first waits for one, for as long as its agent lives."""
     descriptor = os.environ.pop(IDENTITY_PIPE_VARIABLE, None)
     if descriptor is not None and "KEEPSTEP_WORKER" not in os.environ:
         with open(int(descriptor), "rb") as pipe:
-            poller = select.poll()
-            poller.register(pipe, select.POLLIN)
-            if not poller.poll(0) and local_rank.cuda_driver_is_initialized():
+            if not _is_readable(pipe.fileno(), 0) and local_rank.cuda_driver_is_initialized():
                 print(
                     "keepstep: exiting: the script has opened a GPU that a rank is using",
                     file=sys.stderr,
@@ -55,6 +60,8 @@ def _await_identity() -> Identity:
             print(
                 "keepstep: this process was prestarted, and waits for its slot", file=sys.stderr, flush=True
             )
+            while not _is_readable(pipe.fileno(), IDLE_POLL_MS):
+                while_idle()
             if not (data := pipe.read()):
                 os._exit(EXIT_ORPHANED)
         assigned_variables.update(json.loads(data))
@@ -110,13 +117,16 @@ class RankWaiter:
             if self._agent is not None:
                 framing.send_frame(self._agent, codec.encode(message))
 
-    def wait(self) -> int:
-        """Report this worker as idle and return its rank. Exits the process if it will never get one."""
-        self._identity = _await_identity()
+    def wait(self, while_idle: Callable[[], None] = lambda: None) -> int:
+        """Report this worker as idle and return its rank. Exits the process if it will never get one.
+
+        `while_idle` is called after each second without a message.
+        """
+        self._identity = _await_identity(while_idle)
         self._segment = WorkerSegment.open(self._identity.segment_path)
         self._segment.enter(Phase.PARKED)
         lost_s = time.monotonic()
-        while (rank := self._listen()) is None:
+        while (rank := self._listen(while_idle)) is None:
             if self._welcomed:
                 self._welcomed, lost_s = False, time.monotonic()
             if time.monotonic() - lost_s > self._orphan_timeout_s:
@@ -126,7 +136,7 @@ class RankWaiter:
         self._segment.close()
         return rank
 
-    def _listen(self) -> int | None:
+    def _listen(self, while_idle: Callable[[], None]) -> int | None:
         """Return the assigned rank, or None if the connection ends first."""
         worker = self._identity.worker
         with _connection(self._identity) as agent:
@@ -152,6 +162,8 @@ class RankWaiter:
                         self._exit(reason, EXIT_FENCED)
                     case message:
                         self._on_message(message)
+                while self._welcomed and not _is_readable(agent.fileno(), IDLE_POLL_MS):
+                    while_idle()
         return None
 
     def _exit(self, reason: str, status: int) -> NoReturn:
