@@ -18,6 +18,7 @@ from keepstep.exit_codes import EXIT_RANK_READ, EXIT_WARMUP_FAILED
 from keepstep.transparent import sandbox
 from keepstep.transparent.checkpointing import start as checkpoint_start
 from keepstep.transparent.drill.launcher import DrillLauncher
+from keepstep.transparent.preparation import IdlePreparation
 from keepstep.wire import background
 from keepstep.worker.process import local_rank
 from keepstep.worker.session import rank_environment, spare_start
@@ -37,6 +38,7 @@ class _Spare:
         self._background = background.mark(self._marker.parent, background.SPARE, os.getpid())
         self._ran_ahead = False
         self._set_nvml_check = False
+        self._preparation = IdlePreparation()
 
     def start(self) -> None:
         """Enter the sandbox, and return when the script may start."""
@@ -54,8 +56,8 @@ class _Spare:
         self._background.unmark()
         if self._ran_ahead and not rank_environment.local_rank_is_virtual():
             self._exit_if_device_order_is_fixed()
-        _prepare_census()
-        rank = self._waiter.wait()
+        self._preparation.begin()
+        rank = self._waiter.wait(self._preparation.poll)
         self._drills.stop()
         if self._set_nvml_check:
             os.environ.pop(_NVML_CHECK, None)
@@ -92,13 +94,6 @@ class _Spare:
             lambda worker: RestoreFailed(worker=worker, rank=rank, reason=reason, retry=True)
         )
         os._exit(EXIT_WARMUP_FAILED)
-
-
-def _prepare_census() -> None:
-    if "keepstep.transparent.hooks" in sys.modules:  # the script has imported torch
-        from keepstep.transparent import census
-
-        census.prepare()
 
 
 def start() -> None:
