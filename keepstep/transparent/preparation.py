@@ -11,6 +11,7 @@ import contextlib
 import gc
 import hashlib
 import importlib
+import inspect
 import os
 import re
 import sys
@@ -63,6 +64,8 @@ def load_compiler() -> bool:
     importlib.import_module("torch._inductor.codecache").torch_key()  # hashes PyTorch's source files
     if any(path.suffix == ".cpu" for path in published):
         importlib.import_module(_CPU_PROBES).valid_vec_isa_list()  # runs a program for each instruction set
+    # Dynamo's first such lookup resolves the path of every module, which is slow in the sandbox.
+    inspect.getmodule(load_compiler.__code__)
     return True
 
 
