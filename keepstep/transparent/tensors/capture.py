@@ -200,7 +200,7 @@ class Capturer:
             "volatile": sorted(served_state.retention.volatile),
             "needed": sorted(served_state.gradients.needed),
             "carried": sorted(served_state.gradients.carried),
-            "replicas": self._peers.export().decode() if self.mirrored else "",
+            "replicas": self._peers.export().decode(),
         }
 
     def resume(self, facts: dict[str, Any]) -> None:
