@@ -17,6 +17,7 @@ import psutil
 PUBLISHED = Path(__file__).with_name("published.json")  # benchmark -> Budget.name -> value
 QUICK_S = 50.0  # time limit of a quick run
 FINISH_RATIO = 1.10  # maximum run time with faults, relative to plain DDP without
+TRANSPARENT_FINISH_RATIO = 1.15
 FASTER = {"torchft": 4, "torchrun": 20}  # minimum recovery speed-up
 
 
@@ -94,7 +95,11 @@ BUDGETS = {
     ),
     "transparent": (
         Budget("step_ratio", 1.05, "Transparent mode: step time relative to torchrun", RATIO, tolerance=1.1),
-        Budget("snapshot_ms", 10, "Transparent mode: snapshot per step", "{:.1f} ms"),
+        Budget("snapshot_ms", 5, "Transparent mode: snapshot per step", "{:.1f} ms"),
+        Budget("short_step_ratio", 1.05, "Transparent mode: time of short steps relative to torchrun", RATIO, tolerance=1.1),
+        Budget("snapshot_deep_ms", 10, "Transparent mode: snapshot per step with 48 layers", "{:.1f} ms"),
+        Budget("snapshot_history_ms", 10, "Transparent mode: snapshot per step with 10,000 kept tensors", "{:.1f} ms"),
+        Budget("sharded_recovery_ratio", 0.6, "Transparent mode: recovery of compiled FSDP2 relative to torchrun's restart", RATIO, tolerance=1.5),
         Budget("snapshot_10x_ms", 1.5, "Transparent mode: growth of the snapshot's time with ten times the rows", RATIO, of="snapshot_ms", tolerance=2.5),
         Budget("recovery_speedup", 3, "Transparent mode: recovery speed-up over torchrun", "{:.1f}", at_least=True, tolerance=1.5),
         Budget("late_recovery_s", 1.5, "Transparent mode: recovery after step 1,010, relative to step 110", RATIO, of="early_recovery_s", tolerance=1.5),
@@ -154,6 +159,8 @@ BUDGETS = {
     ),
     "peers": (
         Budget("finish_ratio_keepstep", FINISH_RATIO, "Run time with two kills and a hang, relative to no faults", RATIO, tolerance=1.2),
+        Budget("finish_ratio_keepstep_transparent", TRANSPARENT_FINISH_RATIO, "Transparent mode: run time with two kills and a hang, relative to no faults", RATIO, tolerance=1.2),
+        Budget("keepstep_transparent_kill_s", 1, "Transparent mode: recovery from a kill, relative to torchft", RATIO, of="torchft_kill_s", tolerance=1.5),
         *(
             Budget(f"{system}_s", factor, f"Recovery speed-up over {system}", "{:.1f}", at_least=True, of="keepstep_s", tolerance=1.5)
             for system, factor in FASTER.items()
@@ -170,7 +177,10 @@ REQUIRED_FIGURES = {
     ),
     "overhead": ("ratio_0p8m", "ratio_16m"),
     "replica_check": ("check_share_0p8m", "check_share_16m"),
-    "transparent": ("step_ratio", "snapshot_ms", "snapshot_10x_ms", "recovery_speedup", "late_recovery_s"),
+    "transparent": (
+        *("step_ratio", "short_step_ratio", "recovery_speedup", "late_recovery_s", "sharded_recovery_ratio"),
+        *("snapshot_ms", "snapshot_10x_ms", "snapshot_deep_ms", "snapshot_history_ms"),
+    ),
     "sharded": (
         *("runs", "identical_runs", "committed_steps_lost"),
         *("step_ratio", "async_save_ratio", "mirror_memory_ratio", "zero_traffic_ratio"),

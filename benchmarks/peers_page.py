@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.budgets import FASTER, FINISH_RATIO
+from benchmarks.budgets import FASTER, FINISH_RATIO, TRANSPARENT_FINISH_RATIO
 from benchmarks.comparison.figures import WHOLE, Result, figures, finished, values
 from benchmarks.comparison.runs import RANKS, TIMEOUT_S
 from benchmarks.comparison.shape import BATCH, CONTEXT
@@ -236,7 +236,31 @@ def targets(runs: Sequence[Result]) -> list[str]:
             f"- {status(speedups['_s'] >= factor)} {goal}: {speedups['_s']:.1f} × for the median fault. For the "
             f"mean of the kills it is {speedups['_kill_s']:.1f} ×, and for the hang {speedups['_hang_s']:.1f} ×."
         )
-    return lines
+    return lines + transparent_targets(found)
+
+
+def transparent_targets(found: Mapping[str, float]) -> list[str]:
+    ratio, kill_s = found.get("finish_ratio_keepstep_transparent"), found.get("keepstep_transparent_kill_s")
+    goals = [
+        (
+            f"finishes within {TRANSPARENT_FINISH_RATIO:.2f} × the plain run",
+            ratio,
+            TRANSPARENT_FINISH_RATIO,
+            "×",
+        ),
+        *(
+            (f"finishes ahead of {system}", ratio, found.get(f"finish_ratio_{system.lower()}"), "×")
+            for system in ("torchft", "NVRx", "torchrun")
+        ),
+        ("recovers from a kill sooner than torchft", kill_s, found.get("torchft_kill_s"), "s"),
+    ]
+    return [
+        f"- {status(own <= limit)} Transparent mode {goal}: {own:.2f} {unit} against {limit:.2f} {unit}."
+        if limit
+        else f"- **No figure:** Transparent mode {goal}."
+        for goal, own, limit, unit in goals
+        if own
+    ]
 
 
 def status(met: bool) -> str:
@@ -277,7 +301,7 @@ def page(runs: Sequence[Result], not_run: Mapping[str, str], plan: dict[str, Any
         "## Other figures",
         markdown(found["other"]),
         "## Targets",
-        "The targets were set before the run. They are for the medians of model-aware mode, and for torchft with a spare.",
+        "The targets were set before the run. They are for the medians, for model-aware mode unless they say otherwise, and for torchft with a spare.",
         "\n".join(targets(runs)),
         "## Where other systems are better",
         *advantages(runs),

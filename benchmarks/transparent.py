@@ -7,27 +7,25 @@ apply to gloo's threads alone. Rank 1 of each job is then killed halfway between
 
 from __future__ import annotations
 
-import json
 import os
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 sys.path.append(str(Path(__file__).resolve().parents[1]))  # the repository root
 
 from benchmarks.support.common import Options, schedule_equally, start, table, write_results
-from benchmarks.support.stepped_job import SteppedJob, stepped_job
+from benchmarks.support.sharded_recovery import sharded_recovery
+from benchmarks.support.stepped_job import KEEPSTEP, SCRIPT, TORCHRUN, SteppedJob, stepped_job
 
 SAVE_STEPS = 20
 MAX_STEPS_UNTIL_VERIFIED = 200
+DRILL_PAUSE_S = 3.0  # a drill yields to the ranks, which use both cores
 SPARE_TIMEOUT_S = 300.0
-TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
-KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
+TURN_STEPS = 5  # of the job with short steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +38,7 @@ class Size:
     rows: int
     settled: int
     timed: int
+    short_turns: int
     late: int
     tiny: bool
     drills: bool
@@ -52,31 +51,26 @@ class Size:
         return ["--rows", str(self.rows * scale), *(["--tiny"] if tiny or self.tiny else [])]
 
 
-FULL = Size(rows=50_000, settled=10, timed=16, late=1010, tiny=False, drills=True)
-QUICK = Size(rows=2_000, settled=10, timed=10, late=0, tiny=True, drills=False)
-
-
-def status(job: SteppedJob) -> Any:
-    """Return the output of `keepstep status --json`."""
-    command = [sys.executable, "-m", "keepstep", "status", "--json", str(job.folder / "run")]
-    return json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+FULL = Size(rows=50_000, settled=10, timed=16, short_turns=30, late=1010, tiny=False, drills=True)
+QUICK = Size(rows=2_000, settled=10, timed=10, short_turns=2, late=0, tiny=True, drills=False)
 
 
 def wait_for_spare(job: SteppedJob) -> None:
     """Wait until a spare has finished its imports."""
     deadline_s = time.monotonic() + SPARE_TIMEOUT_S
-    while all(worker["state"] != "warm" for worker in status(job)["workers"]):
+    while all(worker["state"] != "warm" for worker in job.status()["workers"]):
         if time.monotonic() > deadline_s:
             raise SystemExit(f"no spare was ready within {SPARE_TIMEOUT_S:.0f} s")
         time.sleep(1.0)
 
 
 def settle(job: SteppedJob, size: Size) -> None:
-    """Train until the first census and drill, which compete with the ranks for the cores, have passed."""
+    """Train until the first drill has passed."""
     job.advance_to(size.settled)
-    while size.drills and not status(job)["verification"]["verified"]:
+    while size.drills and not job.status()["verification"]["drills_passed"]:
         if job.step > MAX_STEPS_UNTIL_VERIFIED:
-            raise SystemExit(f"the job was not verified within {job.step} steps")
+            raise SystemExit(f"no drill passed within {job.step} steps")
+        time.sleep(DRILL_PAUSE_S)
         job.advance()
     wait_for_spare(job)
 
@@ -111,7 +105,6 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
             "step_s": step_s,
             "step_ratio": sum(protected_s) / sum(plain_s),
             "snapshot_ms": statistics.mean(snapshots_ms),
-            "verified_step": verified_step,
             "rank_memory_mb": plain.rank_memory_mb(),
             "extra_memory_mb": protected.rank_memory_mb() - plain.rank_memory_mb(),
         }
@@ -125,16 +118,31 @@ def compare(folder: Path, size: Size) -> dict[str, float]:
     }
 
 
-def larger_dataset(folder: Path, size: Size) -> float:
-    """Return the snapshot time with ten times the dataset."""
-    print(f"timing snapshots with {10 * size.rows} rows", flush=True)
-    with stepped_job(folder / "larger", size.launcher, size.arguments(scale=10)) as job:
+def variant_snapshot_ms(folder: Path, size: Size, arguments: list[str]) -> float:
+    """Return the snapshot time of the job with other `arguments`."""
+    print(f"timing snapshots with {' '.join(arguments)}", flush=True)
+    with stepped_job(folder, size.launcher, arguments) as job:
         settle(job, size)
         times_ms = []
         for _ in range(size.timed):
             job.advance()
             times_ms.append(snapshot_ms(job))
     return statistics.mean(times_ms)
+
+
+def short_steps(folder: Path, size: Size) -> dict[str, float]:
+    """Time the steps of a small GPT under both launchers."""
+    print("timing short steps", flush=True)
+    script, arguments = SCRIPT.with_name("short_step_job.py"), [str(TURN_STEPS)]
+    with (
+        stepped_job(folder / "short-torchrun", TORCHRUN, arguments, script) as plain,
+        stepped_job(folder / "short-keepstep", size.launcher, arguments, script) as protected,
+    ):
+        settle(protected, replace(size, settled=size.settled // TURN_STEPS))
+        plain.advance_to(protected.step)
+        turns_s = [(plain.advance(), protected.advance()) for _ in range(size.short_turns)]
+    plain_s, protected_s = map(statistics.mean, zip(*turns_s, strict=True))
+    return {"short_step_s": plain_s / TURN_STEPS, "short_step_ratio": protected_s / plain_s}
 
 
 def early_and_late(folder: Path, size: Size) -> dict[str, float]:
@@ -158,7 +166,13 @@ def main(options: Options) -> None:
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         figures = compare(folder, size)
-        figures["snapshot_10x_ms"] = larger_dataset(folder, size)
+        for variant, arguments in (
+            ("10x", size.arguments(scale=10)),
+            ("deep", [*size.arguments(), "--deep"]),
+            ("history", [*size.arguments(), "--history", "10000"]),
+        ):
+            figures[f"snapshot_{variant}_ms"] = variant_snapshot_ms(folder / variant, size, arguments)
+        figures |= short_steps(folder, size) | sharded_recovery(folder, quick=options.quick)
         if size.late:
             figures |= early_and_late(folder, size)
     print(table(("figure", "value"), list(figures.items())))

@@ -7,21 +7,15 @@ shard group, as on GPUs.
 
 from __future__ import annotations
 
-import json
 import os
-import subprocess
-import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
-from benchmarks.support.stepped_job import RANKS, SteppedJob, stepped_job
+from benchmarks.support.stepped_job import KEEPSTEP, RANKS, TORCHRUN, SteppedJob, stepped_job
 
 SCRIPT = Path(__file__).resolve().parents[1] / "workloads" / "compiled_fsdp_job.py"
-TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
-KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
 SETTLE_TIMEOUT_S = 600.0
 FIRST_STEPS = 10
 
@@ -61,7 +55,7 @@ def sharded_recovery(folder: Path, *, quick: bool) -> dict[str, float]:
             _settle(job, size)
             step = job.step + 3
             recovery_s, losses = _kill_after(job, step)
-            incident = _status(job)["incident"]
+            incident = job.status()["incident"]
         if (incident["resolution"], incident.get("restarted_in_place")) != ("rebuilt", [0]):
             raise SystemExit(f"rank 0 of the sharded job did not restart in place: {incident}")
         arguments += ["--save-step", str(step)]
@@ -94,16 +88,11 @@ def _settle(job: SteppedJob, size: ShardedSize) -> None:
     while time.monotonic() < deadline_s:
         if not job.is_quiet():
             continue
-        status = _status(job)
+        status = job.status()
         has_spare = any(worker["state"] == "warm" for worker in status["workers"])
         if has_spare and (status["verification"]["verified"] or not size.drills):
             return
         job.advance()
     raise SystemExit(
-        f"the sharded job did not settle within {SETTLE_TIMEOUT_S:.0f} s: {_status(job)['verification']}"
+        f"the sharded job did not settle within {SETTLE_TIMEOUT_S:.0f} s: {job.status()['verification']}"
     )
-
-
-def _status(job: SteppedJob) -> Any:
-    command = [sys.executable, "-m", "keepstep", "status", "--json", str(job.folder / "run")]
-    return json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)

@@ -21,6 +21,8 @@ RANKS = 2
 STEP_TIMEOUT_S = 600.0
 STOP_TIMEOUT_S = 60.0
 QUIET_CPU_S = 0.2
+TORCHRUN = ("torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1", "--max-restarts", "1")
+KEEPSTEP = ("keepstep", "run", "--log-dir", "run", "--spares", "1")
 
 
 class SteppedJob:
@@ -75,6 +77,11 @@ class SteppedJob:
                 total_s += sum(process.cpu_times()[:4])  # with that of its finished children
         return total_s
 
+    def status(self) -> Any:
+        """Return the output of `keepstep status --json`."""
+        command = [sys.executable, "-m", "keepstep", "status", "--json", str(self.folder / "run")]
+        return json.loads(subprocess.run(command, capture_output=True, check=True, timeout=60).stdout)
+
     def rank_memory_mb(self) -> float:
         """Return the mean resident memory of the ranks."""
         return (
@@ -113,7 +120,10 @@ def stepped_job(
         listener.bind(address)
         listener.listen()
         listener.settimeout(1.0)
-        process = subprocess.Popen(command, cwd=folder, stdout=output, stderr=subprocess.STDOUT)
+        environment = os.environ | {"PYTHONPATH": str(SCRIPT.parents[2])}
+        process = subprocess.Popen(
+            command, cwd=folder, env=environment, stdout=output, stderr=subprocess.STDOUT
+        )
         job = SteppedJob(folder, process, listener)
         try:
             yield job

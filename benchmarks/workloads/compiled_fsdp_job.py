@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
-import socket
-import sys
 
 import torch
 import torch.distributed as dist
@@ -16,23 +13,10 @@ from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_di
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
+from benchmarks.workloads.turns import end_turn
+
 VOCABULARY, BATCH, TOKENS, HEADS = 512, 4, 128, 4
 CHECKPOINT = "checkpoint"
-ANSWER_TIMEOUT_S = 1800.0
-
-
-def report(address: str, step: int, loss: float) -> None:
-    """Report a step, and wait until the benchmark asks for the next."""
-    sandbox = sys.modules.get("keepstep.transparent.sandbox")
-    if sandbox is not None and sandbox.active():
-        return  # a warm-up or a drill
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as benchmark:
-        benchmark.settimeout(ANSWER_TIMEOUT_S)
-        benchmark.connect(address)
-        benchmark.send(
-            json.dumps({"rank": dist.get_rank(), "step": step, "pid": os.getpid(), "loss": loss}).encode()
-        )
-        benchmark.recv(1)
 
 
 def build_model(width: int, layers: int, backend: str) -> nn.Module:
@@ -78,7 +62,7 @@ def main() -> None:
         if step == options.save_step:
             weights, moments = get_state_dict(model, optimizer)
             dcp.save({"model": weights, "optimizer": moments}, checkpoint_id=CHECKPOINT)
-        report(options.address, step, loss.item())
+        end_turn(options.address, rank=dist.get_rank(), step=step, loss=loss.item())
 
 
 if __name__ == "__main__":

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import argparse
 import functools
-import json
 import os
 import random
-import socket
 import sys
 import time
 from collections.abc import Callable
@@ -16,9 +14,11 @@ from typing import Any
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
+from benchmarks.workloads.turns import end_turn
+
 MODEL = "distilbert/distilgpt2"
 BATCH, TOKENS, SAVE_STEPS = 2, 128, 20
-ANSWER_TIMEOUT_S = 1800.0
+DEEP_LAYERS, DEEP_WIDTH = 48, 192  # at full width, two ranks and a drill would need 30 GB
 
 snapshot_s = [0.0]
 
@@ -55,16 +55,15 @@ class Reporter(transformers.TrainerCallback):
         self.address = address
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        sandbox = sys.modules.get("keepstep.transparent.sandbox")
-        if sandbox is not None and sandbox.active():
-            return  # a warm-up or a drill
-        report = {"rank": args.process_index, "step": state.global_step, "pid": os.getpid()}
-        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as benchmark:
-            benchmark.settimeout(ANSWER_TIMEOUT_S)
-            benchmark.connect(self.address)
-            benchmark.send(json.dumps(report | {"snapshot_s": snapshot_s[0]}).encode())
-            benchmark.recv(1)
+        end_turn(self.address, rank=args.process_index, step=state.global_step, snapshot_s=snapshot_s[0])
         snapshot_s[0] = 0.0
+
+
+def keep_loss(losses: list[Any], count: int, model: Any, inputs: Any, output: Any) -> None:
+    """Keep the loss. The second step adds copies of it, in place of the steps of a long epoch."""
+    losses.append(output.loss.detach())
+    while 1 < len(losses) < count:
+        losses.append(losses[-1].clone())
 
 
 def main() -> None:
@@ -72,13 +71,24 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("--rows", type=int, required=True)
     parser.add_argument("--tiny", action="store_true", help="a small random model instead of distilgpt2")
+    parser.add_argument("--deep", action="store_true", help="a random model with 48 layers")
+    parser.add_argument(
+        "--history", type=int, default=0, help="keep every loss, and this many after two steps"
+    )
     options = parser.parse_args()
     transformers.set_seed(0)
     if options.tiny:
-        config = transformers.GPT2Config(vocab_size=512, n_positions=TOKENS, n_embd=32, n_layer=1, n_head=2)
+        layers = DEEP_LAYERS if options.deep else 1
+        config = transformers.GPT2Config(
+            vocab_size=512, n_positions=TOKENS, n_embd=32, n_layer=layers, n_head=2
+        )
         model = transformers.GPT2LMHeadModel(config)
+    elif options.deep:
+        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_embd=DEEP_WIDTH, n_layer=DEEP_LAYERS))
     else:
         model = transformers.AutoModelForCausalLM.from_pretrained(MODEL)
+    if options.history:
+        model.register_forward_hook(functools.partial(keep_loss, [], options.history))
     text = random.choices(range(model.config.vocab_size), k=options.rows + TOKENS)
     rows = [
         {"input_ids": text[at : at + TOKENS], "labels": text[at : at + TOKENS]} for at in range(options.rows)
