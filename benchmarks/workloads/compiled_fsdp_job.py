@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,7 +26,7 @@ def build_model(width: int, layers: int, backend: str) -> nn.Module:
         nn.TransformerEncoderLayer(width, HEADS, 4 * width, dropout=0.0, batch_first=True, norm_first=True)
         for _ in range(layers)
     ]
-    compiled = [torch.compile(block, backend=backend, fullgraph=True) for block in blocks]
+    compiled: list[Any] = [torch.compile(block, backend=backend, fullgraph=True) for block in blocks]
     model = nn.Sequential(nn.Embedding(VOCABULARY, width), *compiled, nn.Linear(width, VOCABULARY))
     mesh = init_device_mesh("cpu", (dist.get_world_size(),))
     for module in (*compiled, model):
