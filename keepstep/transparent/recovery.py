@@ -230,6 +230,10 @@ class RecoveryThread:
             replaced = {rank for rank in ranks if generation.ranks[rank] not in self._settled.donors}
         if not replaced or not self._collectives.must_restart(replaced):
             return
+        if (
+            not self._tensors.peers.are_in_snapshot
+        ):  # the replacements must learn the replica sets from this rank
+            return
         stored_as = session.rank if self._mirror.assigned else stash_rank(self._tensors)
         self._keep_state(generation, holders=(), restart={session.rank})
         if stored_as is not None and is_stored(session, stored_as):

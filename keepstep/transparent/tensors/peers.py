@@ -58,6 +58,7 @@ class Peers:
         self._sets: list[dict[str, Any]] = []  # each with "shard", "ranks" and "split_by"
         self._own: tuple[int | None, dict[str, Any] | None] = (None, None)
         self._contributed = False
+        self._updates_with_sets = 0
         self._published: tuple[AgentStore, int] | None = None
         self._store_since: tuple[AgentStore | None, int] = (None, 0)  # and the step of its first commit point
 
@@ -73,6 +74,11 @@ class Peers:
     def is_alone(self) -> bool:
         """Whether this rank is known to have no replica."""
         return self.own is not None and len(self.own["ranks"]) == 1
+
+    @property
+    def are_in_snapshot(self) -> bool:
+        """Whether the last committed snapshot is known to hold the sets. It was taken before its update."""
+        return self._updates_with_sets > 1
 
     def shard(self) -> str:
         own = self.own
@@ -111,12 +117,13 @@ class Peers:
             pass  # a recovery has begun
 
     def poll(self) -> None:
-        """Learn the sets, which the commit barrier after `contribute` has made visible."""
+        """Learn the sets, which the commit barrier after `contribute` has made visible. Call once per update."""
         if self._contributed and not self._sets and (store := self._store()) is not None:
             try:
                 self.adopt(store)
             except (ProtectionError, TimeoutError):
                 pass
+        self._updates_with_sets += bool(self._sets)
 
     def publish(self, store: AgentStore) -> None:
         if self._encoded:
