@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 
 from tests.cuda.lane import Lane
-from tests.cuda.stub import control
+from tests.cuda.stub import build, control
 from tests.stacks.checks import SCRIPTS as STACK_SCRIPTS
 from tests.transparent.harness import (
     JobDescription,
@@ -146,3 +146,19 @@ def test_fsdp_resumes_from_what_a_survivor_has_saved(tmp_path: Path) -> None:
     assert second.announcements[0].step == 8, first.describe()
     assert "saved step" in second.console, second.describe()
     assert_continues(baseline, first, second)
+
+
+def test_ranks_restart_from_prestarted_processes(stub: Lane, tmp_path: Path) -> None:
+    job = JobDescription(
+        "unreplicated.py",
+        ["fsdp", "24", "cuda"],
+        spares=0,
+        preload=None,
+        options=("--redundancy", "mirror"),
+        environment={"PYTHONPATH": build.prepend("PYTHONPATH", build.HERE / "startup")},
+    )
+    outcome = check(tmp_path, job, [Kill(20, ranks=(1,), at="before clipping")])
+    [incident] = outcome.incidents
+    assert incident["restarted_in_place"] == [0]
+    for worker in incident["replacements"].values():
+        assert "was prestarted" in (outcome.run_dir / "logs" / f"worker-{worker}.stderr").read_text()
