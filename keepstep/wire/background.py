@@ -3,6 +3,9 @@
 A mark is an empty file in the node's segment directory. A marked process leads its own session. With autogroup
 (sched(7)), only the nice value of that session counts against the ranks, and any user may lower and restore it. In a
 CPU cgroup, only those of the threads count, and restoring them takes a privilege. So both are set.
+
+A weight only divides one core's time. At the lowest level, threads also get SCHED_IDLE, so that a waking rank takes
+their core instead of queueing behind another rank.
 """
 
 from __future__ import annotations
@@ -11,15 +14,30 @@ import contextlib
 import os
 import re
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 DRILL, SPARE = "drill", "spare"
 NORMAL, REDUCED, LOWEST = 0, 6, 19  # nice increments, for all, 27% and 1.5% of a rank's weight
 _LEVELS = (NORMAL, REDUCED, LOWEST)
 _PASSES = 5  # over all threads, since new ones may start during a pass
 _MARK = re.compile(rf"background-({DRILL}|{SPARE})-(\d+)-(\d+)-(-?\d+)")
+
+
+class ThreadSetting(NamedTuple):
+    """Reads and writes a scheduling setting, given a thread id."""
+
+    read: Callable[[int], Any]
+    write: Callable[[int, Any], None]
+
+
+NICE = ThreadSetting(partial(os.getpriority, os.PRIO_PROCESS), partial(os.setpriority, os.PRIO_PROCESS))
+_POLICY = ThreadSetting(
+    os.sched_getscheduler, lambda thread, policy: os.sched_setscheduler(thread, policy, os.sched_param(0))
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,15 +84,11 @@ class BackgroundProcess:
             return True
         wanted = min(self.nice + thread_level, 19)
         others = {min(self.nice + level, 19) for level in _LEVELS} - {wanted}
-        for _ in range(_PASSES):
-            changed = False
-            for thread in threads_of(str(self.pid)):
-                with contextlib.suppress(OSError):  # it has exited, or cannot be raised
-                    if os.getpriority(os.PRIO_PROCESS, thread) in others:
-                        os.setpriority(os.PRIO_PROCESS, thread, wanted)
-                        changed = True
-            if not changed:
-                break
+        change_threads(self.pid, NICE, others, wanted)
+        if thread_level == LOWEST:
+            change_threads(self.pid, _POLICY, [os.SCHED_OTHER, os.SCHED_BATCH], os.SCHED_IDLE)
+        elif self.kind == DRILL:
+            change_threads(self.pid, _POLICY, [os.SCHED_IDLE], os.SCHED_BATCH)
         autogroup = Path(f"/proc/{self.pid}/autogroup")
         try:
             level = int(autogroup.read_text().rpartition(" ")[2])
@@ -122,14 +136,27 @@ def _start_ticks(pid: int) -> int | None:
         return None
 
 
-def threads_of(process: str) -> Iterator[int]:
+def change_threads(pid: int, setting: ThreadSetting, old: Collection[Any], new: Any) -> None:
+    """Give `new` to those threads of a process and its descendants whose setting is in `old`."""
+    for _ in range(_PASSES):
+        changed = False
+        for thread in _threads_of(str(pid)):
+            with contextlib.suppress(OSError):  # it has exited, or cannot be raised
+                if (value := setting.read(thread)) in old and value != new:
+                    setting.write(thread, new)
+                    changed = True
+        if not changed:
+            return
+
+
+def _threads_of(process: str) -> Iterator[int]:
     """Yield the thread ids of a process and all its descendants."""
     with contextlib.suppress(OSError):
         for task in list(Path("/proc", process, "task").iterdir()):
             yield int(task.name)
             with contextlib.suppress(OSError):  # the other threads still count
                 for child in (task / "children").read_text().split():
-                    yield from threads_of(child)
+                    yield from _threads_of(child)
 
 
 def can_raise_priority() -> bool:

@@ -16,27 +16,22 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from keepstep.wire.background import can_raise_priority, threads_of
+from keepstep.wire.background import NICE, ThreadSetting, can_raise_priority, change_threads
 
 NICE_INCREMENT = 5  # a third of a training rank's weight: the target must still get ready on few cores
 AUTOGROUP = Path("/proc/self/autogroup")
-RETRY_FOR_S, PAUSE_S = (
-    10.0,
-    0.05,
-)  # unprivileged autogroup writes are limited to ten per second, system-wide
-PASSES = 5  # over all threads, since new ones may start during a pass
+# Unprivileged autogroup writes are limited to ten per second, system-wide.
+RETRY_FOR_S, PAUSE_S = 10.0, 0.05
 
 
 class _Setting(NamedTuple):
-    """A per-thread scheduling setting: accessors by thread id, and its original and lowered values."""
+    """A per-thread scheduling setting, with its original and lowered values."""
 
-    read: Callable[[int], Any]
-    write: Callable[[int, Any], None]
+    access: ThreadSetting
     before: Any
     lowered: Any
 
@@ -50,7 +45,7 @@ def deprioritize() -> None:
     global _setting
     if _setting is None:
         _setting = _lower_priority() if can_raise_priority() else _one_core()
-        _change(_setting, _setting.before, _setting.lowered)
+        change_threads(os.getpid(), _setting.access, [_setting.before], _setting.lowered)
         _set_session_nice(NICE_INCREMENT)
 
 
@@ -59,7 +54,7 @@ def restore_priority() -> None:
     global _setting
     setting, _setting = _setting, None
     if setting is not None:
-        _change(setting, setting.lowered, setting.before)
+        change_threads(os.getpid(), setting.access, [setting.lowered], setting.before)
         _set_session_nice(0)
 
 
@@ -92,26 +87,12 @@ def _retry_write(nice: int) -> None:
 
 def _lower_priority() -> _Setting:
     before = os.getpriority(os.PRIO_PROCESS, 0)
-    read, write = partial(os.getpriority, os.PRIO_PROCESS), partial(os.setpriority, os.PRIO_PROCESS)
-    return _Setting(read, write, before, min(before + NICE_INCREMENT, 19))
+    return _Setting(NICE, before, min(before + NICE_INCREMENT, 19))
 
 
 def _one_core() -> _Setting:
     cores = os.sched_getaffinity(0)
-    return _Setting(os.sched_getaffinity, os.sched_setaffinity, cores, {max(cores)})
-
-
-def _change(setting: _Setting, old: Any, new: Any) -> None:
-    """Change the setting from `old` to `new` in all threads. Threads with any other value keep it."""
-    for _ in range(PASSES if old != new else 0):
-        changed = False
-        for thread in threads_of("self"):
-            with contextlib.suppress(OSError):  # the thread has exited
-                if setting.read(thread) == old:
-                    setting.write(thread, new)
-                    changed = True
-        if not changed:
-            return
+    return _Setting(ThreadSetting(os.sched_getaffinity, os.sched_setaffinity), cores, {max(cores)})
 
 
 @contextlib.contextmanager
