@@ -29,6 +29,7 @@ from keepstep.client.step_reports import (
 )
 from keepstep.client.views.console import Console
 from keepstep.errors import UsageError
+from keepstep.ledger.incidents import PHASES
 from keepstep.tools.demo.charts import IncidentMark, draw_comparison
 from keepstep.tools.demo.view import DemoView
 from keepstep.tools.local_job import JobFailed, LaunchedJob, SentSignal, stoppable
@@ -44,8 +45,6 @@ PRINTED_LOSS = re.compile(rb"rank (\d+) step (\d+) loss (\S+)\n")  # see example
 STATUS_INTERVAL_S = 0.5
 # Runs in its own process, because it reads the interpreter's memory.
 SELF_TEST = "import sys; from keepstep.transparent import cpython; sys.exit(cpython.self_test() or 0)"
-
-PHASES = ("detect", "decide", "warm_up", "connect", "vote", "restore", "transfer", "resume")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

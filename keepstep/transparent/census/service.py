@@ -71,7 +71,8 @@ class Census:
             inventory.add_new_modules()
             # A compilation takes much longer than a full pass, and sets up state all over PyTorch.
             before, self._compilations = self._compilations, count_compilations()
-            if step - self._baseline_step in FULL_PASSES or before != self._compilations:
+            is_due = step - self._baseline_step in FULL_PASSES or before != self._compilations
+            if is_due and self._complete_step != step:  # or else `scan` has just made one
                 self._compare_all(inventory, step, first_holder=step)
             else:
                 self._adopt(inventory, self._compare_slice(inventory), first_holder=step)

@@ -103,9 +103,8 @@ class Bulk:
         self.unstored = 0
         self.reducer = reducer  # None: presume nothing constant
         self._rotation: Iterator[tuple[ItemPool, int]] = iter(())
-        self._aliases: dict[
-            int, tuple[dict[int, int], list[int]]
-        ] = {}  # each pool's index, and the keys in it
+        # Each pool's index, and the keys in it.
+        self._aliases: dict[int, tuple[dict[int, int], list[int]]] = {}
         self._credit_bytes = 0
         self._checked_s = time.perf_counter()
 

@@ -124,7 +124,8 @@ class StateReports:
                 tensors = {name: local_part(region.tensor) for name, region in regions.items()}
                 signatures = {name: shard.shard_signature(region.tensor) for name, region in regions.items()}
                 parts.append(state_part(identity, part, signatures, tensors))
-                digests[part] = _sampled_digest(tensors)
+                if step == self._first_step:
+                    digests[part] = _sampled_digest(tensors)
         parts.append(
             state_part("", PER_RANK, {}, {}, {"tensors in the snapshot": self._tensors.inline_bytes()})
         )

@@ -293,7 +293,8 @@ def _assigned_names(cls: type) -> frozenset[str]:
         elif type(part) is MemberDescriptorType:
             names.add(part.__name__)
         elif type(part) is CodeType:
-            names.update(op.argval for op in dis.get_instructions(part) if op.opname == "STORE_ATTR")
+            if dis.opmap["STORE_ATTR"] in part.co_code[::2]:  # disassembly is slow
+                names.update(op.argval for op in dis.get_instructions(part) if op.opname == "STORE_ATTR")
             pending += [inner for inner in part.co_consts if type(inner) is CodeType]
     return frozenset(names)
 
