@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import csv
+import io
 import json
 import re
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,7 @@ _SEPARATOR_HINT = re.compile(r"\"?sep=(\\t|[^\r\n\"])\"?[,;\t ]*\s*", re.IGNOREC
 _FENCE = re.compile(r"^```\w*[ \t]*$", re.MULTILINE)
 _JSON_COMMENT = re.compile(r"^[ \t]*+(?:#|//).*", re.MULTILINE)
 _JSON_START = re.compile(r"(?:\s*+(?:#|//).*+){0,50}\s*+(?:\{|\[\s*+[\[\]{])")
+_RULE = re.compile(r"-+(?: -+)+ *")
 _MISSING = frozenset({"", "nan", "nat", "na", "n/a", "#n/a", "<na>", "null", "\\n"})
 
 
@@ -78,7 +81,32 @@ def read_table(path: Path, header_score: Callable[[Sequence[str]], int]) -> Inpu
         raise UsageError(f"{path} is empty")
     if _JSON_START.match(text):
         return _json_table(str(path), _JSON_COMMENT.sub("", text))
-    return _delimited_table(str(path), text, header_score)
+    return _delimited_table(str(path), _with_delimiters(text), header_score)
+
+
+def with_nested(table: InputTable, names: Iterable[str]) -> InputTable:
+    """Add a column for each name such as "fault.class" that leads into the JSON objects of the first rows."""
+    wanted = [name for name in names if name not in table.columns and name.partition(".")[0] in table.columns]
+
+    def nested(row: Row, name: str) -> str:
+        column, *path = name.split(".")
+        try:
+            value = json.loads(row.cells[table.columns.index(column)])
+            for part in path:
+                value = value[part]
+        except (ValueError, LookupError, TypeError, RecursionError):
+            return ""
+        return _cell(value)
+
+    if not wanted:
+        return table
+    head = list(islice(table.rows, HEADER_LINES))
+    added = [name for name in dict.fromkeys(wanted) if any(nested(row, name) for row in head)]
+    rows = (
+        Row(row.where, [*row.cells, *(nested(row, name) for name in added)])
+        for row in chain(head, table.rows)
+    )
+    return replace(table, columns=(*table.columns, *added), rows=rows)
 
 
 def is_missing(cell: str) -> bool:
@@ -110,6 +138,24 @@ def _check_size(where: str, rows: int, columns: int) -> None:
 
 
 # ---- delimited text -------------------------------------------------------------------------------
+
+
+def _with_delimiters(text: str) -> str:
+    """Convert columns of fixed width, if dashes under the header mark them, as in the output of Slurm's commands."""
+    head = (line[0].rstrip("\r\n") for line in islice(_LINE.finditer(text), 1, HEADER_LINES))
+    rule = next((line for line in head if len(line) < MAX_LINE_BYTES and _RULE.fullmatch(line)), None)
+    if rule is None or any(
+        mark in text[: text.index(rule)].rstrip().rpartition("\n")[2] for mark in _DELIMITERS
+    ):
+        return text
+    starts = [dashes.start() for dashes in re.finditer("-+", rule)]
+    spans = list(zip(starts, [*starts[1:], None], strict=True))
+    output = io.StringIO()
+    csv.writer(output, delimiter="|", lineterminator="\n").writerows(
+        [line[start:end].strip() for start, end in spans[: bisect_left(starts, len(line))]]
+        for line in text.split("\n")
+    )
+    return output.getvalue()
 
 
 def _delimited_table(name: str, text: str, header_score: Callable[[Sequence[str]], int]) -> InputTable:

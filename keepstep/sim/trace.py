@@ -7,7 +7,7 @@ random.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from random import Random
@@ -15,17 +15,26 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.messages import quoted
-from keepstep.inputs.tables import InputTable, is_missing, listed, read_table
+from keepstep.inputs.tables import InputTable, is_missing, listed, read_table, with_nested
 from keepstep.sim.rates import CAUSES
-from keepstep.sim.trace_columns import Columns, describe_columns, header_score, match_columns, with_units
+from keepstep.sim.trace_columns import (
+    NESTED_CAUSE,
+    Columns,
+    describe_columns,
+    header_score,
+    match_columns,
+    with_units,
+)
 from keepstep.sim.trace_options import KINDS, TraceOptions, TraceRecord
 from keepstep.sim.trace_ranks import read_ranks
+from keepstep.sim.trace_rows import RowCategories, failures_among, is_end, repair_times_h
 from keepstep.sim.trace_times import TimeReader
 
 SAMPLE = "llama3"
 SAMPLE_FILE = Path(__file__).with_name("llama3.csv")
 SAMPLE_DAYS, SAMPLE_RANKS = 54, 16_384
 _KIND_OF = {cause.lower(): kind for cause, kind, _ in CAUSES} | {kind: kind for kind in KINDS}
+_KIND_OF |= {"node_fail": "node"}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,17 +100,32 @@ def read(path: Path, options: TraceOptions) -> Trace:
     table = read_table(path, lambda cells: header_score(cells, options.columns))
     if not table.columns:
         raise UsageError(f"{path} has no failures")
+    table = with_nested(table, [*options.columns.values(), *options.where, NESTED_CAUSE])
     columns = match_columns(table, options.columns)
+    options = replace(options, time_unit=options.time_unit or columns.layout.time_unit)
     notes: list[str] = []
-    rows = _select(table, columns, options, notes)
+    filters = {
+        columns.require(name, table.where, "--where"): {value.casefold() for value in values}
+        for name, values in options.where.items()
+    }
+    categories = RowCategories(columns, filters)
+    rows = _select(table, columns, options, filters, categories, notes)
     if rows and (named := with_units(columns, {"time": rows[0].time, "repair": rows[0].repair})):
         notes.append(f"Read {rows[0].where} as the columns' units.")
         columns, rows = named, rows[1:]
-    records = _failures_among(rows, columns, notes)
+    records = failures_among(rows, columns, filters, notes)
     if not records:
         raise UsageError(f"{path} has no failures" + (" that match --where" if options.where else ""))
     clock = TimeReader(records, columns, options, table.delimiter, notes)
     times_h, repairs_h = clock.times_h(), clock.repairs_h()
+    if categories.has_events:
+        paired_h = repair_times_h(records, times_h)
+        starts = [index for index, record in enumerate(records) if not is_end(record.event)]
+        notes.append(f"Read {_counted(len(records) - len(starts), 'row')} as the end of an earlier failure.")
+        records, times_h = [records[index] for index in starts], [times_h[index] for index in starts]
+        repairs_h = [paired_h.get(index, repairs_h[index]) for index in starts]
+    else:
+        notes += categories.warnings()
     kinds = _kinds(records, columns, options, notes)
     ranks, gpus = read_ranks(records, rows, columns, options, notes)
     failures = [
@@ -118,18 +142,18 @@ def read(path: Path, options: TraceOptions) -> Trace:
 
 
 def _select(
-    table: InputTable, columns: Columns, options: TraceOptions, notes: list[str]
+    table: InputTable,
+    columns: Columns,
+    options: TraceOptions,
+    filters: Mapping[int, set[str]],
+    categories: RowCategories,
+    notes: list[str],
 ) -> list[TraceRecord]:
     """Return the fields of the rows that match --where."""
     layout = columns.layout
-    filters = {
-        columns.require(name, table.where, "--where"): {value.casefold() for value in values}
-        for name, values in options.where.items()
-    }
     named = () if "cause" in options.columns else layout.causes
     causes = [place for name in named if (place := columns.find(name)) is not None]
     system = columns.find(layout.system) if layout.system else None
-    notes += describe_columns(columns, [*filters, *causes, *(() if system is None else (system,))])
     records, total = [], 0
     for row in table.rows:
         total += 1
@@ -142,28 +166,22 @@ def _select(
             (columns.names[place] for place in causes if not is_missing(row.cells[place])), None
         ):
             fields["cause"] = cause
+        categories.add(row.cells)
+        if categories.event_place is not None:
+            fields["event"] = row.cells[categories.event_place]
         record = TraceRecord(row.where, system="" if system is None else row.cells[system], **fields)
         # pandas writes an empty row as its index and missing values.
-        if fields or any(
+        if any(fields.values()) or any(
             name and not is_missing(cell) for name, cell in zip(columns.names, row.cells, strict=True)
         ):
             records.append(record)
+    used = [*filters, *causes, system, categories.event_place if categories.has_events else None]
+    notes += describe_columns(columns, [place for place in used if place is not None])
     if filters:
         notes.append(f"Selected {len(records):,} of {_counted(total, 'row')} (--where).")
     if system is not None and len(systems := dict.fromkeys(record.system for record in records)) > 1:
         example = f"--where {columns.names[system]}={next(iter(systems))}"
         notes.append(f"Warning: the trace mixes {len(systems):,} systems. Select one, as in {example}.")
-    return records
-
-
-def _failures_among(rows: list[TraceRecord], columns: Columns, notes: list[str]) -> list[TraceRecord]:
-    if not columns.layout.only_with_cause or "cause" not in columns.places:
-        return rows
-    records = [row for row in rows if row.cause]
-    if skipped := len(rows) - len(records):
-        notes.append(
-            f"Skipped {_counted(skipped, 'row')} without {quoted(columns.name('cause'))}: no failure."
-        )
     return records
 
 

@@ -19,7 +19,7 @@ _NAMES = {
     "time": (
         "time failuretime failedat timestamp datetime eventtime starttime startedat started start occurredat "
         "occurred detectedat failtime timeoffailure dateandtime downat when ts unixtime epoch unix elapsed "
-        "elapsedtime at t createdat created opened openedat"
+        "elapsedtime at t createdat created opened openedat timestart"
     ),
     "date": "date failuredate eventdate startdate incidentdate day",
     "kind": "kind failurekind",
@@ -28,10 +28,16 @@ _NAMES = {
         "failurecategory type error fault failure component event eventtype xid description"
     ),
     "rank": "rank globalrank rankid worker",
-    "node": "node nodename hostname host nodeid nodenum hostid machine server instance instanceid location",
+    "node": (
+        "node nodename hostname host nodeid nodenum hostid machine server instance instanceid location "
+        "nodelist hostlist"
+    ),
     "gpu": "gpu gpuindex gpuid localrank slot",
     "repair": "repair repairtime repairduration timetorepair ttr downtime outage",
-    "end": "end repairedat fixedat resolvedat restoredat endtime endedat ended repaired fixed resolved upat",
+    "end": (
+        "end repairedat fixedat resolvedat restoredat endtime endedat ended repaired fixed resolved upat "
+        "timeend"
+    ),
 }
 FIELDS = tuple(_NAMES)
 _UNIT_WORDS = {
@@ -53,6 +59,7 @@ class KnownColumns:
 
     Attributes:
         columns: The column of each field.
+        optional: Further columns, which a table may lack. The remaining fields are then found by their names.
         causes: Columns that are causes themselves: a row has text in the one that applies.
         kind: The kind of every failure.
         only_with_cause: Rows without a cause describe machines that did not fail.
@@ -62,19 +69,42 @@ class KnownColumns:
 
     name: str
     columns: Mapping[str, str]
+    optional: Mapping[str, str] = field(default_factory=dict)
     causes: tuple[str, ...] = ()
     kind: str | None = None
     only_with_cause: bool = False
     system: str | None = None
     node_gpus: int | None = None
     date_order: str | None = None
+    time_unit: str | None = None
 
     def fits(self, keys: Sequence[str]) -> bool:
-        return bool(self.columns) and all(key(name) in keys for name in self.columns.values())
+        return key(OWN_NAMES["time"]) not in keys and all(key(name) in keys for name in self.columns.values())
 
 
 _GENERIC = KnownColumns(name="", columns={})
+SACCT = KnownColumns(
+    name="Slurm's sacct",
+    columns={"time": "End", "job": "JobID", "state": "State"},
+    optional={"cause": "State", "node": "NodeList"},
+)
+SACCTMGR = KnownColumns(
+    name="Slurm's sacctmgr show event",
+    columns={"time": "TimeStart", "end": "TimeEnd", "node": "NodeName"},
+    optional={"cause": "Reason", "state": "State"},
+    kind="node",
+    system="Cluster",
+)
+NESTED_CAUSE = "fault_type.Class"
 _LAYOUTS = (
+    SACCT,
+    SACCTMGR,
+    KnownColumns(
+        name="InfiniteHBD's fault trace, whose times are days",
+        columns={"time": "event_time", "node": "node_id", "cause": NESTED_CAUSE},
+        kind="node",
+        time_unit="d",
+    ),
     KnownColumns(
         name="Titan's GPU lifetimes",
         columns={"time": "remove", "cause": "event", "node": "location"},
@@ -130,7 +160,7 @@ def unit_of(name: str) -> str | None:
 
 def with_units(columns: Columns, units: Mapping[str, str]) -> Columns | None:
     """Add a row of units, given by field, to the column names. Returns None if it is a row of data."""
-    if key(units["time"]) not in _UNIT_WORDS:
+    if key(units["time"] or units["repair"]) not in _UNIT_WORDS:  # a date has no unit
         return None
     names = list(columns.names)
     for of, unit in units.items():
@@ -204,12 +234,12 @@ def _stem(name: str) -> str:
 def _match(names: tuple[str, ...], chosen: Mapping[str, str]) -> Columns:
     keys, stems = [key(name) for name in names], [_stem(name) for name in names]
     columns = Columns(names, next((one for one in _LAYOUTS if one.fits(keys)), _GENERIC))
-    places, given = columns.places, {**columns.layout.columns, **chosen}
+    places, given = columns.places, {**columns.layout.columns, **columns.layout.optional, **chosen}
     for of, name in given.items():
         if name and (place := columns.find(name)) is not None:
             places[of] = place
-    for of in FIELDS if columns.layout is _GENERIC else ():
-        if of in given or (of == "date" and "date" not in stems and "time" in chosen):
+    for of in FIELDS if columns.layout is _GENERIC or columns.layout.optional else ():
+        if of in chosen or of in places or (of == "date" and "date" not in stems and "time" in chosen):
             continue
         own = [place for place, one in enumerate(keys) if one == key(OWN_NAMES.get(of, of))]
         others = [place for name in _NAMES[of].split() for place, stem in enumerate(stems) if stem == name]

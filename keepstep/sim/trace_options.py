@@ -50,3 +50,6 @@ class TraceRecord:
     repair: str = ""
     end: str = ""
     system: str = ""
+    job: str = ""
+    state: str = ""
+    event: str = ""

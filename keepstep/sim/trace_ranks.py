@@ -8,12 +8,14 @@ from collections.abc import Sequence
 
 from keepstep.core.text import counted
 from keepstep.errors import UsageError
+from keepstep.inputs.hostlist import HostlistError, TooManyNamesError, expand
 from keepstep.inputs.messages import quoted
 from keepstep.inputs.quantities import QuantityError, count
 from keepstep.sim.trace_columns import Columns
 from keepstep.sim.trace_options import TraceOptions, TraceRecord
 
 MAX_RANK = 10**12 - 1
+MAX_LISTED_NODES = 5_000_000  # in all different host lists together
 
 _HOST_NAME = re.compile(r"[^\W\d_]\D*\d")
 _GPU_INDEX = re.compile(r"(?:(?:gpu|cuda)[ :_-]?)?(\d{1,6})(?:[.,]0)?", re.IGNORECASE)
@@ -97,7 +99,11 @@ def _of_nodes(
         return record.system, getattr(record, of).casefold()
 
     per_node = columns.layout.node_gpus or options.node_gpus
-    names = sorted({name for name in map(node, rows) if name[1] not in ("", "-")}, key=_natural)
+    cells = dict.fromkeys(cell for cell in map(node, rows) if cell[1] not in ("", "-", "none assigned"))
+    lists = _host_lists([text for _, text in cells], notes)
+    names = sorted(
+        {(system, name) for system, text in cells for name in lists.get(text, [text])}, key=_natural
+    )
     numbers = {name: int(match[1]) for name in names if (match := _NODE_NUMBER.fullmatch(name[1]))}
     numbered = bool(names) and len(numbers) == len(names) and len({system for system, _ in names}) == 1
     if not numbered:
@@ -108,8 +114,9 @@ def _of_nodes(
         notes.append(f"Warning: the trace has GPU {highest_slot}, but nodes have {per_node} (--node-gpus).")
     seen: Counter[int] = Counter()
     ranks: list[int | None] = []
-    for record, slot in zip(records, slots, strict=True):
-        number = numbers.get(node(record))
+    for (system, text), slot in zip(map(node, records), slots, strict=True):
+        listed = lists.get(text, [text])
+        number = numbers.get((system, listed[len(ranks) % len(listed)]))
         if number is None:
             ranks.append(None)
             continue
@@ -125,6 +132,32 @@ def _of_nodes(
         )
         notes.append(f"Assumed the trace's size from {source}; it may be larger (--trace-gpus).")
     return ranks, options.gpus or nodes * per_node
+
+
+def _host_lists(cells: Sequence[str], notes: list[str]) -> dict[str, list[str]]:
+    """Expand the cells that are host lists, such as gpu[01-04]."""
+    lists, left, malformed = {}, MAX_LISTED_NODES, []
+    for text in cells:
+        if "[" not in text and ("," not in text or " " in text or _NODE_NUMBER.fullmatch(text)):
+            continue
+        try:
+            lists[text] = expand(text, left) or [text]
+            left -= len(lists[text])
+        except TooManyNamesError:
+            raise UsageError(
+                f"the host lists up to {quoted(text)} exceed the limit of {MAX_LISTED_NODES:,} names: "
+                "pass --column node= and --trace-gpus"
+            ) from None
+        except HostlistError:
+            malformed.append(text)
+    if lists:
+        notes.append("Read a row with a host list as one failure, on one of those nodes.")
+    if malformed:
+        notes.append(
+            f"Warning: read {counted(len(malformed), 'malformed host list')}, such as {quoted(malformed[0])}, as one "
+            "node each. Slurm's commands shorten them unless they get --parsable2."
+        )
+    return lists
 
 
 def _natural(name: tuple[str, str]) -> tuple[str, str, str]:

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 import psutil
 
 from keepstep.errors import UsageError
+from keepstep.inputs.hostlist import HostlistError, expand
 from keepstep.inputs.messages import quoted
-from keepstep.monitor.network.paths.hostlist import HostlistError, expand
 from keepstep.platforms.api import SchedulerError, call_scheduler
 
 # Above torchrun's defaults and the workers' MASTER_PORT, and below the ephemeral range.
@@ -22,7 +22,7 @@ MAX_NODES = 65_536
 COMMAND_TIMEOUT_S = 20.0
 _FIRST_SPECIAL_STEP = 0xFFFF_FFF0  # the batch script, and the interactive shell of salloc
 _NUMBER = re.compile(r"[0-9]{1,10}")
-_TASK_COUNT = re.compile(r"([0-9]{1,10})(?:\(x[0-9]+\))?")
+_TASK_COUNT = re.compile(r"([0-9]{1,10})(?:\(x([0-9]{1,10})\))?")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,6 +37,7 @@ class SlurmStep:
         gpus: The step's GPUs on this node that this task can use.
         cpus: The step's CPUs on this node; 0 if unknown.
         is_task: Whether srun started this very process, rather than a wrapper script.
+        tasks: The number of tasks on all nodes.
     """
 
     cluster: str
@@ -50,6 +51,7 @@ class SlurmStep:
     gpus: int
     cpus: int
     is_task: bool
+    tasks: int = 1
 
     @property
     def name(self) -> str:
@@ -75,6 +77,7 @@ def current_step(environ: Mapping[str, str]) -> SlurmStep | None:
     nodes, index = node_names(environ["SLURM_STEP_NODELIST"]), _number(environ, "SLURM_NODEID")
     if index >= len(nodes):
         raise UsageError(f"SLURM_NODEID is {index}, but SLURM_STEP_NODELIST has no such node")
+    counts = environ.get("SLURM_STEP_TASKS_PER_NODE") or "1"
     return SlurmStep(
         cluster=environ.get("SLURM_CLUSTER_NAME", ""),
         job=_number(environ, "SLURM_JOB_ID"),
@@ -83,7 +86,8 @@ def current_step(environ: Mapping[str, str]) -> SlurmStep | None:
         nodes=tuple(nodes),
         node_index=index,
         local_task=_number(environ, "SLURM_LOCALID"),
-        tasks_per_node=_tasks_per_node(environ.get("SLURM_STEP_TASKS_PER_NODE") or "1"),
+        tasks_per_node=_tasks_per_node(counts),
+        tasks=sum(int(count) * int(repeats or 1) for count, repeats in _TASK_COUNT.findall(counts)),
         gpus=_gpus(environ),
         cpus=_number(environ, "SLURM_CPUS_ON_NODE"),
         is_task=is_task,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Set
 
 from keepstep.core.network.findings import Device
-from keepstep.monitor.network.paths.hostlist import abbreviate
+from keepstep.inputs.hostlist import abbreviate
 
 
 class Topology:

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Sequence
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
 from keepstep.inputs.files import FilePath, read_lines
+from keepstep.inputs.hostlist import HostlistError, TooManyNamesError, expand
 from keepstep.inputs.limits import MAX_LINE_BYTES, MAX_TOPOLOGY_BYTES, MAX_TOPOLOGY_ITEMS, format_bytes
 from keepstep.inputs.messages import closest, quoted
 from keepstep.monitor.network.paths.graph import Topology
-from keepstep.monitor.network.paths.hostlist import HostlistError, TooManyNamesError, expand
 
 __all__ = ["Topology", "read_topology"]
 

@@ -4,7 +4,7 @@ import pytest
 
 from keepstep.core.network.findings import Device
 from keepstep.errors import UsageError
-from keepstep.monitor.network.paths.hostlist import abbreviate, expand
+from keepstep.inputs.hostlist import abbreviate, expand
 from keepstep.monitor.network.paths.topology import read_topology
 
 LEAF = "SwitchName=a Nodes=n1\n"
