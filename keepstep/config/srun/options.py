@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol
@@ -13,7 +14,7 @@ from keepstep.config.auth import TOKEN_VARIABLE
 from keepstep.config.explicit import explicit_settings
 from keepstep.config.options import RunOptions
 from keepstep.config.settings import resolve
-from keepstep.config.srun import rendezvous
+from keepstep.config.srun import rendezvous, sweep
 from keepstep.config.srun.layout import binding_warning, has_endpoint, is_manual, layout
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import DEFAULT_PARENT, RunDirectory, new_token
@@ -44,10 +45,12 @@ def options_in_step(
     environ: MutableMapping[str, str],
     directory: Path,
     notify: Callable[[str], None],
+    command: Sequence[str] = (),
 ) -> Iterator[RunOptions | None]:
     """Yield the job's options, or None if another task of the step is this node's launcher.
 
-    The context lasts as long as the job, and removes the shared token afterwards.
+    The context lasts as long as the job, and removes the shared token afterwards. Tasks that differ in `command`, the
+    script with its arguments, are separate jobs.
 
     Raises:
         UsageError: For a bad option, or a step that Keepstep cannot use.
@@ -62,6 +65,17 @@ def options_in_step(
     if is_manual(step, explicit, settings):
         yield resolver(given, environ=environ)
         return
+    has_token = TOKEN_VARIABLE in environ or settings["token_file"] is not None
+    # --log-dir comes second, because it may be local to each node.
+    folders = [directory / DEFAULT_PARENT, *filter(None, [settings["log_dir"]])]
+    if command and "nnodes" not in explicit and not has_endpoint(explicit):
+        # With a token, the nodes need not share a directory.
+        tasks = (step.tasks_per_node or 1) if has_token else step.tasks
+        parents = [Path(tempfile.gettempdir())] if has_token else folders
+        if sweep.is_sweep(step, command, tasks, parents, notify):
+            notify("the tasks of this Slurm step have different arguments, so each is a separate job")
+            yield resolver(given, environ=environ)
+            return
     inferred = layout(step, explicit, settings)
     if step.local_task > 0:
         notify(
@@ -84,7 +98,7 @@ def options_in_step(
         return replace(resolver({**given, **flags}, environ=variables), inferred_flags=words)
 
     port = default_port(step.job, step.number)
-    if TOKEN_VARIABLE in environ or settings["token_file"] is not None:
+    if has_token:
         endpoint = None if has_endpoint(explicit) else Endpoint(node_address(step.nodes[0]), port)
         options = finish(endpoint, environ)
         with _ending_step_on_error(step, options):
@@ -94,7 +108,7 @@ def options_in_step(
     checked = finish(Endpoint("127.0.0.1", port), {**environ, TOKEN_VARIABLE: new_token()})
     with (
         _ending_step_on_error(step, checked),
-        _invitation(step, checked, settings, directory, notify) as invitation,
+        _invitation(step, checked, settings, folders, notify) as invitation,
     ):
         environ[TOKEN_VARIABLE] = invitation.token  # the resolver removes it again
         options = finish(invitation.endpoint, environ)
@@ -118,11 +132,9 @@ def _invitation(
     step: SlurmStep,
     options: RunOptions,
     settings: Mapping[str, Any],
-    directory: Path,
+    folders: Sequence[Path],
     notify: Callable[[str], None],
 ) -> Iterator[rendezvous.Invitation]:
-    # --log-dir comes second, because it may be local to each node.
-    folders = [directory / DEFAULT_PARENT, *filter(None, [settings["log_dir"]])]
     files = rendezvous.candidate_files(step, (options.script, *options.args), folders)
     if options.joins:
         yield rendezvous.await_invitation(files, settings["join_timeout"], notify)

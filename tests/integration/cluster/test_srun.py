@@ -117,3 +117,12 @@ def test_interactive_shell_is_not_a_step_but_its_srun_is(lab: Slurm, tmp_path: P
     in_terminal = "import pty, sys; pty.spawn(sys.argv[1:])"
     _, output = submit(lab, tmp_path, sys.executable, "-c", in_terminal, "srun", "--pty", "sh", "shell.sh")
     assert (tmp_path / "out").read_text().split() == ["False", "True"], output
+
+
+@pytest.mark.parametrize("nodes", [1, 2])
+def test_tasks_with_different_arguments_are_separate_jobs(lab: Slurm, tmp_path: Path, nodes: int) -> None:
+    task = ("sh", "-c", 'exec "$@" "seed$SLURM_PROCID"', "task", *RUN)
+    script = ("--no-python", "sh", "-c", 'echo "$0 on $WORLD_SIZE" >> ranks')
+    code, output = submit(lab, tmp_path, "srun", f"--nodes={nodes}", "--ntasks=2", *task, *script)
+    assert code == 0 and ranks(tmp_path) == ["seed0 on 1", "seed1 on 1"], output
+    assert not list((tmp_path / "keepstep-runs").glob(".*"))

@@ -6,14 +6,16 @@ import contextlib
 import functools
 import os
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from keepstep.config.options import RunOptions, resolve_run_options
+from keepstep.config.srun import sweep
 from keepstep.config.srun.options import options_in_step
 from keepstep.errors import ProtectionError, UsageError
-from keepstep.platforms.slurm.allocation import PORTS, default_port, node_address
+from keepstep.platforms.slurm.allocation import PORTS, current_step, default_port, node_address
 
 TOKEN = "a-token-of-the-unit-tests-only"
 STEP = {
@@ -175,3 +177,24 @@ def test_ports_differ_between_jobs_and_steps() -> None:
 
 def test_node_name_is_the_address_without_scontrol() -> None:
     assert node_address("gpu01") == "gpu01"
+
+
+def is_sweep(folder: Path, node: int, argument: str) -> bool:
+    step = current_step({**STEP, "SLURM_NODEID": str(node)})
+    return sweep.is_sweep(step, ["train.py", argument], step.tasks, [folder], print)
+
+
+def test_each_command_of_a_wrapper_script_is_compared_with_its_counterparts(tmp_path: Path) -> None:
+    def wrapper(node: int) -> list[bool]:
+        return [is_sweep(tmp_path, node, argument) for argument in ("prepare", "train", f"seed{node // 2}")]
+
+    with ThreadPoolExecutor(3) as pool:
+        assert list(pool.map(wrapper, range(3))) == [[False, False, True]] * 3
+
+
+def test_tasks_that_cannot_compare_their_commands_warn(tmp_path: Path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(sweep, "WAIT_S", 0.0)
+    assert not is_sweep(tmp_path, 0, "train")
+    assert "warning: 2 of the step's tasks did not" in capsys.readouterr().out
+    assert not is_sweep(Path(__file__), 0, "train")
+    assert "warning: cannot compare" in capsys.readouterr().out
