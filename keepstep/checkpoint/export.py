@@ -8,7 +8,7 @@ value is exported under `rank_N`.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -72,7 +72,12 @@ class Export:
                 chunks = self._tensors.setdefault(tuple(path), {}).setdefault(whole, {})
                 chunks.setdefault(tuple(position["offsets"]), chunk)
 
-    def _named(self) -> Iterator[tuple[KeyPath, _Whole, dict[Shape, _Chunk]]]:
+    @property
+    def paths(self) -> Collection[KeyPath]:
+        return self._tensors.keys()
+
+    def named(self) -> Iterator[tuple[KeyPath, _Whole, dict[Shape, _Chunk]]]:
+        """Yield each distinct complete tensor with its name, and its chunks by offset."""
         for path, versions in self._tensors.items():
             seen: set[frozenset[tuple[Shape, str]]] = set()
             for whole, chunks in sorted(versions.items(), key=lambda version: version[0]):
@@ -87,7 +92,7 @@ class Export:
         """Write the metadata file durably. `ranges` locates the tensors in each data file."""
         items, results = [], []
         paths: dict[str, KeyPath] = {}
-        for key_path, whole, chunks in self._named():
+        for key_path, whole, chunks in self.named():
             name = ".".join(key_path)
             if name in paths:
                 continue

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -157,6 +157,22 @@ def read_verified(path: Path, name: str, files: Mapping[str, FileSum]) -> bytes:
     if hashlib.sha256(data).hexdigest() != files[name].sha256:
         raise DamagedError(f"{file} does not match its checksum")
     return data
+
+
+def problems_of(path: Path, advance: Callable[[int], None]) -> list[str]:
+    """Return what is wrong with a checkpoint's files. `advance` gets the size of each file that is done."""
+    try:
+        files = read_manifest(path).files
+    except CheckpointError as error:
+        return [str(error)]
+    problems = []
+    for name, file in files.items():
+        try:
+            read_verified(path, name, files)
+        except CheckpointError as error:
+            problems.append(str(error))
+        advance(file.bytes)
+    return problems
 
 
 def check_size(file: Path, size_bytes: int) -> None:

@@ -69,7 +69,8 @@ class PartReader:
         """Advice for a job that cannot resume from this checkpoint."""
         return (
             "To start a new run from its weights, use another --checkpoint-dir and load them in the script with "
-            f"torch.distributed.checkpoint.load(state_dict, checkpoint_id={str(self.path)!r})."
+            f"torch.distributed.checkpoint.load(state_dict, checkpoint_id={str(self.path)!r}), or get safetensors "
+            "from `keepstep checkpoint export`."
         )
 
     def blob(self, name: str) -> bytes:

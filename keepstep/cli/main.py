@@ -38,7 +38,7 @@ COMMAND_GROUPS = {
         "health",
         "net",
     ),
-    "Management Commands": ("migrate", "drain", "undrain", "fill", "policy"),
+    "Management Commands": ("migrate", "drain", "undrain", "fill", "policy", "checkpoint"),
     "Verification Commands": ("demo", "doctor", "prove"),
     "Analysis Commands": ("cost", "simulate", "guarantee"),
 }

@@ -59,7 +59,7 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedC
             if not path.name.startswith("step-"):
                 continue  # such as lost+found
             written_ns = 0
-        entry = _entry(path)
+        entry = describe_checkpoint(path)
         if not entry.problem or path.name.startswith("step-"):  # other programs write manifests too
             found.append((entry, written_ns))
 
@@ -73,7 +73,8 @@ def list_checkpoints(directory: Path, *, run: str | None = None) -> list[ListedC
     return [entry for entry, _ in sorted(found, key=age, reverse=True)]
 
 
-def _entry(path: Path) -> ListedCheckpoint:
+def describe_checkpoint(path: Path) -> ListedCheckpoint:
+    """Return what the manifest at `path` says, or why it cannot be used."""
     try:
         manifest = read_manifest(path)
     except (DamagedError, IncompatibleError) as error:

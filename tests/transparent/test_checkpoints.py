@@ -6,12 +6,15 @@ import dataclasses
 import hashlib
 import json
 import signal
+import tempfile
 from pathlib import Path
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
+from keepstep.cli import main
 from keepstep.exit_codes import EXIT_USAGE
 from tests.transparent.harness import (
     STEP,
@@ -65,6 +68,9 @@ def assert_plain_pytorch_loads(checkpoint: Path, baseline: Outcome, *ignored: st
     }
     assert digests | dict.fromkeys(ignored) == json.loads(logged) | dict.fromkeys(ignored)
     assert saved["optimizer"]["state"]["body.0.weight"]["exp_avg"].shape == (7, 8)
+    with tempfile.TemporaryDirectory() as folder:
+        assert main.run(["checkpoint", "export", str(checkpoint), folder]) == 0
+        torch.testing.assert_close(load_file(f"{folder}/model.safetensors"), saved["model"], rtol=0, atol=0)
 
 
 def test_ddp_job_survives_power_cuts_a_damaged_checkpoint_and_a_rollback(tmp_path: Path) -> None:

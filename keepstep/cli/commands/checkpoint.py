@@ -1,0 +1,130 @@
+"""The `keepstep checkpoint` commands."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from keepstep.cli.output import echo, echo_json, warn
+from keepstep.core.text import counted, size
+from keepstep.errors import KeepstepError, UsageError, in_short
+from keepstep.exit_codes import EXIT_FAILED
+
+if TYPE_CHECKING:
+    from keepstep.ledger.checkpoints import ListedCheckpoint
+
+app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+
+_Source = Annotated[
+    Path,
+    typer.Argument(
+        metavar="PATH", help="A job's --checkpoint-dir, or one checkpoint in it.", show_default=False
+    ),
+]
+
+
+@app.callback()
+def checkpoint() -> None:
+    """List, verify and export checkpoints.
+
+    These commands need no running job, and never change a checkpoint.
+    """
+
+
+@app.command("list")
+def list_(
+    path: _Source,
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.", show_default=False)] = False,
+) -> None:
+    """List checkpoints, newest first."""
+    from dataclasses import asdict
+
+    found = _find(path)
+    if as_json:
+        echo_json([{"path": str(folder), **asdict(entry)} for folder, entry in found.items()])
+        return
+    for entry in found.values():
+        facts = (
+            f"step {entry.step}, {counted(entry.world_size, 'rank')}, {entry.mode}, {size(entry.size_bytes)}"
+        )
+        echo(f"{entry.name}: {entry.problem or f'{facts}, job {entry.job}'}")
+
+
+@app.command()
+def verify(path: _Source) -> None:
+    """Compare every file with its checksum.
+
+    Exits with 1 if any checkpoint is damaged or cannot be read.
+    """
+    from keepstep.checkpoint.manifest import problems_of
+    from keepstep.client.views.progress_bar import progress_bar
+
+    is_intact = True
+    for folder, entry in _find(path).items():
+        with progress_bar("Bytes verified", entry.size_bytes) as advance:
+            problems = problems_of(folder, advance)
+        echo(*(f"{entry.name}: {text}" for text in problems or ["intact"]))
+        is_intact &= not problems
+    if not is_intact:
+        raise typer.Exit(EXIT_FAILED)
+
+
+@app.command()
+def export(
+    path: _Source,
+    output: Annotated[
+        Path,
+        typer.Argument(
+            metavar="OUTPUT", help="Directory for the files. None is overwritten.", show_default=False
+        ),
+    ],
+    optimizer: Annotated[
+        bool, typer.Option("--optimizer", help="Also export the optimizers' state.", show_default=False)
+    ] = False,
+) -> None:
+    """Write the newest checkpoint's whole weights as safetensors."""
+    import importlib.util
+    import tempfile
+
+    from keepstep.client.views.progress_bar import progress_bar
+
+    folder, entry = next(iter(_find(path).items()))
+    if importlib.util.find_spec("torch") is None:
+        raise UsageError("keepstep checkpoint export needs PyTorch: install torch")
+    from keepstep.checkpoint.safetensors_export import SafetensorsExport
+
+    plan = SafetensorsExport(folder, with_optimizers=optimizer)
+    if taken := [output / name for name in plan.sizes if os.path.lexists(output / name)]:
+        raise UsageError(f"{taken[0]} exists: remove it, or choose another directory")
+    try:
+        output.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".export-", dir=output) as draft:
+            with progress_bar("Bytes exported", sum(plan.sizes.values())) as advance:
+                plan.write(Path(draft), advance)
+            for name in plan.sizes:
+                Path(draft, name).rename(output / name)
+    except OSError as error:
+        raise KeepstepError(f"cannot export to {output}: {in_short(error)}") from None
+    echo(
+        *(f"{output / name}: step {entry.step}, {size(count)}" for name, count in sorted(plan.sizes.items()))
+    )
+    for warning in plan.warnings:
+        warn(f"warning: {warning}")
+
+
+def _find(path: Path) -> dict[Path, ListedCheckpoint]:
+    """Return the checkpoints in or at `path`, newest first. Raises UsageError if there is none."""
+    from keepstep.checkpoint.layout import MANIFEST
+    from keepstep.ledger.checkpoints import describe_checkpoint, list_checkpoints
+
+    try:
+        if found := {path / entry.name: entry for entry in list_checkpoints(path)}:
+            return found
+        if MANIFEST in os.listdir(path):
+            return {path: describe_checkpoint(path.absolute())}
+    except OSError as error:
+        raise UsageError(f"cannot read {path}: {in_short(error)}") from None
+    raise UsageError(f"{path} has no complete checkpoint: pass a job's --checkpoint-dir")
