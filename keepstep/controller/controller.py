@@ -63,6 +63,8 @@ class Machine(Protocol):
 
     def away(self) -> frozenset[str]: ...
 
+    def is_cut_short(self) -> bool: ...
+
     def machines_to_return(self) -> list[act.ReturnMachine]: ...
 
 
@@ -357,7 +359,12 @@ class Controller:
         if isinstance(event, evt.AgentJoined) and event.node in self._links:
             self._links[event.node].muted = False
         now_s = time.monotonic()
+        was_stopping = self._machine.is_cut_short()
         actions = self._machine.step(event, now_s)
+        is_stopped = self._machine.is_cut_short() and not was_stopping
+        if is_stopped and (stalled_s := self._stall_detector.unusual_stall_s()):
+            note = act.Persist(kind="note", body={"about": "stalled_at_stop", "seconds": stalled_s})
+            actions = [note, *actions]
         self._counters.on_event(event, actions, now_s)
         self._stall_detector.on_event(event)
         await self._execute_all(actions)

@@ -100,12 +100,19 @@ def money(text: str, name: str) -> float:
     return value
 
 
-def percentage(text: str, name: str, *, most: float = 1.0, bare: Literal["fraction", "percent"]) -> float:
+def percentage(
+    text: str,
+    name: str,
+    *,
+    most: float = 1.0,
+    bare: Literal["fraction", "percent"],
+    readings: list[str] | None = None,
+) -> float:
     """Parse a percentage into a fraction from 0 to `most`.
 
     Without a percent sign, a number below 1 is a fraction (0.9 is 90%) and a number above `most` is a
     percentage (90 is 90%). `bare` decides from 1 to `most`. If the other reading is in range too, a warning
-    says which one was taken.
+    says which one was taken, and is appended to `readings`.
     """
     stripped = _stripped(text, name)
     signed = _PERCENT.fullmatch(stripped)
@@ -117,7 +124,9 @@ def percentage(text: str, name: str, *, most: float = 1.0, bare: Literal["fracti
     as_fraction, as_percent = f"{value * 100:.10g}%", f"{value:.10g}%"
     fraction = value < 1 or bare == "fraction"
     taken, other = (as_fraction, as_percent) if fraction else (as_percent, as_fraction)
-    warn(f"{name} {stripped} is read as {taken}; write {taken} or {other} to be explicit")
+    warn(reading := f"{name} {stripped} is read as {taken}; write {taken} or {other} to be explicit")
+    if readings is not None:
+        readings.append(reading)
     return value if fraction else value / 100
 
 

@@ -448,6 +448,8 @@ def _machine_config(options: RunOptions) -> JobConfig:
         policy=options.policy,
         default_restart_budget=options.max_restarts is None,
         expects_init=expects_init,
+        is_test=os.environ.get("KEEPSTEP_FAULTS", "[]") not in ("", "[]")
+        or "KEEPSTEP_SELF_TEST" in os.environ,
         transparent=not expects_init and not unsupported_reason,
         not_transparent_because="" if expects_init else unsupported_reason,
         require_protection=options.require_protection,

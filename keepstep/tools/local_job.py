@@ -100,7 +100,7 @@ class LaunchedJob:
                 stdin=subprocess.DEVNULL,
                 stdout=self._console,
                 stderr=subprocess.STDOUT,
-                env={**os.environ, **(environment or {})},
+                env={**os.environ, **(environment or {}), "KEEPSTEP_SELF_TEST": "1"},
                 start_new_session=True,  # Ctrl-C reaches only this process, which then stops the job
             )
             unfinished.push(self)

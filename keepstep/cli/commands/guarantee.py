@@ -99,15 +99,16 @@ def report(
     if from_s >= (now_s if until is None else to_s):
         raise UsageError(f"--from {since} is not before --to {until or 'now'}")
     first = None if start is None else parse_date(start, "--contract-start")
+    readings: list[str] = []
     terms = Terms(
-        target=percentage(target, "--target", bare="percent"),
-        credit=percentage(credit, "--credit", bare="percent"),
+        target=percentage(target, "--target", bare="percent", readings=readings),
+        credit=percentage(credit, "--credit", bare="percent", readings=readings),
         start_s=first,
     )
     paths = find(ledgers or [Path("keepstep-runs")])
     with progress_bar("Bytes of ledgers read", sum(map(size_bytes, paths))) as advance:
         summaries, histories = read_all(paths, now_s, advance)
-    found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": summaries}
+    found = {**count(histories, terms, from_s, to_s, now_s), "ledgers": summaries, "warnings": readings}
     if as_json:
         echo_json(found)
     else:

@@ -34,6 +34,7 @@ log = logging.getLogger("keepstep.controller")
 MIN_STALL_S = 5.0
 STEP_TIME_FACTOR = 4.0
 KEPT_INTERVALS = 32
+EARLIER_PAUSE_FACTOR = 1.5
 LONGEST_PAUSE_S = 60.0
 LOG_AFTER_S = 30.0
 CHECK_INTERVAL_S = 1.0
@@ -81,7 +82,7 @@ class StallDetector:
         self._hang_timeout_s = hang_timeout_s or DEFAULT_HANG_TIMEOUT_S
         self._may_retry = hang_timeout_s != 0
         self._retries = CollectiveRetryPolicy(collective_timeout_s or RULES["collective"].minimum_s)
-        self._progress_s = 0.0
+        self._progress_s = self._longest_interval_s = 0.0
         self._intervals: deque[float] = deque(maxlen=KEPT_INTERVALS)
         self._task: asyncio.Task[None] | None = None
 
@@ -93,6 +94,7 @@ class StallDetector:
                 self._task = asyncio.create_task(self._watch(), name="stall-detector")
             else:
                 self._intervals.append(now_s - self._progress_s)
+                self._longest_interval_s = max(self._longest_interval_s, self._intervals[-1])
             self._progress_s = now_s
 
     def close(self) -> None:
@@ -105,6 +107,15 @@ class StallDetector:
         """
         expected_s = STEP_TIME_FACTOR * max(self._intervals, default=0.0)
         return max(self._shortest_stall_s(), min(expected_s, self._hang_timeout_s))
+
+    def unusual_stall_s(self) -> float | None:
+        """Return the time since the last step, unless the job has paused for about as long before, as to evaluate."""
+        stalled_s = time.monotonic() - self._progress_s
+        usual_s = min(EARLIER_PAUSE_FACTOR * self._longest_interval_s, self._hang_timeout_s)
+        is_stalled = self._task is not None and stalled_s > max(
+            LOG_AFTER_S, usual_s, self.stall_threshold_s()
+        )
+        return stalled_s if is_stalled else None
 
     def _shortest_stall_s(self) -> float:
         # All nodes of a large job may report at the same moment.

@@ -19,6 +19,7 @@ from typing import Any
 from keepstep.core.accounting.health_warnings import SCHEDULERS, Meaning, meaning_of
 from keepstep.core.policy.xids import APPLICATION
 from keepstep.core.process_status import OUT_OF_MEMORY
+from keepstep.core.state.checkpoints import UNSAVED
 from keepstep.core.state.incident import CHECKPOINT, SCRIPT_ERROR, WARM_UP
 from keepstep.core.state.migrations import POLICY
 
@@ -96,6 +97,8 @@ class FailureRecord:
         step_s: The average step time before the failure.
         uncounted_s: Training time before a ledger that stops without an end entry. The number of steps is
             unknown.
+        stalled_at_stop_s: How long the job had been stalled when it was told to stop, or 0.
+        is_test: Keepstep injected faults into the job.
     """
 
     number: int | None
@@ -114,6 +117,8 @@ class FailureRecord:
     world_size: int = 0
     step_s: float = 0.0
     uncounted_s: float = 0.0
+    stalled_at_stop_s: float = 0.0
+    is_test: bool = False
     saved_step: int | None = None  # of the newest checkpoint when the job ended
     corrections: list[Mapping[str, Any]] = field(default_factory=list)
 
@@ -173,7 +178,7 @@ def classify(record: FailureRecord) -> Classification:
         record.saved_step and not record.uncounted_s
     ):
         at_most = False  # it is known where training continues
-    stalled_s = float(record.incident.get("total_s") or 0.0)
+    stalled_s = max(float(record.incident.get("total_s") or 0.0), record.stalled_at_stop_s)
     unverified = str(record.incident.get("unverified", "")) if outcome in LOSSLESS_OUTCOMES else ""
     nothing_restored = outcome is FailureOutcome.AFTER_TRAINING and "inexact_reason" not in record.incident
     exact = bool(record.incident.get("bit_exact", True) or unverified or nothing_restored)
@@ -208,10 +213,20 @@ def _exemption(record: FailureRecord, outcome: FailureOutcome, *, kept: bool, de
     """
     if outcome is FailureOutcome.OPEN:
         return "still open"
-    stopped = record.end.get("by") == "stop" and not denied
+    if record.is_test and not denied:
+        return "Keepstep injected the job's faults"
+    stopped = record.end.get("by") == "stop" and not denied and _failure_at_stop(record) is None
     if stopped and (not record.incident or (outcome is FailureOutcome.LOST and _torn_down(record))):
         return "the job was told to stop"
     return _why_nothing_failed(record) if kept else ""
+
+
+def _failure_at_stop(record: FailureRecord) -> str | None:
+    """Return the evidence that a job which was told to stop was not healthy."""
+    reason = str(record.end.get("reason", ""))
+    if record.stalled_at_stop_s:
+        return f"no step for {record.stalled_at_stop_s:.0f} s, then {reason}"
+    return reason if record.end.get("by") == "stop" and UNSAVED in reason else None
 
 
 _NO_FAULT = {
@@ -291,7 +306,8 @@ def _corrected(record: FailureRecord) -> Finding | None:
 def _cause(record: FailureRecord) -> Finding:
     """Apply the first matching rule, from the strongest evidence to the weakest."""
     if not record.incident:
-        return _cause_of_end(record.end)
+        evidence = _failure_at_stop(record)
+        return _cause_of_end(record.end) if evidence is None else (Cause.UNKNOWN, LOW, evidence)
     if _warned_of_fault(record) or (record.health and (record.in_maintenance or not record.victims)):
         return _cause_of_signal(record.health)
     if (record.incident.get("evidence") or {}).get(SCRIPT_ERROR):

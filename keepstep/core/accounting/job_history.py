@@ -86,6 +86,8 @@ class _Reader:
         self._world_s = 0.0  # when the script last started
         self._stalled_s = 0.0  # time in incidents since then
         self._last = 0
+        self._is_test = False
+        self._stalled_at_stop_s = 0.0
         self._start_step = 0  # with which it started
         self._saved: tuple[int, float] | None = None  # the newest checkpoint's step and time
 
@@ -102,6 +104,7 @@ class _Reader:
         match kind:
             case "job":
                 history.job, history.world_size = str(body["job"]), int(body["world_size"])
+                self._is_test = bool(body.get("test"))
             case "generation":
                 if body.get("fresh"):
                     self._world_s, self._stalled_s = time_s, 0.0
@@ -125,6 +128,7 @@ class _Reader:
                 entries=[],
                 places=self._places,
                 world_size=self.history.world_size,
+                is_test=self._is_test,
             )
             self.history.failures.append(record)
         record.entries.append(sequence)
@@ -155,6 +159,10 @@ class _Reader:
                 self.history.checkpoints.append((time_s, body))
                 if body["event"] == "saved":
                     self._saved = (int(body["step"]), time_s - float(body["seconds"]))
+                    if body.get("trigger") == "stop":  # the ranks have reached another step after all
+                        self._stalled_at_stop_s = 0.0
+            case "stalled_at_stop":
+                self._stalled_at_stop_s = float(body["seconds"])
             case "left":
                 self.history.nodes.turn(str(body["node"]), None, time_s)
             case "evidence" if (record := self._by_number.get(int(body["incident"]))) is not None:
@@ -179,6 +187,8 @@ class _Reader:
             newest.step_s = newest.step_s or self._pace(time_s, history.steps)
         elif body.get("exit_code"):
             self._without_incident(sequence, time_s, body)
+        if body.get("by") == "stop" and history.failures and history.failures[-1].end is body:
+            history.failures[-1].stalled_at_stop_s = self._stalled_at_stop_s
 
     def _without_incident(self, sequence: int, time_s: float, end: Mapping[str, Any]) -> None:
         self.history.failures.append(
@@ -190,6 +200,7 @@ class _Reader:
                 saved_step=self._saved_step,
                 closed=True,
                 world_size=self.history.world_size,
+                is_test=self._is_test,
                 step_s=self._pace(time_s, int(end.get("steps", 0))),
             )
         )

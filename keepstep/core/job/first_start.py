@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from keepstep.core.job.protection.self_checks import why_no_mode
-from keepstep.core.process_status import describe_status, exit_code_of
+from keepstep.core.process_status import blame_for_exit, describe_status, exit_code_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import BEFORE_INIT
 from keepstep.core.state.membership import Worker
@@ -104,7 +104,9 @@ def _fail_or_relaunch(state: JobState, worker: Worker, now_s: float) -> None:
         f"see logs/worker-{worker.number}.stderr in the run directory"
     )
     if config.default_restart_budget or launch.restart_count >= config.max_restarts:
-        by = "script" if (worker.status or 0) > 0 else ""
+        # A script that cannot choose a mode, or has not for minutes, may have been training.
+        can_choose = config.expects_init or config.transparent
+        by = blame_for_exit(worker.status, is_starting=can_choose and launch.notice_at_s is not None)
         state.end(exit_code_of(worker.status) or 1, reason, now_s, by=by)
         return
     launch.restart_count += 1

@@ -300,6 +300,11 @@ class JobMachine:
         """Return the nodes whose agents have not rejoined since this controller was restored."""
         return frozenset(self.state.absent)
 
+    def is_cut_short(self) -> bool:
+        """Return whether the job was told to stop before its last step. It may still be saving."""
+        last = self.state.checkpoints.last
+        return bool(self.state.stopping or (last and last.signal)) and not self.state.finishing
+
     def machines_to_return(self) -> list[ReturnMachine]:
         """Return the actions that release preempted machines after the job has ended."""
         return machines_to_return(self.state)
@@ -316,6 +321,8 @@ class JobMachine:
             body = {"job": config.job, "world_size": config.world_size, "spares": config.spares}
             if config.checkpoints is not None:
                 body["checkpoint_dir"] = config.checkpoints.directory
+            if config.is_test:
+                body["test"] = True
             state.persist("job", {**body, "max_restarts": config.max_restarts, "observe": config.observe})
 
     # ---- nodes and workers ----------------------------------------------------------------------

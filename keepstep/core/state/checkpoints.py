@@ -11,6 +11,8 @@ from keepstep.core.checkpoints.types import StoredCheckpoint, TrainingProgress
 NOTE = "checkpoint"  # `about` of the ledger's notes
 MAX_CLOSED_SAVES = 16
 
+UNSAVED = "the last step could not be saved"  # in a job's end entry, where the guarantee looks for it
+
 
 @dataclass(slots=True, kw_only=True)
 class Save:

@@ -23,6 +23,7 @@ class JobConfig:
         transparent: Workers are started with the hooks of transparent mode, until they choose a mode.
         not_transparent_because: Why they are not, for a script that is not known to call `keepstep.init()`.
         require_protection: End the job if it is not protected.
+        is_test: Keepstep injects faults, so that none of the job's failures count.
         drill_interval_s: Interval between drills in transparent mode; 0 turns them off.
         setup_timeout_s: How long a script may take to reach its first steps, in a rank, a replacement or a drill.
         spare_timeout_s: How long a vacant rank waits for a worker before the job exits with code 75.
@@ -65,6 +66,7 @@ class JobConfig:
     transparent: bool = False
     not_transparent_because: str = ""
     require_protection: bool = False
+    is_test: bool = False
     drill_interval_s: float = WORKER_DEFAULTS.drill_interval_s
     setup_timeout_s: float = 3600.0
     spare_timeout_s: float = 600.0

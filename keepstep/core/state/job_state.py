@@ -540,8 +540,10 @@ class JobState:
             self.actions.append(RecordProgress(node=checkpoints.node, progress=progress))
 
     def end(self, exit_code: int, reason: str, now_s: float, *, by: str = "", signal: str = "") -> None:
-        """End the job immediately. `by` is "script" (script error), "usage" (usage error), "stop" or
-        "keepstep". `signal` names what requested a stop.
+        """End the job immediately.
+
+        `by` is "script" (script error), "exit" (an exit code without other evidence), "usage" (usage error), "stop"
+        or "keepstep". `signal` names what requested a stop.
         """
         if self.over is not None:
             return

@@ -124,7 +124,9 @@ def _met(years: Sequence[Mapping[str, Any]]) -> str:
 
 
 def _sections(report: Mapping[str, Any]) -> list[Section]:
+    warnings = [[text] for text in report.get("warnings", ())]
     return [
+        *([Section(title="Ambiguous terms", head=("reading",), rows=warnings)] if warnings else ()),
         _rates(report["total"], report["unverified"]),
         _years(report),
         _costs(report),

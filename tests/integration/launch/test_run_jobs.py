@@ -323,3 +323,33 @@ def test_run_directory_cannot_be_reused(tmp_path: Path, launch: Callable[..., Fa
     job = launch("--nproc-per-node", "1", str(FAKE), "--steps", "3")
     assert job.end() == 0
     assert "already contains a run" in rejection(tmp_path, "--log-dir", str(job.run_dir), str(FAKE))
+
+
+def guarantee_of(job: FakeWorkerJob, capsys: pytest.CaptureFixture[str]) -> dict:
+    assert run(["guarantee", "report", str(job.run_dir), "--json"]) == 0
+    return json.loads(capsys.readouterr().out)
+
+
+def test_stop_of_a_stalled_job_is_a_failure(launch: Callable[..., FakeWorkerJob], capsys) -> None:
+    impatient = (
+        "from keepstep.controller.diagnostics import stalls; stalls.LOG_AFTER_S = 0; "
+        "stalls.StallDetector.stall_threshold_s = lambda self: 0; stalls.EARLIER_PAUSE_FACTOR = 0; "
+        "from keepstep.__main__ import main; main()"
+    )
+    job = launch("--nproc-per-node", "2", *LONG, program=("-c", impatient))
+    job.until(job.training)
+    job.process.terminate()
+    assert job.end() == 143
+    [failure] = guarantee_of(job, capsys)["incidents"]
+    assert failure["counted"] and failure["supported"] and not failure["resolved"]
+    assert failure["because"].startswith("no step for")
+
+
+@pytest.mark.parametrize("code", [1, 137])
+def test_exit_code_of_an_unprotected_job_blames_nobody(
+    launch: Callable[..., FakeWorkerJob], capsys, code
+) -> None:
+    job = launch("--no-python", "sh", "-c", f"exit {code}")
+    assert job.end() == code
+    [failure] = guarantee_of(job, capsys)["incidents"]
+    assert failure["counted"] and failure["supported"] and failure["cause"] == "unknown"

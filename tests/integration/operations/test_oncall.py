@@ -246,7 +246,7 @@ def test_stopped_and_crashed_ranks_are_identified_with_survivor_diagnostics(tmp_
     )
     report = json.loads(keepstep("guarantee", "report", str(job.run_dir), "--json"))
     total, counted = report["total"], report["incidents"]
-    assert (total["failures"], total["resolved"], total["rate_of_supported"]) == (2, 2, 1)
+    assert total["failures"] == 0 and all(row["resolved"] and "injected" in row["exempt"] for row in counted)
     assert [(one["cause"], one["outcome"]) for one in counted] == [
         ("operator", "rebuilt from a replica"),
         ("host", "rebuilt from a replica"),

@@ -43,6 +43,9 @@ class ScriptedMachine:
         answer = self.answers.get(type(event), ())
         return list(answer(event) if callable(answer) else answer)
 
+    def is_cut_short(self) -> bool:
+        return False
+
     def next_deadline_s(self, now_s: float) -> float | None:
         return self.deadline_s
 

@@ -236,3 +236,11 @@ def test_progress_adds_up_to_the_size_of_the_ledgers(tmp_path: Path) -> None:
     paths, steps = sorted(tmp_path.glob("*/ledger.sqlite")), list[int]()
     read_all(paths, START_S, steps.append)
     assert len(steps) > len(paths) and sum(steps) == sum(map(size_bytes, paths))
+
+
+@pytest.mark.parametrize("form", ["--md", "--html", "--json"])
+def test_report_shows_how_an_ambiguous_credit_was_read(form: str, tmp_path: Path, capsys: Capture) -> None:
+    place = saved(two_recoveries(), tmp_path / "run")
+    for credit, is_shown in (("0.5", True), ("50%", False)):
+        assert run(["guarantee", "report", str(place), form, "--credit", credit]) == 0
+        assert ("is read as 50%" in capsys.readouterr().out) == is_shown

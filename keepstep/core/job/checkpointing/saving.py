@@ -10,7 +10,7 @@ from keepstep.core.job.checkpointing.directory import REPEAT_S, directory_node, 
 from keepstep.core.job.checkpointing.interval import interval_s, retry_s
 from keepstep.core.job.first_start import runs_unprotected
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check, why_no_mode
-from keepstep.core.state.checkpoints import Save, SaveRequest
+from keepstep.core.state.checkpoints import UNSAVED, Save, SaveRequest
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.launch import MODEL_AWARE
 from keepstep.core.text import size
@@ -256,7 +256,7 @@ def unsaved_outcome(state: JobState) -> str:
     older = (
         "there is no checkpoint" if newest is None else f"the newest checkpoint is of step {newest['step']}"
     )
-    return f"the last step could not be saved, and {older}"
+    return f"{UNSAVED}, and {older}"
 
 
 def abandon(state: JobState, save: Save) -> None:

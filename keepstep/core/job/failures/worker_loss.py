@@ -21,7 +21,7 @@ from keepstep.core.job.scheduling.spare_checks import (
     rank_was_read,
 )
 from keepstep.core.job.waiting import refill_later
-from keepstep.core.process_status import exit_code_of
+from keepstep.core.process_status import blame_for_exit, exit_code_of
 from keepstep.core.state.incident import Victim
 from keepstep.core.state.job_state import FailureReport, JobState, PendingExit
 from keepstep.core.state.membership import Worker, WorkerStage
@@ -79,7 +79,7 @@ def _script_exited(state: JobState, worker: Worker, status: int, refusal: str, n
     if status:
         reason = f"the script exited with code {status} in {name} at step {worker.step}"
         until_s = now_s + state.config.exit_wait_s
-        state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="script")
+        state.ending = PendingExit(exit_code=status, reason=reason, until_s=until_s, by="exit")
     elif refusal:
         state.end(EXIT_USAGE, refusal, now_s, by="usage")
     elif state.failure_report is not None:
@@ -133,7 +133,7 @@ def _spare_lost(
                 code,
                 f"{who} {text} before it reached keepstep.init() (in place of dist.init_process_group): see {log}",
                 now_s,
-                by="script",
+                by=blame_for_exit(status, is_starting=True),
             )
         elif state.restarting and state.start_failures >= state.config.start_failure_limit:
             reason = f"{who} {text} while starting ({state.start_failures} start failures in a row)"

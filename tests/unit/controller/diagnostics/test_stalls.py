@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -290,5 +291,25 @@ def test_stuck_collective_is_retried_only_if_that_is_safe(condition: str) -> Non
         await wait_until_async(lambda: len(nodes.requests("positions")) >= 8)
         detector.close()
         assert [(event.worker, event.generation) for event in events] == [(10, 4)] * (condition == "stuck")
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(
+    ("earlier_s", "pause_s", "is_stalled"),
+    [(1, 20, False), (1, 40, True), (100, 120, False), (100, 200, True), (900, 700, True)],
+)
+def test_a_pause_like_an_earlier_one_is_no_stall(monkeypatch, earlier_s, pause_s, is_stalled) -> None:
+    monkeypatch.undo()
+    clock = [0.0]
+    monkeypatch.setattr(stalls, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+
+    async def scenario() -> None:
+        detector = StallDetector(ask_all=Nodes().ask_all, nodes=list, log_line=lambda *_: None)
+        for step, interval_s in enumerate([earlier_s, *[1] * 100, pause_s]):
+            detector.on_event(stalls.NodeProgressed(node="n", generation=0, published=step, steps={0: step}))
+            clock[0] += interval_s
+        assert detector.unusual_stall_s() == (pause_s if is_stalled else None)
+        detector.close()
 
     run(scenario)

@@ -573,3 +573,26 @@ def test_lost_node_is_down_until_a_worker_starts_on_it() -> None:
     ]
     nodes = read_history(lines, 100.0).nodes
     assert (nodes.member_s, nodes.down_s) == (200.0, 10.0)
+
+
+STALL = {"about": "stalled_at_stop", "seconds": 90.0}
+LAST_SAVE = {"about": "checkpoint", "event": "saved", "step": 5, "seconds": 1.0, "trigger": "stop"}
+
+
+@pytest.mark.parametrize(
+    ("notes", "outcome", "counts"),
+    [
+        ([], "", False),
+        ([STALL], "", True),
+        ([STALL, LAST_SAVE], "", False),
+        ([], "; the last step could not be saved, and there is no checkpoint", True),
+    ],
+)
+def test_a_stop_hides_neither_a_stall_nor_a_failed_save(
+    notes: list[dict], outcome: str, counts: bool
+) -> None:
+    job = training()
+    end = {"exit_code": 143, "reason": f"stopped by SIGTERM{outcome}", "steps": 5, "by": "stop"}
+    job.past += [*(Persist(kind="note", body=note) for note in notes), Persist(kind="end", body=end)]
+    found = only(job)
+    assert (found.counted, found.supported, found.resolved) == (counts, True, False)
