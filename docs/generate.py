@@ -158,7 +158,9 @@ def matching_rules(source: str, kind: str) -> str:
     found = [
         rule
         for rule in DEFAULT_RULES
-        if rule.source in (ANY, source) and rule.kind in (ANY, kind) and {rule.source, rule.kind} != {ANY}
+        if rule.source in (ANY, source)
+        and rule.covers_kind(source, kind)
+        and {rule.source, rule.kind} != {ANY}
     ]
     if any(rule.codes for rule in found):
         return "depends on the code"

@@ -98,7 +98,7 @@ class RunOptions(WorkerSettings):
     node_rank: int
     ranks_per_node: int
     spares: int
-    replace_unit: Literal["rank", "node"]
+    replace_unit: Literal["auto", "rank", "node"]
     job: str
     job_named: bool
     run_dir: Path

@@ -101,8 +101,8 @@ def write_policy(policy: Policy) -> str:
     parts = [
         "# Health policy. The first rule that matches, and has matched for long enough, decides the action.",
         f"dry_run = {json.dumps(policy.dry_run)}",
-        f"spares_per_hour = {policy.spares_per_hour}",
-        f"moves_per_rank_per_hour = {policy.moves_per_rank_per_hour}",
+        f"spares_per_hour = {_toml(policy.spares_per_hour)}",
+        f"moves_per_rank_per_hour = {_toml(policy.moves_per_rank_per_hour)}",
         "defaults = false  # use only the rules below; true appends the built-in rules",
     ]
     # fmt: on
@@ -117,6 +117,8 @@ def write_policy(policy: Policy) -> str:
 
 
 def _toml(value: Any) -> str:
+    if value is None:
+        return '"auto"'
     if isinstance(value, tuple):
         return f"[{', '.join(map(str, value))}]"
     if isinstance(value, float):
@@ -186,6 +188,8 @@ def _value(key: str, value: Any) -> Any:
             raise ValueError("codes must be a list of whole numbers, such as [48, 79]")
         return tuple(_integer(code, "each code") for code in value)
     if key in BUDGET_KEYS:
+        if str(value).strip().lower() == "auto":
+            return None
         return quantities.count(str(value), key, most=MAX_BUDGET)
     if key in ("times", "windows"):
         return _integer(value, key)

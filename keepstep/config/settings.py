@@ -287,10 +287,11 @@ SETTINGS = (
         name="replace-unit",
         group=Group.RECOVERY,
         commands=JOB_COMMANDS,
-        parse=parsers.one_of("rank", "node"),
+        parse=parsers.one_of("auto", "rank", "node"),
         metavar="UNIT",
-        default_text="rank",
-        description="What to replace after a failure: rank, or node for all ranks of the node.",
+        default_text="auto",
+        description="What to replace after a failure: rank, node (all ranks of the node), or auto, which keeps a "
+        "node's ranks together if they use GPUs.",
         failover=True,
     ),
     Setting(

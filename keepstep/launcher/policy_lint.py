@@ -55,7 +55,7 @@ def _covers(first: Rule, rule: Rule) -> bool:
     return (
         first.times == first.windows == 1
         and first.source in (ANY, rule.source)
-        and first.kind in (ANY, rule.kind)
+        and first.covers_kind(rule.source, rule.kind)
         and (not first.codes or (bool(rule.codes) and set(rule.codes) <= set(first.codes)))
         and SEVERITIES.index(first.severity) <= SEVERITIES.index(rule.severity)
         and (first.above is None or (rule.above is not None and rule.above >= first.above))

@@ -24,6 +24,7 @@ class ClusterApi(Protocol):
     controller: JobMachine | None
     nodes: dict[str, int]
     channels: dict[str, DelayedChannel]
+    broken_gpus: set[tuple[str, int]]
     crash_pending: bool
     last_fault_s: float
     end: EndJob | None

@@ -37,6 +37,7 @@ from keepstep.core.events import (
     HeartbeatMissed,
     ProbeAnswered,
     Resumed,
+    SpareChecked,
     Ticked,
     WorkerExited,
     WorkerSuspected,
@@ -45,6 +46,7 @@ from keepstep.core.job.machine import JobConfig, JobMachine
 from keepstep.core.state.generations import generation_from_body
 from keepstep.core.types import Generation
 from keepstep.core.worker.machine import WorkerMachine
+from keepstep.exit_codes import EXIT_CHECK_FAILED
 from keepstep.sim import api
 from keepstep.sim.backfill import BackfillJobs
 from keepstep.sim.collectives import Communicator
@@ -54,7 +56,7 @@ from keepstep.sim.invariants import Invariants, Violation
 from keepstep.sim.migration import handle_migration_action, schedule_migrations
 from keepstep.sim.mirrors import MirrorStores
 from keepstep.sim.nodes import Reachability, answer_probe, joined, published_step, resend_reports
-from keepstep.sim.scenario import Scenario
+from keepstep.sim.scenario import GPUS_PER_NODE, Scenario
 from keepstep.sim.virtual_worker import VirtualWorker
 
 LIVENESS_TIMEOUT_S = 3000.0
@@ -87,6 +89,12 @@ class Cluster:
         self.nodes = {"n0": slots} if scenario.nodes == 1 else {"n0": (slots + 1) // 2, "n1": slots // 2}
         if scenario.nodes == 2 and any(fault.kind in ("node", "cut") for fault in scenario.faults):
             self.nodes = {"n0": slots, "n1": slots}
+        # Spread the ranks, so that losing a node always loses some.
+        ranks_per_node = -(-scenario.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0
+        if scenario.gpus:
+            ranks_per_node = GPUS_PER_NODE
+            self.nodes = {f"n{index}": GPUS_PER_NODE for index in range(scenario.nodes)}
+        self.broken_gpus: set[tuple[str, int]] = set()
         self.config = JobConfig(
             world_size=scenario.world_size,
             spares=scenario.spares,
@@ -95,8 +103,7 @@ class Cluster:
             start_failure_limit=1_000,
             same_map_limit=100,
             nodes=len(self.nodes),
-            # Spread the ranks, so that losing a node always loses some.
-            ranks_per_node=-(-scenario.world_size // len(self.nodes)) if len(self.nodes) > 1 else 0,
+            ranks_per_node=ranks_per_node,
         )
         self.controller: JobMachine | None = job_machine(self.config)
         self.channels = {node: DelayedChannel(self.event_queue) for node in self.nodes}
@@ -350,7 +357,14 @@ class Cluster:
         worker = VirtualWorker(self, self.worker_machine(action.worker), action.node, action.slot)
         self.workers[action.worker] = worker
         self.log(f"w{worker.number} starts on slot {action.slot} of {action.node}: {action.reason}")
-        self.later(worker, self.delay(0.5), worker.reach_init)
+        broken = (action.node, action.slot) in self.broken_gpus
+        self.later(
+            worker, self.delay(0.5), partial(self._fail_self_test, worker) if broken else worker.reach_init
+        )
+
+    def _fail_self_test(self, worker: VirtualWorker) -> None:
+        self.report(worker, SpareChecked(worker=worker.number, ok=False, detail="no such device"))
+        self.exit(worker, EXIT_CHECK_FAILED)
 
     def communicator(self, generation: Generation) -> Communicator:
         return self.communicators.setdefault(generation.number, Communicator(self, generation))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from keepstep.core.events import WorkerSuspected
+from keepstep.core.events import SignalSeen, WorkerSuspected
 from keepstep.sim import api
 from keepstep.sim.nodes import lose_node, partition_node, published_step, restart_agent
 from keepstep.sim.scenario import Cue, ScenarioFault
@@ -40,6 +40,19 @@ def inject_worker_fault(cluster: api.ClusterApi, worker: api.WorkerApi, kind: st
     match kind:
         case "kill":
             cluster.exit(worker, -9)
+        case "gpu" | "xid":
+            cluster.broken_gpus.add((worker.node, worker.slot))
+            cluster.event_queue.after(cluster.delay(0.1), lambda: cluster.exit(worker, -9))
+            if kind == "xid":
+                signal = SignalSeen(
+                    node=worker.node,
+                    slot=worker.slot,
+                    source="kernel",
+                    kind="xid",
+                    code=79,
+                    severity="critical",
+                )
+                cluster.event_queue.after(cluster.delay(0.1), lambda: cluster.dispatch(signal))
         case "stop":
             worker.stopped = True
             suspect(cluster, worker, 0.5 + cluster.delay(0.5), "stopped (state T)")

@@ -80,7 +80,12 @@ class VirtualMirrorWriter:
         rank = generation.ranks.index(worker.number)
         if cluster.scenario.mirrors and self._described is None and len(content) >= DESCRIBE_STEP:
             self._described = StateDescribed(
-                worker=worker.number, rank=rank, step=len(content), shard=worker.shard, place=""
+                worker=worker.number,
+                rank=rank,
+                step=len(content),
+                shard=worker.shard,
+                place="",
+                uses_gpu=cluster.scenario.gpus,
             )
             cluster.report(worker, self._described)
         if not (node := self._assigned.get(rank)):

@@ -17,6 +17,8 @@ WORLDS: tuple[tuple[str, tuple[str, ...]], ...] = (
 FAULT_KINDS = ("kill", "kill", "kill", "stop", "suspect", "flaky", "flaky", "controller")
 NODE_KINDS = ("node", "cut", "agent")
 MIGRATION_PROBABILITY, MIGRATION_EXTRA_STEPS = 0.2, 12
+GPUS_PER_NODE = 8
+GPU_FAULT_KINDS = (*FAULT_KINDS, *NODE_KINDS, "gpu", "gpu", "xid", "xid")
 MIRROR_PROBABILITY, MIRROR_EXTRA_STEPS = 0.3, 4
 
 
@@ -35,6 +37,8 @@ class ScenarioFault:
     - node: lose a node with its agent.
     - cut: partition a node's network and heal it later.
     - agent: restart an agent while its workers keep running.
+    - gpu: break a worker's GPU without a signal. Every later worker on it dies while starting.
+    - xid: the same, with Xid 79 before or after the worker's death.
     """
 
     kind: str
@@ -59,6 +63,7 @@ class Cue:
 class Scenario:
     """The parameters of one run. `shards[r]` is rank r's replica set; `moves` is the number of migrations and
     drains. With `mirrors`, workers describe their state, so the controller assigns mirrors as `auto` does.
+    With `gpus`, every node has GPUS_PER_NODE slots, and workers report that they use them.
     """
 
     seed: int
@@ -72,10 +77,36 @@ class Scenario:
     cues: tuple[Cue, ...] = ()
     moves: int = 0
     mirrors: bool = False
+    gpus: bool = False
 
     @property
     def world_size(self) -> int:
         return len(self.shards)
+
+
+def generate_gpu_scenario(seed: int) -> Scenario:
+    """Return a scenario with two nodes of eight ranks, and a spare node for each fault that can cost one."""
+    rng = Random(seed)
+    ranks = 2 * GPUS_PER_NODE
+    name, shards = rng.choice((("ddp", 1), ("hsdp", GPUS_PER_NODE), ("fsdp", ranks)))
+    faults, moment = [], rng.randint(40 * ranks, 60 * ranks)
+    for _ in range(rng.randint(1, 3)):
+        kind, pool_name = rng.choice(GPU_FAULT_KINDS), rng.choices(("member", "any"), (4, 1))[0]
+        faults.append(ScenarioFault(kind=kind, at_event=moment, pool_name=pool_name, pick=rng.random()))
+        moment += rng.randint(1, 20 * ranks)
+    return Scenario(
+        seed=seed,
+        name=f"{name}{ranks}",
+        shards=tuple(f"s{rank % shards}" for rank in range(ranks)),
+        spares=rng.choice((0, 1, GPUS_PER_NODE, GPUS_PER_NODE)),
+        free_slots=0,
+        nodes=2 + len(faults),
+        steps=60,
+        faults=tuple(faults),
+        moves=int(rng.random() < MIGRATION_PROBABILITY),
+        mirrors=True,
+        gpus=True,
+    )
 
 
 def generate_scenario(seed: int) -> Scenario:

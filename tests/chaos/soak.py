@@ -23,7 +23,7 @@ from pathlib import Path
 from benchmarks.support.permit import permit_steps
 from keepstep.client.job import RequestFailed, request
 from keepstep.client.step_reports import RunReports, compare, recomputation
-from keepstep.core.policy.rules import Policy
+from keepstep.core.policy.engine import BUDGET_RANKS, MOVES_PER_RANK
 from keepstep.errors import UsageError
 from keepstep.ledger.rundir import RunDirectory
 from keepstep.ledger.store import LedgerReader
@@ -315,10 +315,9 @@ class FaultInjectedJob:
         with LedgerReader(job.run_dir / "ledger.sqlite") as reader:
             notes = [entry.value() for entry in reader.entries() if entry.kind == "note"]
         decided = [note for note in notes if note["about"] == "policy" and not note["refused"]]
-        moved = [rank for note in decided if note["did"] in ("migrate", "rebuild") for rank in note["ranks"]]
-        policy = Policy()
-        assert len(moved) <= policy.spares_per_hour, moved
-        assert all(moved.count(rank) <= policy.moves_per_rank_per_hour for rank in moved), moved
+        moved = [rank for note in decided if note["did"] == "migrate" for rank in note["ranks"]]
+        assert len(moved) <= BUDGET_RANKS, moved
+        assert all(moved.count(rank) <= MOVES_PER_RANK for rank in moved), moved
 
     def _check_no_leaks(self, job: LaunchedJob) -> None:
         with LedgerReader(job.run_dir / "ledger.sqlite") as reader:

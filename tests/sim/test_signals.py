@@ -111,13 +111,15 @@ def test_jobs_finish_on_unhealthy_machines_within_the_migration_limit(
     rules: tuple,
 ) -> None:
     actions: Counter[str] = Counter()
-    assert not list(failing_seeds(Policy(rules=rules, spares_per_hour=100), actions))
+    assert not list(
+        failing_seeds(Policy(rules=rules, spares_per_hour=100, moves_per_rank_per_hour=2), actions)
+    )
     assert min(actions[act] for act in ("migrate", "rebuild", "ignore", "moved")) > SEEDS / 10, actions
 
 
 def test_ranks_exceed_the_migration_limit_if_it_is_not_enforced(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PolicyEngine, "_rejection", lambda *_: "")
-    assert any("was moved" in why for _, why in failing_seeds(Policy(rules=EAGER)))
+    assert any("was moved" in why for _, why in failing_seeds(Policy(rules=EAGER, moves_per_rank_per_hour=2)))
 
 
 def test_some_jobs_fail_without_the_fallback_to_quarantined_slots(
@@ -125,4 +127,4 @@ def test_some_jobs_fail_without_the_fallback_to_quarantined_slots(
 ) -> None:
     for where in (recovery, startup):
         monkeypatch.setattr(where, "reuse_quarantined_slots", lambda state, missing, pool_name: None)
-    assert any("code 75" in why for _, why in failing_seeds(Policy(rules=RULES)))
+    assert any("code 75" in why for _, why in failing_seeds(Policy(rules=RULES, moves_per_rank_per_hour=2)))

@@ -25,6 +25,7 @@ class StateDescribed(ResentEvent):
     shard: str
     place: str
     parts: tuple[StatePart, ...] = ()
+    uses_gpu: bool = False
 
 
 @message("FingerprintTaken")

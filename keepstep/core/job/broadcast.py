@@ -31,6 +31,7 @@ def start_generation(state: JobState, generation: Generation, reason: str, now_s
     body = {**generation_to_body(generation), "reason": reason, "published": state.published}
     state.persist("generation", body)
     state.published_before = None
+    state.node_groups.generation_started(fresh=generation.fresh)
     unassigned = (None,) * len(generation.ranks)
     old = unassigned if generation.fresh or before is None else before.ranks
     replacements = {rank: generation.ranks[rank] for rank in changed_ranks(old, generation.ranks)}

@@ -39,6 +39,7 @@ from keepstep.core.job.protection.verification import advance_drills, drill_dead
 from keepstep.core.job.restoring import is_warming_up, successors_in_place
 from keepstep.core.job.scheduling.backfill import advance_backfill, describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.migration import advance_migrations, migration_deadlines
+from keepstep.core.job.scheduling.node_groups import placement_deadlines, reserve_workers
 from keepstep.core.job.scheduling.preemption import preemption_deadlines, request_machine
 from keepstep.core.job.scheduling.spare_checks import advance_checks, check_deadlines
 from keepstep.core.job.shutdown import advance_finish, advance_shutdown, all_exited_cleanly
@@ -115,12 +116,13 @@ def next_deadline_s(state: JobState, now_s: float) -> float | None:
         elif not state.gone():
             deadlines += _spare_deadlines(state)
     elif state.restarting:
-        deadlines = [state.idle_until_s, *waiting_deadlines(state)]
+        deadlines = [state.idle_until_s, *waiting_deadlines(state), *placement_deadlines(state, now_s)]
     elif state.gone():
         deadlines = [state.gather_until_s]
         if state.gather_until_s is None:
             deadlines = [
                 *waiting_deadlines(state),
+                *placement_deadlines(state, now_s),
                 state.failure_report.until_s if state.failure_report else None,
             ]
     elif state.failure_report is not None:
@@ -222,6 +224,9 @@ def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> lis
     in_place = successors_in_place(state, vacant) if state.in_place else {}
     reserved = {worker.number for worker in in_place.values()}
     others = [rank for rank in vacant if rank not in in_place]
+    grouped = reserve_workers(state, others, reserved, now_s)
+    reserved.update(worker.number for worker in grouped.values())
+    others = [rank for rank in others if rank not in grouped]
     spares = [one for one in state.spares() if one.number not in reserved] if reserved else state.spares()
     if len(spares) < len(others):
         _acquire_workers(state, others, len(others) - len(spares), now_s, reserved)
@@ -229,8 +234,15 @@ def _choose_workers(state: JobState, vacant: Sequence[int], now_s: float) -> lis
     if starting := [rank for rank, worker in in_place.items() if worker.stage is not WorkerStage.IDLE]:
         wait_for(state, f"{_name_ranks(starting)} to restart in place", now_s, times_out=True)
         return None
-    chosen = iter(choose_replacements(state, others, spares))
-    return [in_place[rank].number if rank in in_place else next(chosen) for rank in vacant]
+    for rank, worker in grouped.items():
+        if worker.stage is not WorkerStage.IDLE or (worker.node, worker.slot) in state.fill.by_slot:
+            what = f"rank {rank} to restart on slot {worker.slot} of {worker.node}, which keeps its node group whole"
+            wait_for(state, what, now_s, times_out=True)
+            return None
+    trusted = [spare for spare in spares if not state.node_groups.avoids((spare.node, spare.slot), now_s)]
+    chosen = iter(choose_replacements(state, others, trusted if len(trusted) >= len(others) else spares))
+    placed = in_place | grouped
+    return [placed[rank].number if rank in placed else next(chosen) for rank in vacant]
 
 
 def _name_ranks(ranks: Sequence[int]) -> str:
@@ -316,7 +328,7 @@ def _acquire_workers(
     free = state.free_slots()
     if state.fill.by_slot:
         free = sorted(free, key=state.fill.by_slot.__contains__)  # avoid evictions
-    for node, slot in state.healthiest_first(free)[: max(0, wanted)]:
+    for node, slot in state.healthiest_first(free, now_s)[: max(0, wanted)]:
         if not may_start_worker(state):
             break
         if state.start_failures >= state.config.start_failure_limit:
@@ -396,5 +408,5 @@ def _refill(state: JobState, now_s: float) -> None:
         )
         return
     missing = config.world_size + config.spares - state.members.active_count()
-    for node, slot in state.healthiest_first(state.free_slots())[: max(0, missing)]:
+    for node, slot in state.healthiest_first(state.free_slots(), now_s)[: max(0, missing)]:
         state.start_worker(node, slot, f"new spare on slot {slot} of {node}")

@@ -19,6 +19,7 @@ from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.progress import advance_published, is_current_report
 from keepstep.core.job.protection.replica_rules import ABOUT
 from keepstep.core.job.protection.self_checks import unprotected
+from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.replicas.comparison import ReplicaKind, compare, decode_all, list_names
 from keepstep.core.state.job_state import JobState
 from keepstep.core.text import numbers
@@ -111,6 +112,7 @@ def _diverged(
     text = f"has silent data corruption ({what} differed from the majority of its replicas after step {step})"
     for victim in victims:
         if state.over is None:
+            count_slot_failure(state, state.members.workers[victim], now_s, conclusive=True)
             member_lost(state, state.members.workers[victim], "hardware", text, now_s, None)
             state.kill(victim, "silent data corruption")
     if state.incident is not None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from keepstep.core.events import WorkerSuspected
 from keepstep.core.job.protection.placement import choose_replacements
+from keepstep.core.job.scheduling.node_groups import group_of
 from keepstep.core.process_status import exit_code_of
 from keepstep.core.state.generations import vacant_ranks
 from keepstep.core.state.incident import Incident, Victim
@@ -158,9 +159,14 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
         text = f"{begin}restart the script from its own checkpoint: rank {ranks} has no live replica"
         return _would(text, course="rollback", lost=state.published)
     spares = [worker for worker in state.spares() if worker.number not in gone]
+    grouped = [rank for rank in vacant if group_of(state, rank)]
+    vacant = [rank for rank in vacant if rank not in grouped]
     served = vacant[: len(spares)]
     chosen = dict(zip(served, choose_replacements(state, served, spares), strict=True))
     parts = [f"promote worker {worker} to rank {rank}" for rank, worker in chosen.items()]
+    if grouped:
+        ranks = ", ".join(map(str, grouped))
+        parts.append(f"restart rank {ranks} on the same node, or else move that node's ranks to a spare node")
     if missing := vacant[len(served) :]:
         ranks = ", ".join(map(str, missing))
         parts.append(f"start a worker for rank {ranks} on a free slot, or wait for one (no spare)")

@@ -45,7 +45,7 @@ def rebuild(state: JobState, entries: Iterable[Persist], clock_shift_s: float) -
             case "incident_closed":
                 open_incident = None
             case "note":
-                _restore_note(state, body)
+                _restore_note(state, body, clock_shift_s)
                 if body.get("about") in ("node", "node_lost"):
                     lost[str(body["node"])] = body["about"] == "node_lost"
                 if body.get("about") == "restart":
@@ -87,6 +87,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
     state.generations.append(generation)
     state.published_before = generation.start_step if generation.fresh else int(body.get("published", 0))
     state.all_members.update(generation.members)
+    state.node_groups.generation_started(fresh=generation.fresh)
     if generation.fresh:
         state.restarting, state.published, state.setup_over = False, generation.start_step, False
         state.checkpoints.loading = set(generation.ranks) if generation.checkpoint else None
@@ -97,7 +98,7 @@ def _restore_generation(state: JobState, body: Mapping[str, Any]) -> None:
         state.verification = state.verification.after_restart()
 
 
-def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
+def _restore_note(state: JobState, body: Mapping[str, Any], clock_shift_s: float) -> None:
     match body.get("about"):
         case "worker":
             state.members.adopt(
@@ -117,6 +118,11 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
             state.in_place[int(body["worker"])] = (
                 None if body["successor"] is None else int(body["successor"])
             )
+        case "uses_gpus" if state.config.replace_unit == "auto":
+            state.members.keep_nodes_whole()
+        case "slot_failure":
+            worker, at_s = state.members.workers[int(body["worker"])], float(body["at_s"]) + clock_shift_s
+            state.node_groups.record_failure(worker, at_s, avoid=bool(body["avoid"]))
         case "node":
             name = str(body["node"])
             labels = {str(key): str(value) for key, value in body["labels"].items()}
@@ -142,7 +148,7 @@ def _restore_note(state: JobState, body: Mapping[str, Any]) -> None:
         case "move":
             _restore_migration(state, body)
         case "policy":
-            restore_decision(state, body)
+            restore_decision(state, body, clock_shift_s)
         case "last_resort":
             lift_quarantine(state, [(str(node), int(slot)) for node, slot in body["slots"]])
         case "fill":
@@ -192,3 +198,5 @@ def _restore_migration(state: JobState, body: Mapping[str, Any]) -> None:
         to=str(body["to"]),
         asked_s=UNDATED,
     )
+    if state.moves.by_rank[rank].is_manual:
+        state.node_groups.detached.add(rank)

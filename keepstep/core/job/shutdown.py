@@ -13,6 +13,7 @@ from keepstep.core.job.progress import advance_published
 from keepstep.core.job.protection.restart_budget import may_restart_all
 from keepstep.core.job.protection.self_checks import count_lost_steps
 from keepstep.core.job.restoring import is_warming_up
+from keepstep.core.job.scheduling.node_groups import count_slot_failure
 from keepstep.core.job.scheduling.spare_checks import hot_spare_warmup_failed
 from keepstep.core.job.startup import restart_all_ranks
 from keepstep.core.job.step_mismatch import diagnose_truncation
@@ -209,6 +210,7 @@ def script_failed(state: JobState, event: ScriptFailed, now_s: float) -> None:
         elif event.hardware and not state.finishing:
             if worker.active:
                 text = f"failed with a hardware error ({event.summary})"
+                count_slot_failure(state, worker, now_s, conclusive=True)
                 member_lost(state, worker, "hardware", text, now_s, None, event.summary)
                 state.kill(event.worker, event.summary)
             return

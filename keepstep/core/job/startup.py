@@ -24,6 +24,7 @@ from keepstep.core.job.resuming import (
     prepare_rollback,
 )
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim_all
+from keepstep.core.job.scheduling.node_groups import waits_for_exits
 from keepstep.core.job.waiting import wait_for
 from keepstep.core.state.generations import fresh_generation
 from keepstep.core.state.job_state import JobState
@@ -69,8 +70,9 @@ def discard_ranks(state: JobState, reason: str, now_s: float) -> None:
     reclaim_all(state, "all ranks are restarting", now_s)
     for worker in state.members.active():
         # A worker that has not reached init() holds no state from before the restart. In transparent mode it
-        # is in the sandbox, where the effects of the script's setup would be lost.
-        if worker.stage is not WorkerStage.STARTING or state.transparent:
+        # is in the sandbox, where the effects of the script's setup would be lost. On GPUs, it could take a rank
+        # away from its node group.
+        if worker.stage is not WorkerStage.STARTING or state.transparent or state.members.whole_nodes:
             state.kill(worker.number, reason)
 
 
@@ -90,7 +92,8 @@ def advance_startup(state: JobState, now_s: float) -> None:
         else:
             wait_for(state, "a node that can read the checkpoint directory", now_s, times_out=True)
         return
-    if state.transparent and not state.members.active_count() and state.members.alive_count():
+    keeps_slots = state.transparent or waits_for_exits(state, now_s)
+    if keeps_slots and not state.members.active_count() and state.members.alive_count():
         wait_for(state, "the previous workers to exit", now_s, times_out=True, skip_first_log=True)
         return  # so that ranks get their own slots again
     reuse_quarantined_slots(state, size - state.members.active_count(), f"for world size {size}")

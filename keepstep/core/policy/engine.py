@@ -5,7 +5,7 @@ The engine knows nothing about generations or spares. `policy.actions` applies i
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from keepstep.core.events import OTHERS, UNKNOWN, SignalSeen
 from keepstep.core.network import signals as network
 from keepstep.core.policy.rules import ANY, Policy, PolicyAction, Rule
+from keepstep.core.policy.shared_signals import PORT_SOURCE, SharedSignals, Symptom, symptom_of
 
 HOUR_S = 3600.0
 RETRY_S = 60.0  # a rejected action is reconsidered after this time
@@ -20,7 +21,10 @@ MAX_ENTRIES = 10_000  # limit for each of streaks, cooldowns and decisions; the 
 # A reading stays valid until the next one, up to this limit. Ranks with long steps report only every few
 # minutes.
 READING_VALID_S = 300.0
-BUDGETED_ACTIONS = (PolicyAction.MIGRATE, PolicyAction.DRAIN, PolicyAction.REBUILD)
+SCHEDULERS = ("slurm", "kubernetes")
+# By default, the policy moves this many ranks per hour, or these nodes' ranks, or this share: whichever is most.
+BUDGET_RANKS, BUDGET_NODES, BUDGET_SHARE = 8, 2, 0.1
+MOVES_PER_RANK = 2
 K = TypeVar("K")
 V = TypeVar("V")
 Place = tuple[str, int | None]  # node and slot; None: the whole node
@@ -28,11 +32,20 @@ Place = tuple[str, int | None]  # node and slot; None: the whole node
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AffectedRanks:
-    """The ranks at a signal's location, all ranks on its node, and the ranks that are already migrating."""
+    """The ranks at a signal's location, all ranks on its node, and the ranks that are already migrating.
+
+    Attributes:
+        job_ranks: The job's world size.
+        job_nodes: The job's nodes, spare nodes included.
+        vacancies: For a scheduler's signal, the node of each slot to which a rank could migrate.
+    """
 
     ranks: tuple[int, ...] = ()
     node_ranks: tuple[int, ...] = ()
     moving: tuple[int, ...] = ()
+    job_ranks: int = 0
+    job_nodes: int = 0
+    vacancies: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +56,7 @@ class Decision:
         ranks: The ranks that it migrates or rebuilds.
         refused: Why the action was rejected, or empty.
         recurred: A rank that showed the same signal again after being migrated.
+        shared_by: The number of nodes with this signal, if that is most of them.
     """
 
     rule: Rule
@@ -52,6 +66,7 @@ class Decision:
     ranks: tuple[int, ...] = ()
     refused: str = ""
     recurred: int | None = None
+    shared_by: int = 0
 
     @property
     def did(self) -> PolicyAction:
@@ -71,6 +86,7 @@ class Decision:
             "slot": self.signal.slot,
             "ranks": list(self.ranks),
             "signal": signal_body(self.signal),
+            **({"shared_by": self.shared_by} if self.shared_by else {}),
         }
 
 
@@ -102,10 +118,15 @@ class PolicyEngine:
     deferred: dict[tuple[object, ...], SignalSeen] = field(default_factory=dict)
     restored: list[Mapping[str, Any]] = field(default_factory=list)  # an earlier controller's decisions
     exonerated: list[Place] = field(default_factory=list)  # places whose rank was just as slow elsewhere
+    shared: SharedSignals = field(default_factory=SharedSignals)
+    widespread: Symptom | None = None  # of the signal that was judged last, if most nodes share it
+    ranks_per_node: int = 0  # the most seen so far
 
     def judge(self, signal: SignalSeen, where: AffectedRanks, now_s: float) -> Decision | None:
         """Return the decision that a signal triggers, if any. Pass it to `settle` even if it is not executed."""
         self.restore(now_s)
+        self.widespread = None
+        self.ranks_per_node = max(self.ranks_per_node, len(where.node_ranks))
         if signal.whose == OTHERS:
             return None
         rules = [rule for rule in self.policy.rules if rule.about(signal)]
@@ -114,7 +135,41 @@ class PolicyEngine:
         if not any(rule.matches(signal) for rule in special):  # else a specific rule applies, perhaps later
             general = (rule for rule in rules if (rule.source, rule.kind) == (ANY, ANY))
             held = [rule for rule in general if self._holds(rule, signal, now_s)]
-        return self._decide(held[0], signal, where, now_s) if held else None
+        if not held:
+            return None
+        if self._is_widespread(held[0], signal, where):
+            return self._alert_once(held[0], signal, where, now_s)
+        return self._decide(held[0], signal, where, now_s)
+
+    def _is_widespread(self, rule: Rule, signal: SignalSeen, where: AffectedRanks) -> bool:
+        """Return whether most nodes share the signal. A scheduler's drain proceeds while other nodes have room."""
+        symptom = symptom_of(rule.name, signal)
+        if not where.job_nodes or not self.shared.is_shared(symptom, where.job_nodes):
+            return False
+        affected = self.shared.nodes(symptom)
+        room = sum(node not in affected for node in where.vacancies)
+        return rule.only_reports or not 0 < len(where.node_ranks) <= room
+
+    def _alert_once(
+        self, rule: Rule, signal: SignalSeen, where: AffectedRanks, now_s: float
+    ) -> Decision | None:
+        self.widespread = symptom = symptom_of(rule.name, signal)
+        if now_s < self.cooldown_until_s.get((rule.name, symptom), now_s):
+            return None
+        count = len(self.shared.nodes(symptom))
+        reason = (
+            f"{rule.name}: {count} of {where.job_nodes} nodes report the same {symptom[2]}, so the cause is not "
+            f"one node, and ranks and spares stay; for example {describe(signal)}"
+        )
+        return Decision(rule=rule, action=PolicyAction.ALERT, signal=signal, reason=reason, shared_by=count)
+
+    def cancel_drain(self, rule: str, node: str) -> None:
+        """Refund a drain and end its cooldowns, so that the rule can drain the node if its signal outlasts others'."""
+        self.cooldown_until_s.pop((rule, (node, None)), None)
+        for (name, rank), (at_s, place) in list(self.moved.items()):
+            if name == rule and place[0] == node and (at_s, rank) in self.spent:
+                self.spent.remove((at_s, rank))
+                self.cooldown_until_s.pop((rule, rank), None)
 
     def _holds(self, rule: Rule, signal: SignalSeen, now_s: float) -> bool:
         """Count the signal and return whether the rule has matched for long enough. Sources are counted
@@ -128,6 +183,8 @@ class PolicyEngine:
             if streak is not None and streak.kind == signal.kind and _is_gauge(signal):
                 del self.streaks[key]
             return False
+        if _may_be_shared(rule, signal):
+            self.shared.report(symptom_of(rule.name, signal), signal.node, now_s)
         if rule.windows == 1 and rule.times == 1:
             return True
         streak = self.streaks.get(key)
@@ -154,7 +211,9 @@ class PolicyEngine:
         why = f" ({rule.why})" if rule.why else ""
         reason = f"{rule.name}: {describe(signal)}{why}"
         action = rule.action
-        if signal.whose == UNKNOWN and action not in (PolicyAction.ALERT, PolicyAction.IGNORE):
+        if signal.whose == UNKNOWN and not rule.only_reports:
+            if signal.source == PORT_SOURCE:  # the job may not use this port
+                return Decision(rule=rule, action=PolicyAction.ALERT, signal=signal, reason=reason)
             refused = "the device cannot be mapped to a slot"
             return Decision(rule=rule, action=action, signal=signal, reason=reason, refused=refused)
         if action is PolicyAction.MIGRATE and signal.slot is None:
@@ -182,7 +241,7 @@ class PolicyEngine:
                 "not a machine"
             )
         else:
-            refused = self._rejection(rule, action, ranks, now_s)
+            refused = self._rejection(rule, signal, ranks, where.job_ranks, now_s)
         return Decision(
             rule=rule,
             action=action,
@@ -196,24 +255,40 @@ class PolicyEngine:
     def settle(self, decision: Decision, now_s: float) -> None:
         """Start the cooldown and charge the budget. A rejected action is free and is reconsidered soon."""
         rule, place = decision.rule, _place_of(decision.signal)
+        symptom = symptom_of(rule.name, decision.signal)
+        if decision.shared_by:
+            insert_bounded(self.cooldown_until_s, (rule.name, symptom), now_s + max(rule.cooldown_s, HOUR_S))
+            return
+        if decision.did not in (PolicyAction.ALERT, PolicyAction.IGNORE):
+            self.shared.mark_handled(symptom, decision.signal.node, now_s)
         self.start_cooldown(rule, place, now_s, decision.refused if decision.recurred is None else "")
         if not decision.refused:
             self.charge(rule, decision.ranks, place, now_s)
 
-    def _rejection(self, rule: Rule, action: PolicyAction, ranks: tuple[int, ...], now_s: float) -> str:
+    def _rejection(
+        self, rule: Rule, signal: SignalSeen, ranks: tuple[int, ...], job_ranks: int, now_s: float
+    ) -> str:
         """Return which cooldown or budget forbids the action, or ""."""
-        if action not in BUDGETED_ACTIONS:
+        if not ranks:
             return ""
+        # These ranks lose their place whatever the policy decides. The quarantine keeps that from repeating.
+        forced = rule.quarantine != "none" and (
+            rule.action is PolicyAction.REBUILD or signal.source in SCHEDULERS
+        )
         cooling_down = [r for r in ranks if now_s < self.cooldown_until_s.get((rule.name, r), now_s)]
-        if cooling_down and action is not PolicyAction.REBUILD:
+        if cooling_down and rule.action is not PolicyAction.REBUILD and not forced:
             return f"rank {cooling_down[0]} was migrated by this rule less than {rule.cooldown_s:.0f} s ago"
         self.spent = deque((at_s, rank) for at_s, rank in self.spent if at_s > now_s - HOUR_S)
-        limit = self.policy.moves_per_rank_per_hour
-        frequent = [r for r in ranks if sum(rank == r for _, rank in self.spent) >= limit]
+        limit, budget = self.policy.moves_per_rank_per_hour, self.policy.spares_per_hour
+        if limit is None and not forced:
+            limit = MOVES_PER_RANK
+        if budget is None and not forced:
+            budget = max(BUDGET_RANKS, BUDGET_NODES * self.ranks_per_node, int(BUDGET_SHARE * job_ranks))
+        moves = Counter(rank for _, rank in self.spent) if limit is not None else Counter()
+        frequent = [rank for rank in ranks if limit is not None and moves[rank] >= limit]
         if frequent:
             return f"rank {frequent[0]} has reached its limit of {limit} migrations per hour"
-        budget = self.policy.spares_per_hour
-        if len(self.spent) + len(ranks) > budget:
+        if budget is not None and len(self.spent) + len(ranks) > budget:
             return f"{len(self.spent)} of {budget} spares per hour are used, and {len(ranks)} more are needed"
         return ""
 
@@ -246,7 +321,7 @@ class PolicyEngine:
         rules = {rule.name: rule for rule in self.policy.rules}
         for body in self.restored:
             rule = rules.get(str(body["rule"]))
-            if rule is None:
+            if rule is None or body.get("shared_by"):
                 continue
             place: Place = (str(body["node"]), body["slot"])
             signal = body.get("signal", {})
@@ -274,6 +349,16 @@ def _place_of(signal: SignalSeen) -> Place:
     return (
         (signal.device, None) if network.is_shared(signal.source, signal.kind) else (signal.node, signal.slot)
     )
+
+
+def _may_be_shared(rule: Rule, signal: SignalSeen) -> bool:
+    """Return whether other nodes' signals can explain this one.
+
+    A GPU with an Xid or lost memory is unfit whatever the cause, and the fleet monitor locates shared causes itself.
+    """
+    if rule.action in (PolicyAction.REBUILD, PolicyAction.IGNORE) or signal.source == network.SOURCE:
+        return False
+    return rule.only_reports or signal.kind not in ("xid", "sxid")
 
 
 def _is_gauge(signal: SignalSeen) -> bool:

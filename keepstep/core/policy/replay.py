@@ -1,7 +1,7 @@
 """Replay recorded signals against a policy, without a job.
 
 Each slot is assumed to run one rank, numbered in order of appearance unless the recording names the rank. A
-migrated rank moves immediately to a new node of its own.
+migrated rank moves immediately to a new node of its own. The job consists of the nodes seen so far and a spare node.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ class _Ranks:
         self._nodes: defaultdict[str, dict[int, int]] = defaultdict(dict)  # node -> slot -> rank
         self._seen: set[tuple[str, int]] = set()
         self._next_rank = 0
+        self._reporting: set[str] = set()
 
     def observe(self, node: str, slot: int, named: int | None) -> None:
         if named is not None or (node, slot) not in self._seen:
@@ -63,6 +64,10 @@ class _Ranks:
     def affected_by(self, signal: SignalSeen) -> AffectedRanks:
         slots = self._nodes[signal.node]
         on_node = tuple(sorted(slots.values()))
-        if signal.slot is None:
-            return AffectedRanks(ranks=on_node, node_ranks=on_node)
-        return AffectedRanks(ranks=(slots[signal.slot],) if signal.slot in slots else (), node_ranks=on_node)
+        here = on_node
+        if signal.slot is not None:
+            here = (slots[signal.slot],) if signal.slot in slots else ()
+        self._reporting.add(signal.node)
+        return AffectedRanks(
+            ranks=here, node_ranks=on_node, job_ranks=self._next_rank, job_nodes=len(self._reporting) + 1
+        )

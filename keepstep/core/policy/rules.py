@@ -11,9 +11,12 @@ from typing import Any
 from keepstep.core.events import SEVERITIES, SignalSeen
 from keepstep.core.network import signals as network
 from keepstep.core.policy import xids
+from keepstep.core.policy.shared_signals import PORT_SOURCE
 
 ANY = "*"
 QUARANTINE_SCOPES = ("none", "slot", "node")
+# The other signals of a port, such as a low rate, move ranks only under a rule that names their kind.
+LINK_FAILURES = ("link_downed", "link_error_recovery", "symbol_error", "port_state")
 
 
 class PolicyAction(enum.StrEnum):
@@ -81,11 +84,21 @@ class Rule:
         if self.window_s == 0 and (self.windows > 1 or self.times > 1):
             raise ValueError("window_s must be above 0 when there are several windows or times")
 
+    @property
+    def only_reports(self) -> bool:
+        return self.action in (PolicyAction.ALERT, PolicyAction.IGNORE)
+
+    def covers_kind(self, source: str, kind: str) -> bool:
+        """Return whether the rule's `kind` includes this kind of signal."""
+        if self.kind != ANY or kind == ANY:
+            return self.kind == kind
+        return self.only_reports or source != PORT_SOURCE or kind in LINK_FAILURES
+
     def about(self, signal: SignalSeen) -> bool:
         """Return whether the rule covers this type of signal, regardless of its value."""
         return (
             self.source in (ANY, signal.source)
-            and self.kind in (ANY, signal.kind)
+            and self.covers_kind(signal.source, signal.kind)
             and (not self.codes or signal.code in self.codes)
         )
 
@@ -112,20 +125,21 @@ class Policy:
 
     Attributes:
         dry_run: Record decisions without executing them.
-        spares_per_hour: Ranks that may be migrated or rebuilt in any hour, across the job.
-        moves_per_rank_per_hour: The same limit for each rank.
+        spares_per_hour: Ranks that may be migrated or rebuilt in any hour, across the job. None means a limit
+            that grows with the job, and does not apply to a lost GPU or a scheduler's drain.
+        moves_per_rank_per_hour: The same limit for each rank. None means 2, with the same exceptions.
         origins: "FILE:LINE" by rule name, for the rules that come from a file.
     """
 
     rules: tuple[Rule, ...] = field(default_factory=lambda: DEFAULT_RULES)
     dry_run: bool = False
-    spares_per_hour: int = 8
-    moves_per_rank_per_hour: int = 2
+    spares_per_hour: int | None = None
+    moves_per_rank_per_hour: int | None = None
     origins: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     def __post_init__(self) -> None:
         for name in ("spares_per_hour", "moves_per_rank_per_hour"):
-            if getattr(self, name) < 0:
+            if (getattr(self, name) or 0) < 0:
                 raise ValueError(f"{name} must be 0 or more, not {getattr(self, name)}")
         names = Counter(rule.name for rule in self.rules)
         if twice := sorted(name for name, count in names.items() if count > 1):

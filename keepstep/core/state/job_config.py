@@ -40,7 +40,7 @@ class JobConfig:
         nodes: Nodes that must join before the job starts, not counting spare-only nodes.
         ranks_per_node: Initial ranks on each node, whose other slots hold spares; 0 uses all slots.
         domains: Labels that define failure domains, outermost first.
-        replace_unit: "rank", or "node" to move all ranks of a node together.
+        replace_unit: "rank", "node" to move all ranks of a node together, or "auto" (see `scheduling.node_groups`).
         node_grace_s: Delay between an unexplained failure report and declaring a disconnected node lost.
         node_stalled_s: How long a recovery waits for replaceable ranks whose agent is gone.
         suspect_hold_s: How long a failure report is held while a suspect node is investigated.
@@ -89,7 +89,7 @@ class JobConfig:
     nodes: int = 1
     ranks_per_node: int = 0
     domains: tuple[str, ...] = ("zone", "rack")
-    replace_unit: str = "rank"
+    replace_unit: str = "auto"
     node_grace_s: float = 0.3
     node_stalled_s: float = 3.0
     suspect_hold_s: float = 0.8
@@ -144,8 +144,8 @@ class JobConfig:
         ):
             if not 0 <= getattr(self, name) < float("inf"):
                 raise ValueError(f"{name} must be a finite number of seconds, not {getattr(self, name)}")
-        if self.replace_unit not in ("rank", "node"):
-            raise ValueError(f"replace_unit must be rank or node, not {self.replace_unit!r}")
+        if self.replace_unit not in ("auto", "rank", "node"):
+            raise ValueError(f"replace_unit must be auto, rank or node, not {self.replace_unit!r}")
         if self.redundancy not in ("auto", "mirror", "off"):
             raise ValueError(f"redundancy must be auto, mirror or off, not {self.redundancy!r}")
         if self.wait_log_interval_s == 0:

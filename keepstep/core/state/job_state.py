@@ -38,6 +38,7 @@ from keepstep.core.state.launch import MODEL_AWARE, TRANSPARENT, TRANSPARENT_SET
 from keepstep.core.state.membership import Membership, Worker, WorkerStage
 from keepstep.core.state.migrations import Migrations
 from keepstep.core.state.mirrors import Mirrors
+from keepstep.core.state.node_groups import NodeGroups
 from keepstep.core.state.nodes import AgentConnectionState, NodeDirectory, NodeState
 from keepstep.core.state.preemptions import Preemptions
 from keepstep.core.state.spares import BandwidthResults, SpareTest
@@ -220,6 +221,7 @@ class JobState:
     divergence: str = ""
     comparisons: ComparisonState = field(default_factory=ComparisonState)
     moves: Migrations = field(default_factory=Migrations)
+    node_groups: NodeGroups = field(default_factory=NodeGroups)
     fill: BackfillQueue = field(default_factory=BackfillQueue)  # backfill jobs
     preemptions: Preemptions = field(default_factory=Preemptions)
     spares_stay_warm: bool = False  # hot spares use too much memory or keep failing
@@ -352,8 +354,10 @@ class JobState:
         """Return a sort key that puts nodes with a healthy network first, and then those that lose least."""
         return node in self.impaired, self.impaired.get(node, 0.0)
 
-    def healthiest_first(self, slots: list[tuple[str, int]]) -> list[tuple[str, int]]:
-        """Move the slots behind a bad link to the end."""
+    def healthiest_first(self, slots: list[tuple[str, int]], now_s: float) -> list[tuple[str, int]]:
+        """Move the slots behind a bad link to the end, and before them those on which workers keep failing."""
+        if self.node_groups.avoided_until_s:
+            slots = sorted(slots, key=lambda slot: self.node_groups.avoids(slot, now_s))
         return sorted(slots, key=lambda slot: self.impairment(slot[0])) if self.impaired else slots
 
     def link(self, node: NodeState, link: AgentConnectionState) -> None:

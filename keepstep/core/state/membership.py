@@ -154,6 +154,7 @@ class Membership:
     spare_nodes: set[str] = field(default_factory=set)  # spare-only nodes, whose slots are used last
     ordinals: dict[str, int] = field(default_factory=dict)  # node ranks set by the user
     ranks_per_node: int = 0  # slots from this index on are also used last; 0: no limit
+    whole_nodes: bool = False  # set by `keep_nodes_whole`
     _by_stage: dict[WorkerStage, dict[int, Worker]] = field(
         default_factory=lambda: {stage: {} for stage in WorkerStage}
     )
@@ -192,6 +193,18 @@ class Membership:
             self.ordinals[node.name] = place
         (self.spare_nodes.add if node.for_spares else self.spare_nodes.discard)(node.name)
         self._invalidate(node.name)
+
+    def keep_nodes_whole(self) -> None:
+        """From now on, order a node last if a slot for its ranks is quarantined. Its gap would shift all later ranks."""
+        self.whole_nodes = True
+        self._stale |= self.slots.keys()
+
+    def _is_incomplete(self, node: str) -> bool:
+        if not self.whole_nodes or not self.quarantined:
+            return False
+        return any(
+            (node, slot) in self.quarantined for slot in range(self.ranks_per_node or self.slots.get(node, 0))
+        )
 
     def count_failed_check(self, node: str, slot: int) -> int:
         """Count a failed self-test on a slot, and return how many it has had."""
@@ -270,12 +283,15 @@ class Membership:
 
     def _index_free_slots(self, node: str) -> None:
         taken, node_key = self._taken.get(node, ()), self._node_key(node)
+        incomplete = self._is_incomplete(node)
         for slot in range(self.slots.get(node, 0)):
             place = (node, slot)
             if slot in taken or place in self.quarantined:
                 self._free.discard(place)
             else:
-                self._free.put(place, (self.for_spares(*place), self.failed_checks[place], node_key, slot))
+                self._free.put(
+                    place, (incomplete, self.for_spares(*place), self.failed_checks[place], node_key, slot)
+                )
 
     def occupied_nodes(self) -> Iterator[str]:
         """Return the nodes that offer slots and have live workers, in natural order (node2 before node10)."""
@@ -350,6 +366,7 @@ class Membership:
         return sorted(
             workers,
             key=lambda worker: (
+                self._is_incomplete(worker.node),
                 self.for_spares(worker.node, worker.slot),
                 (0, self._node_key(worker.node)) if worker.node in self.slots else (1,),
                 worker.slot,

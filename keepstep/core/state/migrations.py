@@ -9,6 +9,7 @@ from typing import Any
 from keepstep.core.timeouts import StepTimer
 
 POLICY = "the policy"  # requester of a migration or drain; stored in ledgers
+NODE_GROUP = "its node group"  # requester of a migration that follows other ranks; stored in ledgers
 DRAIN_PREFIX = "the drain of "  # followed by the node, as the requester of a migration; stored in ledgers
 
 
@@ -45,6 +46,11 @@ class Migration:
     copied_bytes: int = 0
     copy_s: float = 0.0
     fits: bool = True
+
+    @property
+    def is_manual(self) -> bool:
+        """Whether a user asked to move this very rank."""
+        return self.by not in (POLICY, NODE_GROUP) and not self.by.startswith(DRAIN_PREFIX)
 
     def body(self) -> dict[str, Any]:
         """Return the JSON form used by the ledger and `status`."""

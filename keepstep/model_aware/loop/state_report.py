@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import torch
+
 from keepstep.core.events import FingerprintTaken, StateDescribed
 from keepstep.model_aware.recovery.promotion import send_replay_log
 from keepstep.model_aware.state.manifest import StateSummary
@@ -50,6 +52,7 @@ def describe_state(session: ModelAwareSession, recorder: StateRecorder) -> None:
             shard=session.machine.shard,
             place=protected.describe(),
             parts=manifest.parts(),
+            uses_gpu=torch.cuda.is_initialized(),
         )
     )
     end_dry_run(session)

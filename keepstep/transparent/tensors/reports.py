@@ -7,6 +7,7 @@ import traceback
 import zlib
 from typing import TYPE_CHECKING
 
+import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
@@ -139,7 +140,13 @@ class StateReports:
         place = shard.describe(layout.parameters)
         session.link.send(
             StateDescribed(
-                worker=worker, rank=rank, step=step, shard=identity, place=place, parts=tuple(parts)
+                worker=worker,
+                rank=rank,
+                step=step,
+                shard=identity,
+                place=place,
+                parts=tuple(parts),
+                uses_gpu=torch.cuda.is_initialized(),
             )
         )
         end_dry_run(session)

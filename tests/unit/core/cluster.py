@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from keepstep.core.actions import Probe, StartWorker
-from keepstep.core.events import AgentJoined, FingerprintTaken, ProbeAnswered, Progressed, WorkerIdle
+from keepstep.core.events import (
+    AgentJoined,
+    FingerprintTaken,
+    ProbeAnswered,
+    Progressed,
+    StateDescribed,
+    WorkerIdle,
+)
 from keepstep.core.job.machine import JobConfig, JobMachine
 from tests.unit.core.harness import Job, of
 
@@ -30,6 +37,15 @@ def cluster(
         job.send(FingerprintTaken(worker=worker, rank=rank, step=2, shard=shard, digest="d"))
     for spare in job.machine.state.spares():
         job.send(WorkerIdle(worker=spare.number, readiness="hot"))
+    return job
+
+
+def gpu_cluster(spare_slots: dict[str, int], nodes: str = "ab", **config: object) -> Job:
+    """Return a job with eight GPU ranks on each of `nodes`, and spares on the other nodes."""
+    job = cluster(
+        dict.fromkeys(nodes, 8) | spare_slots, world_size=8 * len(nodes), ranks_per_node=8, **config
+    )
+    job.send(StateDescribed(worker=0, rank=0, step=2, shard="", place="", uses_gpu=True))
     return job
 
 

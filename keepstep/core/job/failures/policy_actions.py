@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen
+from keepstep.core.events import DrainRequested, MigrationRequested, SignalSeen, UndrainRequested
 from keepstep.core.job.failures.worker_loss import member_lost
 from keepstep.core.job.protection.copies import survives_without_workers
 from keepstep.core.job.protection.placement import vacancies
@@ -19,16 +19,19 @@ from keepstep.core.job.scheduling.migration import (
     drain_requested,
     migration_rejection,
     migration_requested,
+    undrain_requested,
 )
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.network import signals as network
-from keepstep.core.policy.engine import AffectedRanks, Decision, Place, insert_bounded
+from keepstep.core.policy.engine import SCHEDULERS, AffectedRanks, Decision, Place, insert_bounded
 from keepstep.core.policy.rules import PolicyAction
+from keepstep.core.policy.shared_signals import Symptom, symptom_of
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import WorkerStage
 from keepstep.core.state.migrations import POLICY
 
 NOTE = "policy"
+SCHEDULER_POLL_S = 35.0  # every node has asked its scheduler within this time
 
 
 def signal_seen(state: JobState, event: SignalSeen, now_s: float) -> None:
@@ -52,12 +55,15 @@ def evaluate_deferred_signals(state: JobState, now_s: float) -> None:
             _evaluate(state, event, now_s)
 
 
-def restore_decision(state: JobState, body: Mapping[str, Any]) -> None:
+def restore_decision(state: JobState, body: Mapping[str, Any], clock_shift_s: float) -> None:
     """Restore a decision from an earlier controller's ledger entry."""
     state.policy.restored.append(body)
     if body["dry_run"]:
         return
     place = (str(body["node"]), body["slot"])
+    if body["did"] not in (PolicyAction.ALERT, PolicyAction.IGNORE):
+        symptom = symptom_of(str(body["rule"]), SignalSeen(**body["signal"]))
+        state.policy.shared.mark_handled(symptom, place[0], float(body["at_s"]) + clock_shift_s)
     if body["keep_out"]:
         _quarantine(state, _slots(state, place, str(body["keep_out"]), body["slots"]))
     for node, slot in body["innocent"]:
@@ -71,7 +77,9 @@ def _is_ending(state: JobState) -> bool:
 def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
     engine = state.policy
     decision = engine.judge(event, _affected_ranks(state, event), now_s)
-    if decision is None:
+    if engine.widespread is not None:
+        _undo_drains(state, engine.widespread, now_s)
+    if decision is None or _awaits_other_nodes(state, decision, now_s):
         return
     if _leaves_bad_link(decision):
         if event.node in state.moves.draining:
@@ -111,6 +119,34 @@ def _evaluate(state: JobState, event: SignalSeen, now_s: float) -> None:
         _execute(state, decision, now_s)
 
 
+def _awaits_other_nodes(state: JobState, decision: Decision, now_s: float) -> bool:
+    """Return whether to keep a spare node until it is known whether the scheduler is draining all nodes.
+
+    The scheduler's signal repeats, so the decision is made again.
+    """
+    signal = decision.signal
+    if signal.source not in SCHEDULERS or decision.action is not PolicyAction.DRAIN:
+        return False
+    if state.has_members(signal.node) or not state.has_workers(signal.node):
+        return False
+    reports_s = state.policy.shared.nodes(symptom_of(decision.rule.name, signal)).get(signal.node)
+    return reports_s is not None and now_s < reports_s[0] + SCHEDULER_POLL_S
+
+
+def _undo_drains(state: JobState, symptom: Symptom, now_s: float) -> None:
+    """Release the nodes that were drained only because they reported a shared symptom before the others."""
+    engine, workers = state.policy, state.members.workers
+    affected = engine.shared.nodes(symptom)
+    for node in sorted(state.moves.by_policy):
+        if node not in affected or engine.shared.handled_s.get(node, {}).keys() != {symptom}:
+            continue
+        targets = [move.target for move in state.moves.by_rank.values() if move.unit == node]
+        if targets and all(target is not None and workers[target].node not in affected for target in targets):
+            continue
+        engine.cancel_drain(symptom[0], node)
+        undrain_requested(state, UndrainRequested(node=node), now_s)
+
+
 def _log_decision(state: JobState, decision: Decision, dry: bool) -> None:
     ranks = decision.ranks
     subject = f" rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks))}" if ranks else ""
@@ -137,6 +173,9 @@ def _affected_ranks(state: JobState, event: SignalSeen) -> AffectedRanks:
         ranks=tuple(rank for rank, slot in here if event.slot in (None, slot)),
         node_ranks=tuple(rank for rank, _ in here),
         moving=tuple(state.moves.by_rank),
+        job_ranks=state.config.world_size,
+        job_nodes=len(state.members.slots),
+        vacancies=tuple(vacancies(state)) if event.source in SCHEDULERS and event.severity != "info" else (),
     )
 
 

@@ -68,22 +68,28 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     """Choose a migration target: hot before warm, then away from the rank's mirror, node and replicas."""
-    replica_ranks = state.replicas_of(rank)
-    near = [
-        node for replica in replica_ranks[:MAX_REPLICAS_CONSIDERED] if (node := state.node_of_rank(replica))
-    ]
-    own = [state.node_of_rank(rank)]
+    preference = node_preference(state, rank)
     return min(
         spares,
         key=lambda spare: (
             state.impairment(spare.node),
             spare.node in state.links.slow,
             spare.readiness != "hot",
-            _holds_mirror(state, spare.node, rank),
-            _nearness(state, spare.node, own),
-            _nearness(state, spare.node, near),
+            preference(spare.node),
             spare.number,
         ),
+    )
+
+
+def node_preference(state: JobState, rank: int) -> Callable[[str], tuple[bool, int, int]]:
+    """Return a sort key that puts first the nodes away from the rank's mirror, last node and replicas."""
+    assert state.newest is not None
+    last = state.members.workers[state.newest.ranks[rank]].node
+    near = list(filter(None, map(state.node_of_rank, state.replicas_of(rank)[:MAX_REPLICAS_CONSIDERED])))
+    return lambda node: (
+        _holds_mirror(state, node, rank),
+        _nearness(state, node, [last]),
+        _nearness(state, node, near),
     )
 
 

@@ -24,6 +24,9 @@ def state_described(state: JobState, event: StateDescribed) -> bool:
     """Record one rank's description. If it completes the table, persist the table and return True."""
     if not state.is_member(event.worker) or state.rank_of(event.worker) != event.rank:
         return False
+    if event.uses_gpu and state.config.replace_unit == "auto" and not state.members.whole_nodes:
+        state.members.keep_nodes_whole()
+        state.persist("note", {"about": "uses_gpus"})
     if event.shard:  # a replacement sends no fingerprint, and its predecessor may not have either
         state.shards[event.rank] = event.shard
     if not state.replicas.describe(event):

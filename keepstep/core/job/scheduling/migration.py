@@ -8,7 +8,7 @@ does not affect training. `advance_migrations` runs only while there is no failu
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from keepstep.core.actions import Prepare, ServeMigration
@@ -25,12 +25,20 @@ from keepstep.core.job.broadcast import announce, start_generation
 from keepstep.core.job.protection.placement import store_node, target_for, vacancies
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
+from keepstep.core.job.scheduling.node_groups import (
+    OpenSlot,
+    count_attempt,
+    count_slot_failure,
+    group_of,
+    groups_to_reunite,
+    plan_migration,
+)
 from keepstep.core.job.scheduling.preemption import request_machine
 from keepstep.core.job.waiting import refill_later
 from keepstep.core.state.generations import planned_generation
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker, WorkerStage
-from keepstep.core.state.migrations import DRAIN_PREFIX, POLICY, Migration, MigrationStage
+from keepstep.core.state.migrations import DRAIN_PREFIX, NODE_GROUP, POLICY, Migration, MigrationStage
 from keepstep.core.state.nodes import UNDATED
 from keepstep.core.timeouts import RULES, Workload
 
@@ -100,6 +108,7 @@ def clear_drain(state: JobState, node: str) -> None:
     state.moves.draining.pop(node, None)
     state.moves.leaving.discard(node)
     state.moves.by_policy.discard(node)
+    state.policy.shared.handled_s.pop(node, None)
     state.members.quarantined -= quarantined
     state.policy_quarantined -= quarantined
 
@@ -109,7 +118,7 @@ def migration_requested(state: JobState, event: MigrationRequested, now_s: float
     if refusal is not None:
         state.log(f"rank {event.rank} will not be migrated: {refusal}", "warning")
         return
-    if state.config.replace_unit == "rank":
+    if state.config.replace_unit != "node":
         _begin_migration(state, event.rank, event.reason, event.by, f"rank {event.rank}", now_s, event.to)
         return
     node = state.node_of_rank(event.rank)
@@ -180,6 +189,13 @@ def _begin_migration(
     source = state.newest.ranks[rank]
     move = Migration(rank=rank, source=source, reason=reason, by=by, unit=unit, to=to, asked_s=now_s)
     state.moves.by_rank[rank] = move
+    worker = state.members.workers[source]
+    if move.is_manual:
+        state.node_groups.detached.add(rank)
+    elif (
+        by == POLICY and group_of(state, rank) and (worker.node, worker.slot) not in state.members.quarantined
+    ):
+        count_slot_failure(state, worker, now_s, conclusive=True)  # or the rank would return to its group
     state.persist("note", {"about": "move", **move.body()})
     where = f" to node {to}" if to else ""
     state.log(f"migrating rank {rank} from worker {source}{where} ({reason}; requested by {by})")
@@ -187,6 +203,8 @@ def _begin_migration(
 
 def _cancel(state: JobState, rank: int, why: str, now_s: float) -> None:
     move = state.moves.by_rank.pop(rank)
+    if move.is_manual:  # check again whether the rank is apart from its group
+        state.node_groups.split = (-1, state.node_groups.split[1])
     state.persist("note", {"about": "move", **move.body(), "stage": "dropped", "why": why})
     state.log(f"rank {rank} will not be migrated: {why}", "warning")
     has_warmed_up = state.transparent and move.prepared == move.target
@@ -268,8 +286,16 @@ def advance_migrations(state: JobState, now_s: float) -> None:
         for rank in ranks_on(state, node):
             if rank not in migrations.by_rank:
                 _begin_migration(state, rank, reason, DRAIN_PREFIX + node, node, now_s)
-    for rank, move in list(migrations.by_rank.items()):
-        _advance_migration(state, rank, move, now_s)
+    for group in groups_to_reunite(state, now_s):
+        if plan := plan_migration(state, group, (), {*state.impaired, *state.links.slow}, now_s):
+            count_attempt(state, group, now_s)
+            _assign_targets(state, plan, f"the node group of rank {group[0]}", now_s)
+    advanced: set[int] = set()
+    # A rank that finds a target may take its node group along.
+    while ranks := [rank for rank in migrations.by_rank if rank not in advanced]:
+        advanced.update(ranks)
+        for rank in ranks:
+            _advance_migration(state, rank, migrations.by_rank[rank], now_s)
     ready = [move for move in migrations.by_rank.values() if move.stage is MigrationStage.READY]
     units = {move.unit for move in ready} - _incomplete_units(state)
     ready = [move for move in ready if move.unit in units]
@@ -358,7 +384,11 @@ def _advance_migration(state: JobState, rank: int, move: Migration, now_s: float
         if move.tries >= MAX_LOST_TARGETS:
             _cancel(state, rank, f"{MAX_LOST_TARGETS} targets in a row were lost while preparing", now_s)
             return
-    if target is None:
+    if target is None and (group := group_of(state, rank)):
+        _find_group_targets(state, move, group, now_s)
+    if move.target is None and move.by == NODE_GROUP:
+        _cancel(state, rank, "its node group is no longer moving to another node", now_s)
+    elif move.target is None:
         _find_target(state, move, now_s)
     if move.target is None:
         return
@@ -379,6 +409,34 @@ def _usable(state: JobState, target: Worker) -> bool:
     return (
         target.stage in (WorkerStage.STARTING, WorkerStage.IDLE) and target.node not in state.moves.draining
     )
+
+
+def _find_group_targets(state: JobState, move: Migration, group: tuple[int, ...], now_s: float) -> None:
+    """Give the migration a target on a node that has room for its whole node group, if there is one."""
+    moves = (state.moves.by_rank[rank] for rank in group if rank in state.moves.by_rank)
+    leaving = [
+        other.rank
+        for other in moves
+        if other.by != NODE_GROUP
+        and (other.target is None or not _usable(state, state.members.workers[other.target]))
+    ]
+    plan = plan_migration(state, group, leaving, _nodes_to_avoid(state, move), now_s)
+    if move.by == NODE_GROUP:  # only `groups_to_reunite` repeats a canceled migration, and not forever
+        plan = {rank: slot for rank, slot in plan.items() if rank in state.moves.by_rank}
+    _assign_targets(state, plan, move.unit, now_s)
+
+
+def _assign_targets(state: JobState, plan: Mapping[int, OpenSlot], unit: str, now_s: float) -> None:
+    """Migrate the ranks to these slots, except those that have a target."""
+    for rank, slot in sorted(plan.items()):
+        if rank not in state.moves.by_rank:
+            _begin_migration(state, rank, f"it joins the others on {slot.node}", NODE_GROUP, unit, now_s)
+        move = state.moves.by_rank[rank]
+        if move.target is None:
+            move.target = slot.spare
+        if move.target is None:
+            move.target = state.start_worker(slot.node, slot.slot, f"to take over rank {rank}")
+            move.waits = f"worker {move.target} to start"
 
 
 def _find_target(state: JobState, move: Migration, now_s: float) -> None:

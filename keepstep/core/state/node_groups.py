@@ -1,0 +1,48 @@
+"""State of node groups, the ranks that started on one node. The rules are in `job.scheduling.node_groups`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from keepstep.core.state.membership import Place, Worker
+
+FAILURE_MEMORY_S = 86_400.0
+NodeGroup = tuple[int, ...]
+
+
+@dataclass(slots=True)
+class NodeGroups:
+    """What the controller remembers in order to keep each node group on one node.
+
+    Attributes:
+        by_rank: The groups of the first generation, filled on first use.
+        detached: Ranks that a user has migrated away from their groups.
+        last_failure: The worker that failed last on each slot, and when.
+        avoided_until_s: Slots that are not quarantined, but are used only if there is no other.
+        started: The workers that were started for the ranks that are vacant now.
+        split: A generation's number, and its groups that span several nodes.
+        attempts_s: When migrations began that were to reunite a group.
+        searched: The membership's version and the second at which nodes were last sought for split groups.
+    """
+
+    by_rank: dict[int, NodeGroup] = field(default_factory=dict)
+    detached: set[int] = field(default_factory=set)
+    last_failure: dict[Place, tuple[int, float]] = field(default_factory=dict)
+    avoided_until_s: dict[Place, float] = field(default_factory=dict)
+    started: set[int] = field(default_factory=set)
+    split: tuple[int, list[NodeGroup]] = (-1, [])
+    attempts_s: dict[NodeGroup, list[float]] = field(default_factory=dict)
+    searched: tuple[int, int] = (-1, -1)
+
+    def generation_started(self, *, fresh: bool) -> None:
+        self.started.clear()
+        if fresh:
+            self.detached, self.attempts_s = set(), {}
+
+    def record_failure(self, worker: Worker, at_s: float, *, avoid: bool) -> None:
+        self.last_failure[worker.node, worker.slot] = (worker.number, at_s)
+        if avoid:
+            self.avoided_until_s[worker.node, worker.slot] = at_s + FAILURE_MEMORY_S
+
+    def avoids(self, place: Place, now_s: float) -> bool:
+        return now_s < self.avoided_until_s.get(place, now_s)
