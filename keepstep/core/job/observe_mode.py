@@ -10,8 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from keepstep.core.events import WorkerSuspected
-from keepstep.core.job.protection.placement import choose_replacements
-from keepstep.core.job.scheduling.node_groups import group_of
+from keepstep.core.job.protection.placement import choose_replacements, group_of
 from keepstep.core.process_status import exit_code_of
 from keepstep.core.state.generations import vacant_ranks
 from keepstep.core.state.incident import Incident, Victim
@@ -160,7 +159,7 @@ def _replacement(state: JobState, gone: Sequence[int], *, fence: bool = False) -
         return _would(text, course="rollback", lost=state.published)
     spares = [worker for worker in state.spares() if worker.number not in gone]
     grouped = [rank for rank in vacant if group_of(state, rank)]
-    vacant = [rank for rank in vacant if rank not in grouped]
+    vacant = tuple(rank for rank in vacant if rank not in grouped)
     served = vacant[: len(spares)]
     chosen = dict(zip(served, choose_replacements(state, served, spares), strict=True))
     parts = [f"promote worker {worker} to rank {rank}" for rank, worker in chosen.items()]

@@ -14,6 +14,7 @@ from itertools import chain, filterfalse
 from keepstep.core.job.protection.copies import survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
+from keepstep.core.state.node_groups import NodeGroup
 from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
 
 MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains
@@ -91,6 +92,26 @@ def node_preference(state: JobState, rank: int) -> Callable[[str], tuple[bool, i
         _nearness(state, node, [last]),
         _nearness(state, node, near),
     )
+
+
+def group_of(state: JobState, rank: int) -> NodeGroup:
+    """Return the ranks that should share a node with `rank`, itself included, or () if it can run anywhere."""
+    groups = state.node_groups
+    if not state.members.whole_nodes or len(state.nodes) < 2 or rank in groups.detached:
+        return ()
+    group = tuple(other for other in initial_groups(state)[rank] if other not in groups.detached)
+    return group if len(group) > 1 else ()
+
+
+def initial_groups(state: JobState) -> dict[int, NodeGroup]:
+    """Map each rank to the ranks that started on its node."""
+    groups = state.node_groups
+    if not groups.by_rank:
+        by_node: dict[str, list[int]] = {}
+        for rank, number in enumerate(state.generations[0].ranks):
+            by_node.setdefault(state.members.workers[number].node, []).append(rank)
+        groups.by_rank = {rank: group for group in map(tuple, by_node.values()) for rank in group}
+    return groups.by_rank
 
 
 def vacancies(state: JobState) -> list[str]:

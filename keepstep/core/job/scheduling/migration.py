@@ -22,14 +22,13 @@ from keepstep.core.events import (
     UndrainRequested,
 )
 from keepstep.core.job.broadcast import announce, start_generation
-from keepstep.core.job.protection.placement import store_node, target_for, vacancies
+from keepstep.core.job.protection.placement import group_of, store_node, target_for, vacancies
 from keepstep.core.job.protection.self_checks import LOOP, SCRIPT, failed_check
 from keepstep.core.job.scheduling.backfill import describe_evictions, reclaim, reclaim_slot
 from keepstep.core.job.scheduling.node_groups import (
     OpenSlot,
     count_attempt,
     count_slot_failure,
-    group_of,
     groups_to_reunite,
     plan_migration,
 )

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from keepstep.core.job.protection.placement import node_preference
+from keepstep.core.job.protection.placement import group_of, initial_groups, node_preference
 from keepstep.core.job.protection.restart_budget import count_worker_start, may_start_worker, renew_budget
 from keepstep.core.job.scheduling.backfill import reclaim_slot
 from keepstep.core.state.job_state import JobState
@@ -49,25 +49,6 @@ class OpenSlot:
 
 
 OpenSlots = dict[str, dict[int, OpenSlot]]  # by node and slot
-
-
-def group_of(state: JobState, rank: int) -> NodeGroup:
-    """Return the ranks that should share a node with `rank`, itself included, or () if it can run anywhere."""
-    groups = state.node_groups
-    if not state.members.whole_nodes or len(state.nodes) < 2 or rank in groups.detached:
-        return ()
-    group = tuple(other for other in _initial_groups(state)[rank] if other not in groups.detached)
-    return group if len(group) > 1 else ()
-
-
-def _initial_groups(state: JobState) -> dict[int, NodeGroup]:
-    groups = state.node_groups
-    if not groups.by_rank:
-        by_node: dict[str, list[int]] = {}
-        for rank, number in enumerate(state.generations[0].ranks):
-            by_node.setdefault(state.members.workers[number].node, []).append(rank)
-        groups.by_rank = {rank: group for group in map(tuple, by_node.values()) for rank in group}
-    return groups.by_rank
 
 
 def count_slot_failure(state: JobState, worker: Worker, now_s: float, *, conclusive: bool = False) -> None:
@@ -208,7 +189,7 @@ def _recent_attempts_s(state: JobState, group: NodeGroup, now_s: float) -> list[
 
 def _find_split_groups(state: JobState, generation: int) -> None:
     groups, split = state.node_groups, []
-    for initial in dict.fromkeys(_initial_groups(state).values()):
+    for initial in dict.fromkeys(initial_groups(state).values()):
         if len(set(map(state.node_of_rank, initial))) == 1:
             groups.detached.difference_update(rank for rank in initial if rank not in state.moves.by_rank)
             continue

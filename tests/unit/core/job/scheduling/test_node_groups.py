@@ -85,6 +85,13 @@ def test_crashed_rank_restarts_on_its_gpu_without_using_the_budget() -> None:
     assert [(start.node, start.slot) for start in of(StartWorker, job.past)[24:]] == [("a", 3)]
 
 
+def test_observe_mode_predicts_the_restart() -> None:
+    job = gpu_cluster({"s": 8}, observe=True)
+    job.die(3)
+    job.advance_time(1)
+    assert "restart rank 3 on the same node" in job.log_text()
+
+
 def test_budget_applies_without_a_spare() -> None:
     job = gpu_cluster({}, max_restarts=1)
     assert crash(job) == UNMOVED
