@@ -14,6 +14,7 @@ from itertools import chain, filterfalse
 from keepstep.core.job.protection.copies import survives_without_nodes
 from keepstep.core.state.job_state import JobState
 from keepstep.core.state.membership import Worker
+from keepstep.core.state.node_groups import NodeGroup
 from keepstep.core.state.nodes import domain_of, natural_key, shared_levels
 
 MAX_REPLICAS_CONSIDERED = 16  # with more replicas than this, assume that they span failure domains
@@ -68,23 +69,49 @@ def choose_replacements(state: JobState, vacant: Sequence[int], spares: Sequence
 
 def target_for(state: JobState, rank: int, spares: Sequence[Worker]) -> Worker:
     """Choose a migration target: hot before warm, then away from the rank's mirror, node and replicas."""
-    replica_ranks = state.replicas_of(rank)
-    near = [
-        node for replica in replica_ranks[:MAX_REPLICAS_CONSIDERED] if (node := state.node_of_rank(replica))
-    ]
-    own = [state.node_of_rank(rank)]
+    preference = node_preference(state, rank)
     return min(
         spares,
         key=lambda spare: (
             state.impairment(spare.node),
             spare.node in state.links.slow,
             spare.readiness != "hot",
-            _holds_mirror(state, spare.node, rank),
-            _nearness(state, spare.node, own),
-            _nearness(state, spare.node, near),
+            preference(spare.node),
             spare.number,
         ),
     )
+
+
+def node_preference(state: JobState, rank: int) -> Callable[[str], tuple[bool, int, int]]:
+    """Return a sort key that puts first the nodes away from the rank's mirror, last node and replicas."""
+    assert state.newest is not None
+    last = state.members.workers[state.newest.ranks[rank]].node
+    near = list(filter(None, map(state.node_of_rank, state.replicas_of(rank)[:MAX_REPLICAS_CONSIDERED])))
+    return lambda node: (
+        _holds_mirror(state, node, rank),
+        _nearness(state, node, [last]),
+        _nearness(state, node, near),
+    )
+
+
+def group_of(state: JobState, rank: int) -> NodeGroup:
+    """Return the ranks that should share a node with `rank`, itself included, or () if it can run anywhere."""
+    groups = state.node_groups
+    if not state.members.whole_nodes or len(state.nodes) < 2 or rank in groups.detached:
+        return ()
+    group = tuple(other for other in initial_groups(state)[rank] if other not in groups.detached)
+    return group if len(group) > 1 else ()
+
+
+def initial_groups(state: JobState) -> dict[int, NodeGroup]:
+    """Map each rank to the ranks that started on its node."""
+    groups = state.node_groups
+    if not groups.by_rank:
+        by_node: dict[str, list[int]] = {}
+        for rank, number in enumerate(state.generations[0].ranks):
+            by_node.setdefault(state.members.workers[number].node, []).append(rank)
+        groups.by_rank = {rank: group for group in map(tuple, by_node.values()) for rank in group}
+    return groups.by_rank
 
 
 def vacancies(state: JobState) -> list[str]:
