@@ -10,7 +10,8 @@ from typing import Any
 
 from keepstep.errors import UsageError
 from keepstep.inputs.files import read_text
-from keepstep.inputs.limits import MIB
+from keepstep.inputs.limits import MAX_TOPOLOGY_BYTES, MIB, format_bytes
+from keepstep.monitor.network.paths.ibnetdiscover import condense
 from keepstep.monitor.network.paths.topology import read_topology
 
 MAX_JOB_TOPOLOGY_BYTES = 2 * MIB  # the failover state, which contains it, must fit into one message
@@ -52,14 +53,17 @@ def save_topology(text: str, folder: Path) -> Path:
 
 def _read_valid(path: Path) -> str:
     """Read the file only once, because it may be a pipe, as in `<(scontrol show topology)`."""
-    text = read_text(path, limit_bytes=MAX_JOB_TOPOLOGY_BYTES)
+    text = read_text(path, limit_bytes=MAX_TOPOLOGY_BYTES)
     try:
         with tempfile.TemporaryDirectory() as folder:
             copy = save_topology(text, Path(folder))
             try:
-                read_topology(copy)
+                if read_topology(copy).cables:
+                    text = condense(text)
             except UsageError as error:
                 raise UsageError(str(error).replace(str(copy), str(path))) from None
     except OSError as error:
         raise UsageError(f"cannot make a temporary copy of {path}: {error}") from None
+    if len(text.encode()) > MAX_JOB_TOPOLOGY_BYTES:
+        raise UsageError(f"{path} is larger than the limit of {format_bytes(MAX_JOB_TOPOLOGY_BYTES)}")
     return text

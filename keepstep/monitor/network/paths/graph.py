@@ -2,10 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Set
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass
 
 from keepstep.core.network.findings import Device
 from keepstep.monitor.network.paths.hostlist import abbreviate
+
+
+@dataclass(frozen=True, slots=True)
+class HostCable:
+    """The cable from an adapter's port, such as "mlx5_3/1", to `port` of `switch`.
+
+    `host` and `device` come from the adapter's description, which is often unset or out of date.
+    """
+
+    host: str
+    device: str
+    guid: str
+    switch: str
+    port: str
 
 
 class Topology:
@@ -17,6 +32,8 @@ class Topology:
         hosts: By case-folded host name, the switches that the host is attached to.
         addresses: By IP address, the switch that owns it.
         exact: Whether the file lists every switch. Slurm's files often show a whole tier as one.
+        cables: The hosts' cables, if the file lists ports.
+        ports: By switch and neighbour, the switch's ports that lead there.
     """
 
     def __init__(
@@ -27,12 +44,21 @@ class Topology:
         addresses: Mapping[str, str],
         *,
         exact: bool,
+        cables: Sequence[HostCable] = (),
+        ports: Mapping[tuple[str, str], Sequence[str]] | None = None,
     ) -> None:
         self.name = name
         self.neighbours = neighbours
         self.hosts = {host: frozenset(leaves) for host, leaves in hosts.items()}
         self.addresses = addresses
         self.exact = exact
+        self.cables = cables
+        self.ports = ports or {}
+        self._cables_by_key: dict[str | tuple[str, str], list[HostCable]] = {}
+        for cable in cables:
+            self._cables_by_key.setdefault((cable.host, cable.device), []).append(cable)
+            if cable.guid:
+                self._cables_by_key.setdefault(cable.guid, []).append(cable)
         self._by_short_name: dict[str, list[str]] = {}
         for host in hosts:
             self._by_short_name.setdefault(_short(host), []).append(host)
@@ -44,12 +70,47 @@ class Topology:
 
         A short name matches a fully qualified one, in either direction, unless it fits several.
         """
+        return self.hosts.get(self._listed_name(host), frozenset())
+
+    def switch_port(self, host: str, port_id: str) -> tuple[str, str] | None:
+        """Return the switch and port to which a host's port is cabled, or None if that is not certain.
+
+        `port_id` is as in `sources.rdma_ports`. Its GUID takes precedence over the names.
+        """
+        device, _, guid = port_id.partition(" ")
+        by_name = self._listed_name(host), device if "/" in device else f"{device}/1"
+        found = self._cables_by_key.get(guid) or self._cables_by_key.get(by_name, [])
+        return (found[0].switch, found[0].port) if len(found) == 1 else None
+
+    def for_rail(self, port_ids: Mapping[str, str]) -> Topology | None:
+        """Return the network between one port of each host, or None if the file has none of these ports.
+
+        A file without ports is returned as it is.
+        """
+        if not self.cables:
+            return self
+        hosts, ports = {}, dict(self.ports)
+        for host, port_id in port_ids.items():
+            if found := self.switch_port(host, port_id):
+                hosts[host.casefold().removesuffix(".")] = {found[0]}
+                ports[found[0], host] = [found[1]]
+        return Topology(self.name, self.neighbours, hosts, {}, exact=True, ports=ports) if hosts else None
+
+    def port_label(self, source: str, target: str) -> str:
+        """Describe the switch ports at a link's ends, as in "leaf3 port 17", or return "" if they are unknown."""
+        return " to ".join(
+            f"{switch} port {' or '.join(ports)}"
+            for switch, other in ((source, target), (target, source))
+            if (ports := self.ports.get((switch, other)))
+        )
+
+    def _listed_name(self, host: str) -> str:
         host = host.casefold().removesuffix(".")
-        short = _short(host)
-        if found := self.hosts.get(host) or self.hosts.get(short):
-            return found
+        for name in (host, _short(host)):
+            if name in self.hosts:
+                return name
         candidates = self._by_short_name.get(host, ())
-        return self.hosts[candidates[0]] if len(candidates) == 1 else frozenset()
+        return candidates[0] if len(candidates) == 1 else host
 
     def route(self, source: str, target: str) -> tuple[Device, ...] | None:
         """Return the devices between two hosts, with a group wherever shortest routes differ."""

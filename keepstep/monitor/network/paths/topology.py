@@ -1,11 +1,12 @@
-"""Read a topology file: Slurm's topology.conf, or the format in docs/reference/topology.md."""
+"""Read a topology file: Slurm's topology.conf, the output of `ibnetdiscover`, or Keepstep's own format."""
 
 from __future__ import annotations
 
 import graphlib
 import ipaddress
+import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from keepstep.errors import UsageError
 from keepstep.escaping import has_controls
@@ -14,6 +15,7 @@ from keepstep.inputs.limits import MAX_LINE_BYTES, MAX_TOPOLOGY_BYTES, MAX_TOPOL
 from keepstep.inputs.messages import closest, quoted
 from keepstep.monitor.network.paths.graph import Topology
 from keepstep.monitor.network.paths.hostlist import HostlistError, TooManyNamesError, expand
+from keepstep.monitor.network.paths.ibnetdiscover import is_ibnetdiscover, parse_ibnetdiscover
 
 __all__ = ["Topology", "read_topology"]
 
@@ -27,18 +29,23 @@ _TYPOGRAPHIC = re.compile("[\u200b\u2010-\u2015\u2018\u2019\u201c\u201d\u2212]")
 
 
 def read_topology(path: FilePath) -> Topology:
-    """Read a file in either format. Raises UsageError, which names the first bad line."""
+    """Read a file in any format. Raises UsageError, which names the first bad line."""
+    lines = read_lines(path, limit_bytes=MAX_TOPOLOGY_BYTES)
+    first = next((item for item in lines if item[1].partition("#")[0].strip()), (1, ""))
+    lines = itertools.chain([first], lines)
+    if is_ibnetdiscover(first[1]):
+        return parse_ibnetdiscover(str(path), lines)
     reader = _Reader(str(path))
-    for line, text in _statements(path):
+    for line, text in _statements(path, lines):
         reader.read(line, text)
     return reader.finish()
 
 
-def _statements(path: FilePath) -> Iterator[tuple[int, str]]:
+def _statements(path: FilePath, lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
     """Yield each statement, without comments and with continuation lines joined, and its first line."""
     parts: list[str] = []
     first = size = 0
-    for number, line in read_lines(path, limit_bytes=MAX_TOPOLOGY_BYTES):
+    for number, line in lines:
         text = line.partition("#")[0].rstrip()
         if not parts:
             first, size = number, 0
@@ -131,8 +138,6 @@ class _Reader:
             self._connect(names, self._expand(settings["Switches"]))
         elif "Nodes" in settings:
             self._attach(names[0], settings["Nodes"])
-        else:
-            raise self._error(f"the switch {quoted(names[0])} has no children: add Nodes= or Switches=")
 
     def _switch(self, text: str) -> None:
         expression, *rest = text.split(None, 1) or [""]
@@ -173,9 +178,12 @@ class _Reader:
             if key in settings:
                 raise self._error(f"{key} appears twice: keep one")
             settings[key] = found[2] or found[3] or ""
-            if not settings[key]:
+            # Slurm allows an empty leaf, for nodes that join later.
+            if not settings[key] and key != "Nodes":
                 raise self._error(f"{key} has no value")
             position = found.end()
+        if settings.get("Nodes") in ("", "(null)"):
+            del settings["Nodes"]
         return settings
 
     def _expand(self, expression: str) -> list[str]:

@@ -112,7 +112,6 @@ def test_short_and_qualified_names_match_unless_ambiguous(read, host, leaves):
         (LEAF + "SwitchName=b Nodes=,", 2, "contains no name"),
         (LEAF + "SwitchName=b Nodes=n2 nodes=n3", 2, "appears twice"),
         (LEAF + "SwitchName=b[1-2] Nodes=n2", 2, "one switch"),
-        (LEAF + "SwitchName=b", 2, "no children"),
         (LEAF + "Nodes=n2", 2, "SwitchName is missing"),
         (LEAF + LEAF, 2, "already defined on line 1"),
         (LEAF + "SwitchName=b Nodes=n2 Switches=a", 2, "either Nodes or Switches"),
