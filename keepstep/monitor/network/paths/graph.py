@@ -34,6 +34,7 @@ class Topology:
         exact: Whether the file lists every switch. Slurm's files often show a whole tier as one.
         cables: The hosts' cables, if the file lists ports.
         ports: By switch and neighbour, the switch's ports that lead there.
+        rails: By leaf, the interfaces or adapters that its hosts use for it, if the file says so.
     """
 
     def __init__(
@@ -46,6 +47,7 @@ class Topology:
         exact: bool,
         cables: Sequence[HostCable] = (),
         ports: Mapping[tuple[str, str], Sequence[str]] | None = None,
+        rails: Mapping[str, Set[str]] | None = None,
     ) -> None:
         self.name = name
         self.neighbours = neighbours
@@ -54,6 +56,7 @@ class Topology:
         self.exact = exact
         self.cables = cables
         self.ports = ports or {}
+        self.rails = rails or {}
         self._cables_by_key: dict[str | tuple[str, str], list[HostCable]] = {}
         for cable in cables:
             self._cables_by_key.setdefault((cable.host, cable.device), []).append(cable)
@@ -75,26 +78,34 @@ class Topology:
     def switch_port(self, host: str, port_id: str) -> tuple[str, str] | None:
         """Return the switch and port to which a host's port is cabled, or None if that is not certain.
 
-        `port_id` is as in `sources.rdma_ports`. Its GUID takes precedence over the names.
+        `port_id` is as in `sources.rdma_ports`. Its GUID takes precedence over the names. The port is
+        empty if the file has only rails.
         """
         device, _, guid = port_id.partition(" ")
+        if len(leaves := self._rail_leaves(host, port_id)) == 1:
+            return min(leaves), ""
         by_name = self._listed_name(host), device if "/" in device else f"{device}/1"
         found = self._cables_by_key.get(guid) or self._cables_by_key.get(by_name, [])
         return (found[0].switch, found[0].port) if len(found) == 1 else None
 
-    def for_rail(self, port_ids: Mapping[str, str]) -> Topology | None:
+    def for_rail(self, port_ids: Mapping[str, str], rail: str = "") -> Topology | None:
         """Return the network between one port of each host, or None if the file has none of these ports.
 
-        A file without ports is returned as it is.
+        `rail` is the name of the ports' interface. A file without ports or rails is returned as it is.
         """
-        if not self.cables:
+        if not self.cables and not self.rails:
             return self
         hosts, ports = {}, dict(self.ports)
         for host, port_id in port_ids.items():
-            if found := self.switch_port(host, port_id):
-                hosts[host.casefold().removesuffix(".")] = {found[0]}
+            leaves = self._rail_leaves(host, port_id, rail)
+            if self.cables and (found := self.switch_port(host, port_id)):
+                leaves = {found[0]}
                 ports[found[0], host] = [found[1]]
-        return Topology(self.name, self.neighbours, hosts, {}, exact=True, ports=ports) if hosts else None
+            if leaves:
+                hosts[host.casefold().removesuffix(".")] = leaves
+        if not hosts:
+            return None
+        return Topology(self.name, self.neighbours, hosts, self.addresses, exact=True, ports=ports)
 
     def port_label(self, source: str, target: str) -> str:
         """Describe the switch ports at a link's ends, as in "leaf3 port 17", or return "" if they are unknown."""
@@ -103,6 +114,11 @@ class Topology:
             for switch, other in ((source, target), (target, source))
             if (ports := self.ports.get((switch, other)))
         )
+
+    def _rail_leaves(self, host: str, port_id: str, interface: str = "") -> set[str]:
+        device = port_id.partition(" ")[0]
+        names = {interface, device, device.partition("/")[0]}
+        return {leaf for leaf in self.leaves(host) if not names.isdisjoint(self.rails.get(leaf, ()))}
 
     def _listed_name(self, host: str) -> str:
         host = host.casefold().removesuffix(".")

@@ -75,6 +75,7 @@ class _Reader:
         self._links_left = MAX_TOPOLOGY_ITEMS
         self._hosts: dict[str, set[str]] = {}
         self._addresses: dict[str, str] = {}
+        self._rails: dict[str, set[str]] = {}
 
     def read(self, line: int, text: str) -> None:
         self._line = line
@@ -119,7 +120,14 @@ class _Reader:
         if not self._hosts:
             example = "Nodes=" if self._slurm else "hosts="
             raise UsageError(f"{self._name} lists no hosts: give a switch {example}gpu[01-16], for example")
-        return Topology(self._name, neighbours, self._hosts, self._addresses, exact=not self._slurm)
+        if self._rails and (others := set().union(*self._hosts.values()) - self._rails.keys()):
+            self._line, leaf = min((self._defined_at[leaf], leaf) for leaf in others)
+            raise self._error(
+                f"the switch {quoted(leaf)} has no rail, unlike others: add one, as in rail=eth0"
+            )
+        return Topology(
+            self._name, neighbours, self._hosts, self._addresses, exact=not self._slurm, rails=self._rails
+        )
 
     def _slurm_switch(self, text: str) -> None:
         settings = self._settings(text, _SLURM_KEYS)
@@ -144,13 +152,15 @@ class _Reader:
         if not expression or "=" in expression:
             raise self._error("the switch has no name: write it as in `switch leaf0 hosts=gpu[01-16]`")
         names = self._expand(expression)
-        settings = self._settings("".join(rest), ("hosts", "addresses"))
+        settings = self._settings("".join(rest), ("hosts", "addresses", "rail"))
         if settings and len(names) > 1:
             raise self._error(f"{quoted(expression)} names several switches: give each its own line")
         for name in names:
             self._define(name)
         if "hosts" in settings:
             self._attach(names[0], settings["hosts"])
+        if "rail" in settings:
+            self._rails[names[0]] = set(self._expand(settings["rail"]))
         if "addresses" in settings:
             for address in self._expand(settings["addresses"]):
                 self._own(names[0], address)

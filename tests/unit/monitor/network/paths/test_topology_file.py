@@ -156,3 +156,19 @@ def test_limit_on_names_applies_to_the_whole_file(read, monkeypatch):
 def test_file_without_hosts_is_refused(read):
     with pytest.raises(UsageError, match="lists no hosts"):
         read("# nothing yet\n")
+
+
+@pytest.mark.parametrize("rest", ["", " Level=0 LinkSpeed=1", " Level=0 LinkSpeed=1 Nodes=", " Nodes=(null)"])
+def test_empty_leaf_is_accepted(read, rest):
+    assert read(f"SwitchName=top Switches=a,b\n{LEAF}SwitchName=b{rest}").hosts == {"n1": {"a"}}
+
+
+def test_rails_select_each_hosts_leaf(read):
+    text = "switch a hosts=n[1-2] rail=eth1,mlx5_1\nswitch b hosts=n[1-2] rail=eth2\n"
+    topology = read(text)
+    for port_id, interface, leaf in (("eth2", "", "b"), ("mlx5_1/1", "", "a"), ("mlx5_2/1", "eth2", "b")):
+        assert names(topology.for_rail({"n1": port_id, "n2": port_id}, interface).route("n1", "n2")) == [leaf]
+    assert topology.for_rail({"n1": "eth0"}) is None
+    assert topology.switch_port("n1", "mlx5_1/1") == ("a", "")
+    with pytest.raises(UsageError, match="line 3: the switch 'c' has no rail"):
+        read(text + "switch c hosts=n3")
