@@ -59,8 +59,8 @@ class PrometheusSource:
     def __init__(self, place: Place, where: str, metrics: Mapping[str, str] | None = None) -> None:
         self._place = place
         self._where = where
-        self._own = {name.removesuffix("_total"): name for name in metrics or {}}
-        own = {name.removesuffix("_total"): (Metric(kind=kind),) for name, kind in (metrics or {}).items()}
+        self._own = {_canonical(name): name for name in metrics or {}}
+        own = {_canonical(name): (Metric(kind=kind),) for name, kind in (metrics or {}).items()}
         self._metrics = {**dcgm.METRICS, **own}
         self._cards: tuple[GpuIdentity, ...] = ()
         self._counters: dict[tuple[Metric, str], SummedCounter] = {}
@@ -191,7 +191,7 @@ class PrometheusSource:
         by_uuid = {card.uuid: card for card in self._cards if card.uuid}
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
-                name, labels = sample.name.removesuffix("_total"), sample.labels
+                name, labels = _canonical(sample.name), sample.labels
                 from_dcgm = name.startswith(dcgm.PREFIX)
                 if not from_dcgm and name not in self._metrics:
                     continue
@@ -210,3 +210,9 @@ class PrometheusSource:
                 known = abs(sample.value) < math.inf and not dcgm.is_blank(name, sample.value)
                 value = float(sample.value) if known else None
                 yield _Sample(name, device, series, card, value, family.type == "counter")
+
+
+def _canonical(metric: str) -> str:
+    """Return one name for all spellings of a metric."""
+    name = metric.removesuffix("_total")
+    return dcgm.EARLIER_NAMES.get(name, name)

@@ -157,3 +157,22 @@ def test_file_saved_on_windows_is_read(tmp_path: Path, encoding: str) -> None:
     file = tmp_path / "gpus.prom"
     file.write_text(gpu(0, ',site="Malmö"', GPU_TEMP=50), encoding=encoding, newline="\r\n")
     assert values([list(PrometheusSource(Place("n0"), str(file)).poll(0.0))], "temperature") == [(50, "info")]
+
+
+def test_renamed_metrics_give_the_same_signals(tmp_path: Path) -> None:
+    def polls(names: list[str]) -> list[list[SignalSeen]]:
+        return scrape(
+            tmp_path, *("".join(f'{name}{{gpu="0"}} {value}\n' for name in names) for value in (0, 79))
+        )
+
+    renamed = polls(list(dcgm.EARLIER_NAMES))
+    assert renamed == polls(list(dcgm.EARLIER_NAMES.values()))
+    assert ("xid-lost", PolicyAction.REBUILD) in actions(renamed)
+    assert set(dcgm.EARLIER_NAMES.values()) <= {*dcgm.METRICS, *dcgm.LIMITS}
+
+
+def test_exporter_upgrade_repeats_no_xid_and_counts_nothing_twice(tmp_path: Path) -> None:
+    old, new = gpu(0, XID_ERRORS=79, PCIE_REPLAY_COUNTER=500), gpu(0, XID_ERROR=79, PCIE_REPLAY_TOTAL=500)
+    polls = scrape(tmp_path, old, old + new, new)
+    assert values(polls, "pcie_replays") == [(500, "info")] * 3
+    assert actions(polls) == []
