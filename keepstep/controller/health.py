@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from keepstep.core.detection.ports import PortComparison
 from keepstep.core.detection.stragglers import Stragglers
 from keepstep.core.events import OTHERS, SEVERITIES, UNKNOWN, HealthSeen, SignalSeen
 from keepstep.core.policy.explain import describe_decision, describe_response
@@ -47,6 +48,7 @@ class HealthMonitor:
         }
         self._nodes: dict[str, OrderedDict[tuple[str, str, str, int | None], _Reading]] = {}
         self._stragglers = Stragglers()
+        self.ports = PortComparison()
 
     def post(self, signal: SignalSeen) -> None:
         """Handle a signal posted through the API. Raises WireError if it is invalid."""
@@ -64,8 +66,9 @@ class HealthMonitor:
         """Handle an agent's report and return the signals to evaluate. Raises WireError if one is invalid for
         `node`.
         """
-        compared = self._stragglers.compare(node, seen.timed, time.monotonic()) if seen.timed else ()
-        return self.record(node, (*seen.signals, *compared))
+        now_s = time.monotonic()
+        compared = self._stragglers.compare(node, seen.timed, now_s) if seen.timed else ()
+        return self.record(node, (*self.ports.revise(node, seen.signals, now_s), *compared))
 
     def record(self, node: str, signals: Iterable[SignalSeen]) -> list[SignalSeen]:
         """Store signals and return those to evaluate. Raises WireError if one is invalid for `node`."""

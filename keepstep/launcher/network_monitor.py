@@ -15,6 +15,7 @@ from keepstep.core.events import NetworkRated
 from keepstep.core.network.signals import NetworkSignals, impairments
 from keepstep.core.network.summary import Summary
 from keepstep.errors import KeepstepError, UsageError
+from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.monitor.network.service import EXCHANGE_TIMEOUT_S, CollectorService
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ class JobMonitor:
             topology = None if options.topology is None else save_topology(options.topology, folder)
         except OSError as error:
             raise UsageError(f"cannot copy the topology to {folder}: {error.strerror}") from None
+        if topology is not None:
+            controller.health.ports.locate = read_topology(topology).switch_port
         self.service = CollectorService(
             self._exchange,
             lambda: controller.nodes,

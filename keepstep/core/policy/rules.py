@@ -264,6 +264,28 @@ DEFAULT_RULES: tuple[Rule, ...] = (
     _sustained("clocks-heat", ANY, "clocks_thermal", "the GPU is thermally throttled", above=0.0),
     _sustained("link-flaps", "infiniband", ANY, "the link fails repeatedly", severity="warn", window_s=30.0),
     _sustained(
+        "port-errors",
+        "infiniband",
+        "port_errors",
+        "the node's own link damages packets",
+        severity="warn",
+        window_s=30.0,
+    ),
+    *(
+        Rule(
+            name=kind.replace("_", "-"),
+            source="infiniband",
+            kind=kind,
+            severity="warn",
+            windows=2,
+            window_s=30.0,
+            action=PolicyAction.ALERT,
+            cooldown_s=3600.0,
+            why="the cause can be anywhere on the path, so no node is drained",
+        )
+        for kind in ("port_retransmits", "port_congestion", "port_xmit_wait")
+    ),
+    _sustained(
         "slow-rank",
         "straggler",
         "slow_rank",
