@@ -6,6 +6,7 @@ from keepstep.core.actions import (
     DeliverSignal,
     EndJob,
     KillWorker,
+    Log,
     RescueCheckpoint,
     SaveCheckpoint,
     StayForCheckpoint,
@@ -133,3 +134,10 @@ def test_death_during_the_last_save_leads_to_a_rescue_without_silent_survivors()
     assert len(of(RescueCheckpoint, job.die(1))) == 2
     job.send(CheckpointOffered(worker=0, step=11, lineage="l"))
     assert [one.ranks for one in of(RescueCheckpoint, job.advance_time(301))] == [(0, 1, 2)]
+
+
+def test_stop_through_the_api_is_not_logged_as_an_error():
+    job = training()
+    job.send(StopRequested(signal="API", hard=True))
+    job.advance_time(30)
+    assert {line.level for line in of(Log, job.past) if line.text.startswith("stopped by API")} == {"info"}
