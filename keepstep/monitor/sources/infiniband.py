@@ -106,7 +106,7 @@ class InfinibandSource:
                 yield self._beside_siblings(signal) if signal.kind == ports.RATE else signal
                 continue
             whose, why = unused[signal.device]
-            detail = "; ".join(filter(None, (signal.detail, signal.severity != "info" and why)))
+            detail = "; ".join(filter(None, (signal.detail, "" if signal.severity == "info" else why)))
             severity = "info" if whose == OTHERS else signal.severity
             yield replace(signal, whose=whose, severity=severity, detail=one_line(detail))
 
