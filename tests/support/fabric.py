@@ -1,5 +1,6 @@
 """A routed leaf-spine fabric of network namespaces, with per-flow ECMP and faults on directed links.
 
+`rail_fabric` attaches the same hosts to several such networks.
 Tests and benchmarks use this, alone or with `cluster`. It needs root, iproute2 and nftables.
 """
 
@@ -15,7 +16,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, TypeVar
 
 from tests.support.network import Namespaces, NetworkUnavailableError, run_tool
 
@@ -31,6 +32,7 @@ ROUTER_SETTINGS = {
 }
 CORRUPTED_BYTE = 40  # offset in the UDP payload
 Protocol = Literal["tcp", "udp"]
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,30 +44,44 @@ class Wire:
     index: int
     source_address: str
     target_address: str
-    interface: str  # has this name at both ends
+    source_interface: str
+    target_interface: str
+
+    @property
+    def cable(self) -> frozenset[str]:
+        return frozenset((self.source_address, self.target_address))
 
 
 class Fabric(Namespaces):
     """Hosts spread evenly, in order, over leaves `l0`, `l1`, ..., each cabled to spines `s0`, `s1`, ...
 
     Loss and corruption happen at the receiving end of a wire, so senders get no error.
+
+    Args:
+        name: For one of several networks, the hosts' interface, which also starts the switches' names.
+        plane: Numbers those networks. The first has the hosts' default route.
     """
 
-    def __init__(self, hosts: Sequence[str], leaves: int, spines: int, parallel: int) -> None:
+    def __init__(
+        self, hosts: Sequence[str], leaves: int, spines: int, parallel: int, name: str = "", plane: int = 0
+    ) -> None:
         super().__init__()
-        self.leaves = tuple(f"l{number}" for number in range(leaves))
-        self.spines = tuple(f"s{number}" for number in range(spines))
+        self.name, self._plane = name, plane
+        self.subnet = f"10.{2 * plane + 1}.0.0/16"  # of the hosts
+        prefix = name and f"{name}-"
+        self.leaves = tuple(f"{prefix}l{number}" for number in range(leaves))
+        self.spines = tuple(f"{prefix}s{number}" for number in range(spines))
         self.leaf_of = {host: self.leaves[number * leaves // len(hosts)] for number, host in enumerate(hosts)}
         self.wires: list[Wire] = []
         for number, host in enumerate(hosts):
-            self.hosts[host] = self._add_cable(host, self.leaf_of[host], 0, f"10.1.{number}", 1)
+            self.hosts[host] = self._add_cable(host, self.leaf_of[host], 0, f"10.{2 * plane + 1}.{number}", 1)
         for number, leaf in enumerate(self.leaves):
             for port in range(spines * parallel):
                 spine, index = divmod(port, parallel)
-                self._add_cable(leaf, self.spines[spine], index, f"10.2.{number}", 2 * port)
+                self._add_cable(leaf, self.spines[spine], index, f"10.{2 * plane + 2}.{number}", 2 * port)
         self._rules: dict[tuple[Wire, str], list[str]] = {}
         self._limited: set[Wire] = set()
-        self._down: set[str] = set()
+        self._down: set[frozenset[str]] = set()
         self._senders: list[subprocess.Popen[bytes]] = []
 
     # ---- ground truth ----
@@ -97,7 +113,7 @@ class Fabric(Namespaces):
         path = [self.uplink(source)]
         while (last := path[-1]).target != self.leaf_of[target]:
             answer = run_tool(
-                *f"ip -j -n {self.space(last.target)} route get {flow} iif {last.interface}".split()
+                *f"ip -j -n {self.space(last.target)} route get {flow} iif {last.target_interface}".split()
             )
             path.append(self.wire_to(json.loads(answer)[0]["gateway"]))
         return (*path, self.downlink(target))
@@ -161,8 +177,8 @@ class Fabric(Namespaces):
 
     def take_down(self, wire: Wire) -> None:
         """Take a cable down in both directions, and route around it."""
-        self._down.add(wire.interface)
-        self._ip(wire.source, [f"link set {wire.interface} down"])
+        self._down.add(wire.cable)
+        self._ip(wire.source, [f"link set {wire.source_interface} down"])
         self._route()
 
     def stop_traffic(self) -> None:
@@ -181,8 +197,8 @@ class Fabric(Namespaces):
             self._qdisc("del", self._limited.pop())
         if self._down:
             for wire in self.wires:
-                if wire.interface in self._down:
-                    self._ip(wire.source, [f"link set {wire.interface} up", _neighbor(wire)])
+                if wire.cable in self._down:
+                    self._ip(wire.source, [f"link set {wire.source_interface} up", _neighbor(wire)])
             self._down.clear()
             self._route()
 
@@ -192,7 +208,7 @@ class Fabric(Namespaces):
         """Cable and configure the namespaces, which must exist."""
         segments = "" if offload else "gso_max_segs 1"
         ends = [
-            f"{wire.interface} netns {self.space(wire.source)} address {_mac(wire.source_address)} {segments}"
+            f"{wire.source_interface} netns {self.space(wire.source)} address {_mac(wire.source_address)} {segments}"
             for wire in self.wires
         ]
         pairs = zip(ends[::2], ends[1::2], strict=True)
@@ -204,8 +220,8 @@ class Fabric(Namespaces):
             lines = ["link set lo up"]
             for wire in self._wires_from(device):
                 lines += [
-                    f"addr add {wire.source_address}/31 dev {wire.interface}",
-                    f"link set {wire.interface} up",
+                    f"addr add {wire.source_address}/31 dev {wire.source_interface}",
+                    f"link set {wire.source_interface} up",
                     _neighbor(wire),
                 ]
             self._ip(device, lines)
@@ -213,21 +229,24 @@ class Fabric(Namespaces):
 
     def _add_cable(self, lower: str, upper: str, index: int, prefix: str, number: int) -> str:
         near, far, interface = f"{prefix}.{number}", f"{prefix}.{number ^ 1}", f"e{len(self.wires) // 2}"
+        below = self.name if self.name and lower in self.leaf_of else interface
         self.wires += [
-            Wire(lower, upper, index, near, far, interface),
-            Wire(upper, lower, index, far, near, interface),
+            Wire(lower, upper, index, near, far, below, interface),
+            Wire(upper, lower, index, far, near, interface, below),
         ]
         return near
 
     def _wires_from(self, device: str) -> list[Wire]:
-        return [wire for wire in self.wires if wire.source == device and wire.interface not in self._down]
+        return [wire for wire in self.wires if wire.source == device and wire.cable not in self._down]
 
     def _route(self) -> None:
         """Install the routes that a routing protocol would converge on."""
         for device in (*self.hosts, *self.leaves, *self.spines):
             lines = []
             for prefix, wires in self._routes(device).items():
-                hops = " ".join(f"nexthop via {wire.target_address} dev {wire.interface}" for wire in wires)
+                hops = " ".join(
+                    f"nexthop via {wire.target_address} dev {wire.source_interface}" for wire in wires
+                )
                 lines.append(
                     f"route replace {prefix} {hops}" if hops else f"route replace unreachable {prefix}"
                 )
@@ -236,7 +255,7 @@ class Fabric(Namespaces):
     def _routes(self, device: str) -> dict[str, list[Wire]]:
         wires = self._wires_from(device)
         if device in self.hosts:
-            return {"default": wires}
+            return {self.subnet if self._plane else "default": wires}
         routes = {}
         for host, leaf in self.leaf_of.items():
             if leaf != device:
@@ -252,14 +271,15 @@ class Fabric(Namespaces):
         self._load_rules(wires[0].target)
 
     def _load_rules(self, device: str) -> None:
+        table = f"ip faults{self._plane}"
         lines = [
-            "flush ruleset",
-            "add table ip faults",
-            "add chain ip faults in { type filter hook prerouting priority raw; }",
+            f"add table {table}",
+            f"flush table {table}",
+            f"add chain {table} in {{ type filter hook prerouting priority raw; }}",
         ]
         for (wire, _), rules in self._rules.items():
             if wire.target == device:
-                lines += [f'add rule ip faults in iifname "{wire.interface}" {rule}' for rule in rules]
+                lines += [f'add rule {table} in iifname "{wire.target_interface}" {rule}' for rule in rules]
         run_tool(*self.inside(device), "nft", "-f", "-", lines=lines)
 
     def _start_traffic(
@@ -300,7 +320,29 @@ class Fabric(Namespaces):
         run_tool("ip", "-n", self.space(device), "-batch", "-", lines=lines)
 
     def _qdisc(self, action: str, wire: Wire, qdisc: str = "") -> None:
-        run_tool(*f"tc -n {self.space(wire.source)} qdisc {action} dev {wire.interface} root {qdisc}".split())
+        run_tool(
+            *f"tc -n {self.space(wire.source)} qdisc {action} dev {wire.source_interface} root {qdisc}".split()
+        )
+
+
+class RailFabric(Namespaces):
+    """Hosts on a management network (`mgmt0`, one switch) and on separate rails (`rail0`, `rail1`, ...).
+
+    `hosts` has the management addresses. Inject faults through `management` and `rails`.
+    """
+
+    def __init__(self, hosts: Sequence[str], rails: int, leaves: int, spines: int) -> None:
+        super().__init__()
+        self.management = Fabric(hosts, 1, 0, 1, "mgmt0")
+        self.rails = [Fabric(hosts, leaves, spines, 1, f"rail{rail}", rail + 1) for rail in range(rails)]
+        self.planes = [self.management, *self.rails]
+        self.hosts = self.management.hosts
+        for plane in self.planes:
+            plane.tag = self.tag
+
+    def heal(self) -> None:
+        for plane in self.planes:
+            plane.heal()
 
 
 @contextlib.contextmanager
@@ -323,26 +365,58 @@ def fabric(
     Raises:
         NetworkUnavailableError: If this machine does not allow it.
     """
-    if shutil.which("nft") is None or shutil.which("tc") is None:
-        raise NetworkUnavailableError("a fabric needs the commands `nft` (nftables) and `tc` (iproute2)")
-    names = [f"h{number}" for number in range(hosts)] if isinstance(hosts, int) else hosts
-    made = Fabric(names, leaves, spines, parallel)
-    with made.created(*made.hosts, *made.leaves, *made.spines):
-        try:
-            made.build(offload=offload)
-            yield made
-        finally:
-            made.stop_traffic()
+    made = Fabric(_host_names(hosts), leaves, spines, parallel)
+    with _built([made], offload):
+        yield made
 
 
 @contextlib.contextmanager
-def fabric_or_skip(hosts: int | Sequence[str] = 4, **options: int) -> Iterator[Fabric]:
+def rail_fabric(
+    hosts: int | Sequence[str] = 4, *, rails: int = 2, leaves: int = 2, spines: int = 1, offload: bool = True
+) -> Iterator[RailFabric]:
+    """Like `fabric`, with a management network and `rails` networks of `leaves` and `spines` each."""
+    made = RailFabric(_host_names(hosts), rails, leaves, spines)
+    with _built(made.planes, offload):
+        yield made
+
+
+def _host_names(hosts: int | Sequence[str]) -> Sequence[str]:
+    return [f"h{number}" for number in range(hosts)] if isinstance(hosts, int) else hosts
+
+
+@contextlib.contextmanager
+def _built(planes: Sequence[Fabric], offload: bool) -> Iterator[None]:
+    if shutil.which("nft") is None or shutil.which("tc") is None:
+        raise NetworkUnavailableError("a fabric needs the commands `nft` (nftables) and `tc` (iproute2)")
+    switches = [switch for plane in planes for switch in (*plane.leaves, *plane.spines)]
+    with planes[0].created(*planes[0].hosts, *switches), contextlib.ExitStack() as stack:
+        for plane in planes:
+            stack.callback(plane.stop_traffic)
+            plane.build(offload=offload)
+        yield
+
+
+def fabric_or_skip(
+    hosts: int | Sequence[str] = 4, **options: int
+) -> contextlib.AbstractContextManager[Fabric]:
     """Like `fabric`, but if that is unavailable, end the running test with the reason."""
+    return _or_skip(fabric(hosts, **options))  # type: ignore[arg-type]
+
+
+def rail_fabric_or_skip(
+    hosts: int | Sequence[str] = 4, **options: int
+) -> contextlib.AbstractContextManager[RailFabric]:
+    """Like `rail_fabric`, but if that is unavailable, end the running test with the reason."""
+    return _or_skip(rail_fabric(hosts, **options))  # type: ignore[arg-type]
+
+
+@contextlib.contextmanager
+def _or_skip(network: contextlib.AbstractContextManager[T]) -> Iterator[T]:
     from tests.support.needs import skip_or_fail  # benchmarks do not need pytest
 
     with contextlib.ExitStack() as stack:
         try:
-            made = stack.enter_context(fabric(hosts, **options))  # type: ignore[arg-type]
+            made = stack.enter_context(network)
         except NetworkUnavailableError as error:
             skip_or_fail("nftables" if shutil.which("nft") is None else "iproute2", str(error))
         yield made
@@ -354,6 +428,9 @@ def _configure(device: str, is_switch: bool) -> None:
     with contextlib.suppress(FileNotFoundError):
         (root / "ipv6/conf/all/disable_ipv6").write_text("1")
     if not is_switch:
+        # A rail's spines answer traces from addresses that only the default route covers.
+        for setting in root.glob("ipv4/conf/*/rp_filter"):
+            setting.write_text("0")
         return
     try:
         for name, value in ROUTER_SETTINGS.items():
@@ -371,7 +448,7 @@ def _chance(fraction: float) -> str:
 
 def _neighbor(wire: Wire) -> str:
     """Return the command for a static ARP entry, which a full queue cannot disturb."""
-    return f"neigh replace {wire.target_address} lladdr {_mac(wire.target_address)} dev {wire.interface} nud permanent"
+    return f"neigh replace {wire.target_address} lladdr {_mac(wire.target_address)} dev {wire.source_interface} nud permanent"
 
 
 def _mac(address: str) -> str:
