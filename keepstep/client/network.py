@@ -108,11 +108,26 @@ def _parse(text: str, name: str, where: str) -> Document:
 def coverage(matrix: Document) -> dict[str, Any]:
     """Return how much the last window measured, and the directions in which no probe arrived."""
     pairs = [pair for pair in matrix["pairs"] if pair["sent"]]
+    cut = [pair for pair in pairs if pair["lost"] >= pair["sent"]]
     return {
         "directions": len(pairs),
         **{key: sum(pair[key] for pair in pairs) for key in ("sent", "lost", "corrupt")},
-        "unreachable": [[pair["source"], pair["target"]] for pair in pairs if pair["lost"] >= pair["sent"]],
+        "unreachable": [[pair["source"], pair["target"]] for pair in cut],
+        "unreachable_networks": [pair.get("network", "") for pair in cut],
     }
+
+
+def networks_of(matrix: Document) -> list[str]:
+    """Return the names of the networks in a matrix document. A fleet's only network has none."""
+    return sorted({pair.get("network", "") for pair in matrix["pairs"]} - {""})
+
+
+def select_network(matrix: Document, name: str) -> Document:
+    """Return a matrix document with the pairs of one network. Raises UsageError if it has only others."""
+    if matrix["pairs"] and name not in (names := networks_of(matrix)):
+        fix = f"choose one of {', '.join(names)}" if names else "omit it, because only one network is probed"
+        raise UsageError(f"--network {name} has no measurements: {fix}")
+    return matrix | {"pairs": [pair for pair in matrix["pairs"] if pair.get("network") == name]}
 
 
 class Fabric:
@@ -143,4 +158,5 @@ class Fabric:
             alternatives=tuple(map(self._component, one["alternatives"])),
             hosts=tuple(one["hosts"]),
             **{key: one[key] for key in plain},
+            **{key: one[key] for key in ("network", "used", "switch_port") if key in one},
         )

@@ -11,6 +11,7 @@ MAX_MAGNITUDE = 2**64
 # A shape is a dict of shapes, a list of one shape, a set of allowed strings, or a tuple of types.
 _TEXT, _COUNT, _NUMBER = (str,), (int,), (int, float)
 _TEXT_OR_NULL, _NUMBER_OR_NULL = (str, type(None)), (int, float, type(None))
+_ADDED_SINCE_0_2 = {"network", "networks", "used", "switch_port"}  # saved documents may lack them
 _KINDS = {"host", "switch", "group"}
 _LINK = {"source": _TEXT, "target": _TEXT, "port": _TEXT}
 _COMPONENT = {"kind": {*_KINDS, "link"}, "name": _TEXT}
@@ -21,6 +22,8 @@ _FINDING = {
     **dict.fromkeys(("flows", "bad_flows", "probes", "lost", "windows"), _COUNT),
     "hosts": [_TEXT],
     "alternatives": [_COMPONENT],
+    **dict.fromkeys(("network", "switch_port"), _TEXT),
+    "used": (bool,),
 }
 _CLOCK = {
     "host": _TEXT,
@@ -29,7 +32,7 @@ _CLOCK = {
     "clock_steps": _COUNT,
 }
 _PAIR = {
-    **dict.fromkeys(("source", "target"), _TEXT),
+    **dict.fromkeys(("source", "target", "network"), _TEXT),
     **dict.fromkeys(("sent", "lost", "corrupt"), _COUNT),
     **dict.fromkeys(("loss", "corruption", "p50_ns", "p99_ns", "queueing_ns", "bound_ns"), _NUMBER_OR_NULL),
 }
@@ -47,6 +50,7 @@ _SHAPES: dict[str, dict[str, Any]] = {
         "unconfirmed": [_FINDING],
         "devices": [{"name": _TEXT, "kind": _KINDS}],
         "links": [_LINK],
+        "networks": [{"name": _TEXT, "used": (bool,)}],
         "warnings": [_TEXT],
         "hosts": [{"host": _TEXT, "status": _TEXT, "detail": _TEXT, "rejected": (dict,)}],
     },
@@ -77,6 +81,8 @@ def _mismatch(value: Any, shape: Any) -> str | None:
     if shape is _COMPONENT and value.get("kind") == "link":
         shape = _LINK
     for key, inner in shape.items():
+        if key in _ADDED_SINCE_0_2 and key not in value:
+            continue
         if (place := _mismatch(value[key], inner) if key in value else "") is not None:
             return f".{key}{place}"
     return None

@@ -155,7 +155,7 @@ def _suspect_metrics(summary: Summary) -> Iterator[Metric]:
         labels=["component", "symptom"],
     )
     ranked = sorted(summary.findings, key=lambda finding: (finding.symptom == "congestion", -finding.score))
-    labels = dict.fromkeys((for_terminal(_component_label(one.component)), one.symptom) for one in ranked)
+    labels = dict.fromkeys((for_terminal(one.qualify(_component_label(one.component))), one.symptom) for one in ranked)
     for values in list(labels)[:MAX_SUSPECTS]:
         family.add_metric(values, 1)
     yield family

@@ -52,6 +52,7 @@ def matrix(
     ctx: typer.Context,
     measure: Annotated[Literal["p50", "p99", "queueing", "loss", "corruption"], typer.Option("--measure", metavar="NAME", help="What to draw: p50, p99, queueing, loss or corruption.")] = "p50",
     worst: Annotated[int, typer.Option("--worst", metavar="N", min=0, help="Number of pairs to list.")] = 10,
+    network: Annotated[str | None, typer.Option("--network", metavar="NAME", help="Show only this rail or other network, such as ib3. [default: the worst of all]", show_default=False)] = None,
     run: _Run = None,
     join: _Join = None,
     token_file: TokenFile = None,
@@ -61,10 +62,12 @@ def matrix(
 
     Also lists the worst pairs. The JSON has every measure of every probed pair.
     """
-    from keepstep.client.network import network_document
+    from keepstep.client.network import network_document, select_network
     from keepstep.client.views.network.matrix import matrix_parts
 
     document = network_document(_find_monitor(ctx, run, join, token_file), "matrix")
+    if network is not None:
+        document = select_network(document, network)
     _print(document, as_json, lambda width: matrix_parts(document, measure, worst=worst, width=width))
 
 

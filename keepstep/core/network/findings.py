@@ -48,6 +48,9 @@ class NetworkFinding:
         alternatives: Components that explain the measurements about equally well.
         hosts: Hosts with probe flows that cross the component.
         windows: Consecutive windows in which it was found.
+        network: The rail or other network, or "" if only the default network is probed.
+        used: Whether the job sends its data over that network.
+        switch_port: Where a link is plugged in, such as "leaf3 port 17", if the topology file says so.
     """
 
     component: Component
@@ -61,3 +64,10 @@ class NetworkFinding:
     alternatives: tuple[Component, ...] = ()
     hosts: tuple[str, ...] = ()
     windows: int = 1
+    network: str = ""
+    used: bool = True
+    switch_port: str = ""
+
+    def qualify(self, text: str) -> str:
+        """Prefix a description with the network, as in "ib3: node1 -> leaf0"."""
+        return f"{self.network}: {text}" if self.network else text

@@ -11,8 +11,9 @@ from keepstep.core.network.findings import Component, Device, FabricLink, Networ
 SOURCE = "network"
 UPLINK_LOSS, UPLINK_DELAY = "uplink_loss", "uplink_delay"
 FABRIC_LOSS, FABRIC_DELAY = "fabric_loss", "fabric_delay"
+UNUSED_LOSS, UNUSED_DELAY = "unused_loss", "unused_delay"  # on a network that the job does not use
 CONGESTION = "congestion"
-KINDS = (UPLINK_LOSS, UPLINK_DELAY, FABRIC_LOSS, FABRIC_DELAY, CONGESTION)
+KINDS = (UPLINK_LOSS, UPLINK_DELAY, FABRIC_LOSS, FABRIC_DELAY, UNUSED_LOSS, UNUSED_DELAY, CONGESTION)
 MIN_LOSS = 0.001  # a smaller loss justifies neither a migration nor passing over a spare
 MAX_DEVICE_CHARS = 200
 MAX_DETAIL_CHARS = 500
@@ -48,7 +49,7 @@ class NetworkSignals:
 
 def is_shared(source: str, kind: str) -> bool:
     """Return whether signals of this type concern their device, and the node only carries them."""
-    return source == SOURCE and kind in (FABRIC_LOSS, FABRIC_DELAY)
+    return source == SOURCE and kind in (FABRIC_LOSS, FABRIC_DELAY, UNUSED_LOSS, UNUSED_DELAY)
 
 
 def impairments(
@@ -57,10 +58,12 @@ def impairments(
     """Map each host behind a bad link or switch to the loss there, or to 0 if its own link only adds delay.
 
     A host is behind its own link, behind its first switch (given by `switches`), and behind that switch's
-    links to other switches.
+    links to other switches. Only networks that the job uses count.
     """
     found: dict[str, float] = {}
     for finding in findings:
+        if not finding.used:
+            continue
         if finding.symptom == "delay" and (owner := _owner(finding)) is not None:
             found.setdefault(owner, 0.0)
         elif _is_loss(finding) and finding.value > MIN_LOSS:
@@ -105,6 +108,8 @@ def _signal(finding: NetworkFinding, nodes: Collection[str]) -> SignalSeen | Non
         return None
     if finding.symptom == "congestion":
         kind = CONGESTION
+    elif not finding.used:
+        kind = UNUSED_LOSS if _is_loss(finding) else UNUSED_DELAY
     elif owner is None:
         kind = FABRIC_LOSS if _is_loss(finding) else FABRIC_DELAY
     else:
@@ -112,6 +117,8 @@ def _signal(finding: NetworkFinding, nodes: Collection[str]) -> SignalSeen | Non
     # Suspects that cannot be told apart may swap places between windows, and must remain one device.
     first, *others = sorted(map(_name, (finding.component, *finding.alternatives)))
     detail = f"{finding.symptom} on {finding.bad_flows} of {finding.flows} probe flows"
+    if finding.switch_port:
+        detail += f"; at {finding.switch_port[:MAX_ALTERNATIVES_CHARS]}"
     if others:
         detail += f"; cannot be told apart from {_listed(others, MAX_ALTERNATIVES_CHARS)}"
     if owner is None:
@@ -122,7 +129,7 @@ def _signal(finding: NetworkFinding, nodes: Collection[str]) -> SignalSeen | Non
         source=SOURCE,
         kind=kind,
         severity="info" if kind == CONGESTION else "warn",
-        device=first[:MAX_DEVICE_CHARS],
+        device=finding.qualify(first)[:MAX_DEVICE_CHARS],
         value=float(f"{finding.value:.3g}"),
         detail=detail,
     )

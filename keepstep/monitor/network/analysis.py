@@ -20,7 +20,7 @@ from keepstep.core.network.summary import DOCUMENTS, Summary
 from keepstep.errors import WireError, in_short
 from keepstep.monitor.network.collector import Collector
 from keepstep.monitor.network.documents import State, encode_summary, to_json, with_header
-from keepstep.monitor.network.encoding import decode_report, encode_plan
+from keepstep.monitor.network.encoding import decode_reports, encode_lines
 from keepstep.monitor.network.paths.topology import read_topology
 from keepstep.wire.framing import recv_frame, send_frame
 
@@ -78,7 +78,7 @@ class Analyser:
         reports, invalid = {}, {}
         for host, data in encoded.items():
             try:
-                reports[host] = decode_report(data)
+                reports[host] = decode_reports(data)
             except WireError as error:
                 invalid[host] = str(error)
         collector.ingest(reports, now=time.time(), invalid=invalid, failures=failures)
@@ -89,7 +89,7 @@ class Analyser:
         plans = collector.plans(hosts, busy_s=min(self._busy_s))
         header = {"plans": list(plans), "warnings": warnings, "window_s": collector.window_s}
         frames = [to_json(header), encode_summary(summary), *documents.values()]
-        frames += map(encode_plan, plans.values())
+        frames += map(encode_lines, plans.values())
         self._busy_s.append(time.monotonic() - started_s)
         return frames
 

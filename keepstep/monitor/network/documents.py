@@ -15,7 +15,7 @@ Document = dict[str, Any]
 EMPTY: dict[str, Document] = {
     "clocks": {"reference": None, "hosts": []},
     "matrix": {"hosts": [], "pairs": []},
-    "diagnosis": {"findings": [], "unconfirmed": [], "devices": [], "links": [], "warnings": [], "hosts": []},
+    "diagnosis": {"findings": [], "unconfirmed": [], "devices": [], "links": [], "warnings": [], "hosts": [], "networks": []},
 }
 
 

@@ -1,6 +1,7 @@
 """Encodes plans and reports as JSON. Decoding checks every type, range and size, and raises WireError.
 
-A message is an array of its fields in the order of their definition, after the format's version.
+A message is an array of its fields in the order of their definition, after the format's version. A host
+gets and sends one line for each of its networks.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import ipaddress
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any
@@ -16,14 +17,16 @@ from typing import Any
 from keepstep.errors import WireError
 from keepstep.monitor.network.messages import (
     FLOWS_PER_PAIR,
+    MAX_NETWORKS,
     Inbound,
+    ProbedNetwork,
     Outbound,
     ProbePlan,
     ProberEndpoint,
     Report,
 )
 
-VERSION = 1
+VERSION = 2
 MAX_MESSAGE_BYTES = 1 << 20
 MAX_PEERS = 64
 MAX_ENVELOPE_POINTS = 64
@@ -59,6 +62,31 @@ def decode_report(data: bytes) -> Report:
     return report
 
 
+def encode_lines(messages: Iterable[ProbePlan | Report]) -> bytes:
+    """Return the bytes that `decode_plans` or `decode_reports` accepts."""
+    return b"\n".join(map(_encode, messages))
+
+
+def decode_plans(data: bytes) -> list[ProbePlan]:
+    """Return a host's plans, one for each network. Raises WireError."""
+    plans = [decode_plan(line) for line in _lines(data, "plan")]
+    _require_distinct("plan", [plan.network for plan in plans], "network")
+    return plans
+
+
+def decode_reports(data: bytes) -> list[Report]:
+    """Return a host's reports, one for each network. Raises WireError."""
+    reports = [decode_report(line) for line in _lines(data, "report")]
+    _require_distinct("report", [report.network.name for report in reports], "network")
+    return reports
+
+
+def _lines(data: bytes, kind: str) -> list[bytes]:
+    if data.count(b"\n") >= MAX_NETWORKS:
+        raise WireError(f"probe {kind} has more than the limit of {MAX_NETWORKS} networks")
+    return data.split(b"\n")
+
+
 def _encode(message: ProbePlan | Report) -> bytes:
     return json.dumps([VERSION, message], default=_plain, separators=(",", ":")).encode()
 
@@ -84,9 +112,9 @@ def _decode(data: bytes, kind: str, check: _Check) -> Any:
         raise WireError(f"bad probe {kind}: {error}") from None
 
 
-def _require_distinct(kind: str, peers: list[Any]) -> None:
-    if len(set(peers)) != len(peers):
-        raise WireError(f"bad probe {kind}: a peer is listed twice")
+def _require_distinct(kind: str, keys: list[Any], item: str = "peer") -> None:
+    if len(set(keys)) != len(keys):
+        raise WireError(f"bad probe {kind}: a {item} is listed twice")
 
 
 def _expected(what: str, value: Any) -> WireError:
@@ -115,6 +143,12 @@ def _one_of(*choices: Any) -> _Check:
 def _name(value: Any) -> str:
     if type(value) is not str or not 0 < len(value) <= 1024:
         raise _expected("a name of 1 to 1024 characters", value)
+    return value
+
+
+def _label(value: Any) -> str:
+    if type(value) is not str or len(value) > 128 or not value.isprintable():
+        raise _expected("at most 128 printable characters", value)
     return value
 
 
@@ -216,6 +250,7 @@ _plan = _record(
     drift_ppb=_by_name(_number(-1e10, 1e10, float, int)),
     trace=_flag,
     retrace=_sequence(_name, 0, MAX_PEERS),
+    network=_label,
 )
 _outbound = _record(
     Outbound,
@@ -252,4 +287,5 @@ _report = _record(
     overflowed=_flag,
     rejected=_by_name(_unsigned),
     cpu_s=_number(0, 1e12, float, int),
+    network=_record(ProbedNetwork, name=_label, interface=_label, port=_label, used=_flag, traffic_class=_number(0, 255, int)),
 )

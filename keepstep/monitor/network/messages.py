@@ -12,6 +12,26 @@ from dataclasses import dataclass, field
 FLOWS_PER_PAIR = 16
 # A prober answers the plan of window n with the results of window n - REPORT_LAG, whose probes have all arrived.
 REPORT_LAG = 2
+MAX_NETWORKS = 20
+
+
+@dataclass(frozen=True, slots=True)
+class ProbedNetwork:
+    """One of a host's networks, such as a rail.
+
+    Attributes:
+        name: Hosts with the same name probe each other. It is "" for the default network: the one that leads
+            to the collector, or the only one that is selected.
+        port: Identifies the adapter's port in a topology file.
+        used: Whether the job sends its data over this network.
+        traffic_class: The probes' IPv4 type of service or IPv6 traffic class.
+    """
+
+    name: str = ""
+    interface: str = ""
+    port: str = ""
+    used: bool = True
+    traffic_class: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +46,7 @@ class ProberEndpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ProbePlan:
-    """Starts a window on one host. A prober that receives no further plan soon stops sending.
+    """Starts a window on one network of a host. A prober without a further plan soon stops sending.
 
     Attributes:
         collector: A random number that changes when the collector restarts and numbers its windows again.
@@ -43,6 +63,7 @@ class ProbePlan:
     drift_ppb: Mapping[str, float] = field(default_factory=dict)
     trace: bool = True
     retrace: tuple[str, ...] = ()
+    network: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,7 +128,7 @@ class Report:
         stepped: Whether it was stepped during `window`, which makes that window's timestamps unusable.
         overflowed: Whether this host dropped probes itself, which makes its loss counts unusable.
         rejected: Packets dropped since the prober started, by reason.
-        cpu_s: CPU time since the prober started.
+        cpu_s: CPU time since the prober started, for all networks together.
     """
 
     endpoint: ProberEndpoint
@@ -121,3 +142,4 @@ class Report:
     overflowed: bool = False
     rejected: Mapping[str, int] = field(default_factory=dict)
     cpu_s: float = 0.0
+    network: ProbedNetwork = ProbedNetwork()

@@ -189,7 +189,7 @@ def _subject(finding: NetworkFinding) -> str:
     """Name a finding. Suspects that cannot be told apart may swap places between windows."""
     names = sorted(map(component_name, (finding.component, *finding.alternatives)))
     more = f" or {len(names) - 3} more" if len(names) > 3 else ""
-    return f"{finding.symptom} on {' or '.join(names[:3])}{more}"
+    return f"{finding.symptom} on {finding.qualify(' or '.join(names[:3]))}{more}"
 
 
 def _evidence(finding: NetworkFinding) -> str:

@@ -19,6 +19,7 @@ from keepstep.escaping import for_terminal
 
 MAX_FINDINGS = 20
 MAX_HOST_LINES = 10
+MAX_NETWORK_NAMES = 20
 
 _STATUSES = {
     "starting": "Still starting",
@@ -47,6 +48,9 @@ def diagnosis_parts(document: Document, width: int) -> Iterator[RenderableType]:
             f"Last window: {seen['sent']:,} probes in {seen['directions']:,} directions, "
             f"{seen['lost']:,} lost ({percent(seen['lost'] / seen['sent'])}), {seen['corrupt']:,} damaged."
         )
+    if networks := [network for network in document.get("networks", ()) if network["name"]]:
+        names = (network["name"] + ("" if network.get("used") else " (not used by the job)") for network in networks)
+        yield Text(f"Networks: {name_list(names, MAX_NETWORK_NAMES)}.")
     for line in gap_lines(document):
         yield Text(line, "yellow")
     rejected: Counter[str] = Counter()
@@ -104,8 +108,11 @@ def _silent_hosts(document: Document) -> list[str]:
 
 def gap_lines(document: Document) -> Iterator[str]:
     """Describe the hosts and paths that the diagnosis does not cover."""
-    if unreachable := [f"{source} -> {target}" for source, target in document["coverage"]["unreachable"]]:
-        yield f"No probe arrived (a firewall, a wrong --net-address or a dead link): {name_list(unreachable)}"
+    seen, unreachable = document["coverage"], defaultdict(list)
+    for (source, target), network in zip(seen["unreachable"], seen["unreachable_networks"], strict=True):
+        unreachable[network and f" on {network}"].append(f"{source} -> {target}")
+    for where, pairs in unreachable.items():
+        yield f"No probe arrived{where} (a firewall, a wrong --net-address or a dead link): {name_list(pairs)}"
     groups = defaultdict(list)
     for host in document["hosts"]:
         if host["status"] != "ok":

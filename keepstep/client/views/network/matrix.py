@@ -8,13 +8,13 @@ from typing import Any
 
 from rich.console import RenderableType
 
-from keepstep.client.network import Document
+from keepstep.client.network import Document, networks_of
 from keepstep.client.views.console import Text
 from keepstep.client.views.network.formatting import duration, name_list, natural_key, percent
 from keepstep.client.views.network.heatmap import Scale, heat_map
 from keepstep.client.views.network.tables import plain_table
 
-FULL_TABLE_WIDTH = 62  # without the host names
+FULL_TABLE_WIDTH = 58  # without the columns of names
 
 _DELAYS = Scale((1e4, 3e4, 1e5, 3e5, 1e6, 3e6, 1e7, 3e7, 1e8), duration)
 _FRACTIONS = Scale((1e-4, 1e-3, 2e-3, 5e-3, 0.01, 0.02, 0.05, 0.2, 0.5), percent)
@@ -41,7 +41,8 @@ _Pair = Mapping[str, Any]
 def matrix_parts(document: Document, name: str, *, worst: int, width: int) -> Iterator[RenderableType]:
     """Yield the heat map of the measure `name` for a terminal of `width` columns, and the `worst` pairs."""
     measure, pairs = MEASURES[name], document["pairs"]
-    values = {(pair["source"], pair["target"]): pair[measure.key] for pair in pairs}
+    worst_last = sorted(pairs, key=lambda pair: -1 if pair[measure.key] is None else pair[measure.key])
+    values = {(pair["source"], pair["target"]): pair[measure.key] for pair in worst_last}
     probed = {host for ends in values for host in ends}
     hosts = sorted({*document["hosts"], *probed}, key=natural_key)
     if not values:
@@ -53,6 +54,8 @@ def matrix_parts(document: Document, name: str, *, worst: int, width: int) -> It
         f"{measure.title}: {len(hosts):,} hosts, {len(values):,} of {directions:,} directions probed", "bold"
     )
     yield from heat_map(hosts, values, measure.scale, width)
+    if len(networks := networks_of(document)) > 1:
+        yield Text(f"A cell shows the worst of {name_list(networks)}. Select one with --network.")
     if worst:
         yield Text()
         yield from _worst_pairs(pairs, name, worst, width)
@@ -70,14 +73,17 @@ def _worst_pairs(pairs: Sequence[_Pair], name: str, most: int, width: int) -> It
         if known:
             yield Text(f"No {name} in {sum(pair['sent'] for pair in known):,} probes.")
         return
-    names_width = sum(max(len(pair[end]) for pair in shown) for end in ("source", "target"))
+    labels = {"source": "from", "target": "to"}
+    if all(pair.get("network") for pair in shown):
+        labels["network"] = "on"
+    names_width = sum(max(len(pair[label]) for pair in shown) + 2 for label in labels)
     columns = list(MEASURES) if width >= FULL_TABLE_WIDTH + names_width else [name]
     rows = (
-        (pair["source"], pair["target"], *(_figure(pair, column) for column in columns), f"{pair['sent']:,}")
+        (*(pair[label] for label in labels), *(_figure(pair, column) for column in columns), f"{pair['sent']:,}")
         for pair in shown
     )
     yield Text(f"Worst pairs by {name}:", "bold")
-    yield plain_table(("from", "to"), (*columns, "probes"), rows)
+    yield plain_table(tuple(labels.values()), (*columns, "probes"), rows)
     bounds = [pair["bound_ns"] for pair in shown if pair["bound_ns"] is not None]
     if bounds and name in ("p50", "p99"):
         yield Text(f"Clock errors can shift these delays by up to {duration(max(bounds))}.")

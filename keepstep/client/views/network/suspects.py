@@ -25,7 +25,7 @@ def headline(finding: NetworkFinding) -> str:
     """Return the suspect and its symptom."""
     is_fraction = finding.symptom in ("loss", "corruption")
     size = percent(finding.value) if is_fraction else duration(finding.value * 1e9)
-    return f"{component_name(finding.component)} {_SYMPTOMS[finding.symptom].format(size)}"
+    return finding.qualify(f"{component_name(finding.component)} {_SYMPTOMS[finding.symptom].format(size)}")
 
 
 def details(finding: NetworkFinding) -> list[tuple[str, str]]:
@@ -36,6 +36,8 @@ def details(finding: NetworkFinding) -> list[tuple[str, str]]:
         f"log-likelihood ratio {finding.score:,.1f}; consecutive windows: {finding.windows:,}"
     )
     rows = [("Evidence", evidence)]
+    if finding.switch_port:
+        rows.append(("Cable", finding.switch_port))
     if finding.alternatives:
         rows.append(("Cannot be told apart from", name_list(map(component_name, finding.alternatives))))
     component = finding.component
@@ -44,4 +46,6 @@ def details(finding: NetworkFinding) -> list[tuple[str, str]]:
         rows.append(("Not resolved", f"the known paths do not separate the switches in {name_list(groups)}"))
     if finding.hosts:
         rows.append(("Affected hosts", name_list(finding.hosts)))
+    if not finding.used:
+        rows.append(("No drain", "the job does not send its data over this network"))
     return rows

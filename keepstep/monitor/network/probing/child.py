@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import random
 import select
 import sys
 import time
-from contextlib import closing, suppress
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 
 from keepstep.errors import UsageError, WireError
-from keepstep.monitor.network.encoding import decode_plan, encode_report
+from keepstep.monitor.network.encoding import decode_plans, encode_lines
+from keepstep.monitor.network.messages import ProbedNetwork, ProbePlan, Report
 from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.prober import Prober
-from keepstep.monitor.network.probing.sockets import open_sockets
+from keepstep.monitor.network.probing.sockets import direct_sockets, open_sockets
 from keepstep.monitor.network.probing.timestamps import Clock
 
 # The pause between turns is random, so that probes cannot stay in phase with periodic traffic.
@@ -69,20 +73,40 @@ def _serve(clock: Clock | None) -> None:
     while (payload := source.next(1.0, [])) is None:
         pass
     settings = json.loads(payload)
-    sockets = open_sockets(settings["address"], settings["first_port"])
-    with closing(Prober(settings["host"], sockets, bytes.fromhex(settings["key"]), clock)) as prober:
+    key, share = bytes.fromhex(settings["key"]), 1 / len(settings["networks"])
+    with ExitStack() as stack:
+        probers = {}
+        for address, fields in settings["networks"].items():
+            network, sockets = ProbedNetwork(**fields), open_sockets(address, settings["first_port"])
+            direct_sockets(sockets, network)
+            probers[network] = stack.enter_context(closing(Prober(settings["host"], sockets, key, clock, share)))
+        _probe(source, probers)
+
+
+def _probe(source: _Input, probers: Mapping[ProbedNetwork, Prober]) -> None:
+    """Serve one network in each turn, so that the work per second is the same for any number of them."""
+    turned_s = time.monotonic()
+    for due in itertools.cycle(probers.values()):
+        urgent = {descriptor: prober for prober in probers.values() for descriptor in prober.urgent_descriptors()}
+        pause_s = max(0.0, turned_s + random.uniform(*PAUSE_S) - time.monotonic())
+        if (payload := source.next(pause_s, list(urgent))) is not None:
+            try:
+                plans = {plan.network: plan for plan in decode_plans(payload)}
+            except WireError as error:
+                _write(FrameKind.REJECTED, str(error).encode(errors="replace"))
+            else:
+                _write(FrameKind.REPORT, encode_lines(_exchange(probers, plans)))
         turned_s = time.monotonic()
-        while True:
-            pause_s = max(0.0, turned_s + random.uniform(*PAUSE_S) - time.monotonic())
-            if (payload := source.next(pause_s, prober.urgent_descriptors())) is not None:
-                try:
-                    plan = decode_plan(payload)
-                except WireError as error:
-                    _write(FrameKind.REJECTED, str(error).encode(errors="replace"))
-                else:
-                    _write(FrameKind.REPORT, encode_report(prober.exchange(plan)))
-            turned_s = time.monotonic()
+        for prober in dict.fromkeys([*urgent.values(), due]):
             prober.turn()
+
+
+def _exchange(probers: Mapping[ProbedNetwork, Prober], plans: Mapping[str, ProbePlan]) -> Iterator[Report]:
+    """Yield a report for each network. The collector learns from it of a network that has no plan yet."""
+    for network, prober in probers.items():
+        plan = plans.get(network.name)
+        report = Report(endpoint=prober.endpoint, collector=0) if plan is None else prober.exchange(plan)
+        yield replace(report, network=network)
 
 
 def _write(kind: FrameKind, payload: bytes) -> None:

@@ -23,7 +23,7 @@ _IFREQ_BYTES = 40
 
 MAX_NIC_LATENCY_NS = 1_000_000  # between a packet's software and hardware timestamps
 MAX_READING_NS = 10_000  # a slower reading of the NIC's clock was interrupted
-_MAX_SAMPLE_GAP_NS = 200_000_000
+_MAX_SAMPLE_GAP_NS = 900_000_000  # with 20 networks, the longest time between two turns of one
 _MAX_DRIFT = 1e-3
 
 

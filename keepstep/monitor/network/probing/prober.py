@@ -30,21 +30,22 @@ _MAPPED_CLOCK_DRIFT = 1e-3
 
 
 class Prober:
-    """One host's prober. Call `turn` at least every 50 ms. No method blocks.
+    """Probes one network of a host. Call `turn` at least every 50 ms divided by `share`. No method blocks.
 
     Args:
         sockets: The result of `open_sockets`. They are closed by `close`.
         clock: Maps every timestamp. It may drift from the system clock by up to 1,000 ppm.
+        share: This network's part of the host's probes and traces.
     """
 
     def __init__(
-        self, host: str, sockets: Sequence[socket.socket], key: bytes, clock: Clock | None = None
+        self, host: str, sockets: Sequence[socket.socket], key: bytes, clock: Clock | None = None, share: float = 1.0
     ) -> None:
         address, incarnation = sockets[0].getsockname()[0], secrets.randbits(63)
         self.endpoint = ProberEndpoint(
             host, incarnation, address, tuple(udp.getsockname()[1] for udp in sockets)
         )
-        self._sockets = sockets
+        self._sockets, self._share = sockets, share
         self._flows = {udp.fileno(): flow for flow, udp in enumerate(sockets)}
         self._timestamps = Timestamps(clock, open_hardware_clock(address))
         self._poller = select.epoll()
@@ -57,7 +58,7 @@ class Prober:
         self._steps = StepDetector(self._timestamps.now_ns, _MAPPED_CLOCK_DRIFT if clock else 0.0)
         self._receiver = ProbeReceiver(key, incarnation, self._rejected)
         hardware = self._timestamps.hardware is not None
-        self._sender = Sender(key, incarnation, self._send, self._rejected, hardware=hardware)
+        self._sender = Sender(key, incarnation, self._send, self._rejected, hardware=hardware, share=share)
         self._windows = Windows(self.endpoint, self._sender, self._receiver, self._steps, self._tracer.hops)
 
     def urgent_descriptors(self) -> list[int]:
@@ -68,7 +69,8 @@ class Prober:
         """Read what has arrived and send what is due."""
         self._read(READS_PER_TURN)
         self._sender.send_due(time.monotonic)
-        self._tracer.tick(time.monotonic())
+        # A slower clock scales the tracer's rates and timeouts alike.
+        self._tracer.tick(time.monotonic() * self._share)
 
     def exchange(self, plan: ProbePlan) -> Report:
         """Start the plan's window, and return the results of an earlier one."""

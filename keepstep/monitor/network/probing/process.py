@@ -7,13 +7,15 @@ import json
 import os
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 
 import keepstep
-from keepstep.errors import KeepstepError, WireError, in_short
+from keepstep.errors import KeepstepError, UsageError, WireError, in_short
 from keepstep.monitor.network.encoding import MAX_MESSAGE_BYTES
+from keepstep.monitor.network.messages import ProbedNetwork
 from keepstep.monitor.network.probing.frames import HEADER, FrameKind, frame
 from keepstep.monitor.network.probing.packets import derive_key
 
@@ -37,7 +39,8 @@ class ProberProcess:
 
     Args:
         host: The host's name in reports.
-        address: The address or name to bind, at which peers reach this host.
+        networks: The one address or name to bind, or a function that returns the networks by address. That is
+            called in a thread whenever the prober starts, and may raise UsageError.
         token: The secret that all probers share.
         first_port: The first of 16 consecutive UDP ports, or 0 for free ones.
         command: Starts a process that calls `child.main`.
@@ -46,20 +49,15 @@ class ProberProcess:
     def __init__(
         self,
         host: str,
-        address: str,
+        networks: str | Callable[[], Mapping[str, ProbedNetwork]],
         token: str,
         *,
         first_port: int = 0,
         log_line: Callable[[str], None],
         command: Sequence[str] | None = None,
     ) -> None:
-        settings = {
-            "host": host,
-            "address": address,
-            "first_port": first_port,
-            "key": derive_key(token).hex(),
-        }
-        self._settings = json.dumps(settings).encode()
+        self._settings = {"host": host, "first_port": first_port, "key": derive_key(token).hex()}
+        self._find_networks = (lambda: {networks: ProbedNetwork()}) if isinstance(networks, str) else networks
         self._host, self._log_line, self._command = host, log_line, command or _COMMAND
         self._child: asyncio.subprocess.Process | None = None
         self._exchange: asyncio.Task[bytes] | None = None
@@ -110,7 +108,7 @@ class ProberProcess:
             self._kill()
         except (asyncio.IncompleteReadError, ConnectionError):
             failure = await self._describe_exit()
-        except OSError as error:
+        except (OSError, UsageError) as error:
             failure = f"cannot start it: {in_short(error)}"
         else:
             if kind == FrameKind.REPORT:
@@ -125,8 +123,11 @@ class ProberProcess:
     async def _round_trip(self, plan: bytes) -> tuple[int, bytes]:
         data = frame(FrameKind.PLAN, plan)
         if self._child is None:
+            self._started_s = time.monotonic()
+            found = await asyncio.to_thread(self._find_networks)
+            settings = json.dumps({**self._settings, "networks": dict(found)}, default=asdict).encode()
             self._child = await self._start()
-            data = frame(FrameKind.SETTINGS, self._settings) + data  # the key stays out of `ps` and /proc
+            data = frame(FrameKind.SETTINGS, settings) + data  # the key stays out of `ps` and /proc
         assert self._child.stdin is not None and self._child.stdout is not None
         if not self._child.stdin.is_closing():
             self._child.stdin.write(data)
@@ -136,7 +137,6 @@ class ProberProcess:
         return kind, await self._child.stdout.readexactly(length)
 
     async def _start(self) -> asyncio.subprocess.Process:
-        self._started_s = time.monotonic()
         paths = [str(Path(keepstep.__file__).parent.parent), os.environ.get("PYTHONPATH")]
         return await asyncio.create_subprocess_exec(
             *self._command,

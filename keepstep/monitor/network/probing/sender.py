@@ -43,7 +43,7 @@ class _Target:
     flows: list[int] = field(default_factory=list)
     fresh: deque[bytes] = field(default_factory=lambda: deque(maxlen=256))
     by_flow: dict[int, bytes] = field(default_factory=dict)
-    transmitted_pair: int = 0  # the last one that got a timestamp
+    transmitted_pair: int = 0  # the last one that got a software timestamp
 
 
 @dataclass(slots=True)
@@ -64,15 +64,19 @@ class _Pair:
 class Sender:
     """Spreads probes evenly over peers and flows, in random order so that no flow is always first in a burst.
 
+    Args:
+        share: This network's part of the host's probe rate.
+
     Attributes:
         timestamps: The source of recent transmit timestamps: "hardware", "software" or "user".
     """
 
     def __init__(
-        self, key: bytes, incarnation: int, send: Send, rejected: Counter[str], *, hardware: bool = False
+        self, key: bytes, incarnation: int, send: Send, rejected: Counter[str], *, hardware: bool = False, share: float = 1.0
     ) -> None:
         self._signer, self._incarnation = packets.ProbeSigner(key), incarnation
         self._send, self._rejected, self._hardware = send, rejected, hardware
+        self._pairs_per_s = share * PAIRS_PER_S
         self._random = random.Random(incarnation)
         self._window: Window | None = None
         self._targets: dict[ProberEndpoint, _Target] = {}
@@ -96,7 +100,7 @@ class Sender:
     def send_due(self, now_s: Callable[[], float]) -> None:
         """Send the pairs that have become due since the last call."""
         window, start_s = self._window, now_s()
-        self._credit = min(self._credit + (start_s - self._credited_s) * PAIRS_PER_S, MAX_BURST_PAIRS)
+        self._credit = min(self._credit + (start_s - self._credited_s) * self._pairs_per_s, MAX_BURST_PAIRS)
         self._credited_s = start_s
         self._collect_stamps(start_s)
         if window is None or start_s - window.started_s > window.plan.window_s * PLAN_LIFETIME:
@@ -112,7 +116,9 @@ class Sender:
         """Take a timestamp from the error queue. `packet` is the probe after its protocol headers."""
         if entry := self._by_trailer.get(packet[-packets.TRAILER_BYTES :]):
             pair, index = entry
-            pair.target.transmitted_pair = pair.number
+            # A NIC may skip hardware timestamps, so only a missing software one shows a dropped probe.
+            if software_ns is not None:
+                pair.target.transmitted_pair = pair.number
             # Stacked devices may each take a timestamp. A later one could be from beyond this host.
             pair.software_ns[index] = pair.software_ns[index] or software_ns
             pair.hardware_ns[index] = pair.hardware_ns[index] or hardware_ns
@@ -153,7 +159,8 @@ class Sender:
                 waits = self._hardware and None in pair.hardware_ns
                 timeout_s = HARDWARE_STAMP_TIMEOUT_S if waits else 0.0
             else:
-                timeout_s = 0.0 if self.timestamps == "user" else STAMP_TIMEOUT_S
+                waits = self.timestamps != "user" and None in pair.hardware_ns
+                timeout_s = STAMP_TIMEOUT_S if waits else 0.0
             if now_s - pair.sent_s < timeout_s:
                 self._waiting.append(pair)
                 continue
@@ -171,6 +178,9 @@ class Sender:
     def _best_times(self, pair: _Pair) -> list[int] | None:
         """Choose a pair's timestamps. User time includes scheduling delays, so it is the last resort."""
         (first_ns, second_ns), (first_nic_ns, second_nic_ns) = pair.software_ns, pair.hardware_ns
+        # Some drivers, such as mlx5 before Linux 6.16, take no software timestamps.
+        if not any(pair.software_ns) and all(map(_follows, pair.user_ns, pair.hardware_ns)):
+            first_ns, second_ns = pair.hardware_ns
         self._without_hardware_stamp = 0 if any(pair.hardware_ns) else self._without_hardware_stamp + 1
         self._without_kernel_stamp = 0 if first_ns or second_ns else self._without_kernel_stamp + 1
         if self._without_kernel_stamp > 2 * MAX_BURST_PAIRS:
@@ -181,6 +191,11 @@ class Sender:
         if first_ns is None or second_ns is None:
             return None
         return [_refine(first_ns, first_nic_ns), _refine(second_ns, second_nic_ns)]
+
+
+def _follows(user_ns: int, hardware_ns: int | None) -> bool:
+    """Return whether a hardware timestamp is plausible for a probe that may have queued in this host."""
+    return hardware_ns is not None and 0 <= hardware_ns - user_ns <= STAMP_TIMEOUT_S * 1e9
 
 
 def _refine(software_ns: int, hardware_ns: int | None) -> int:

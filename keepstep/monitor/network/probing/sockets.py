@@ -9,9 +9,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 
 from keepstep.errors import UsageError, in_short
-from keepstep.monitor.network.messages import FLOWS_PER_PAIR
+from keepstep.monitor.network.messages import FLOWS_PER_PAIR, ProbedNetwork
 
 _SO_NO_CHECK, _SO_MEMINFO = 11, 55
+_IP_UNICAST_IF, _IPV6_UNICAST_IF = 50, 76
 _MEMINFO = struct.Struct("9I")  # ends with SK_MEMINFO_DROPS
 _RECEIVE_BUFFER_BYTES = 1 << 20  # the kernel caps this at net.core.rmem_max
 
@@ -42,6 +43,24 @@ def open_sockets(address: str, first_port: int) -> list[socket.socket]:
             sockets.append(udp)
         stack.pop_all()
     return sockets
+
+
+def direct_sockets(sockets: Sequence[socket.socket], network: ProbedNetwork) -> None:
+    """Set the traffic class, and send a rail's probes through its own interface. Raises OSError.
+
+    Routes alone would use one interface for all rails in a subnet, and the default route for a rail that is
+    down. SO_BINDTODEVICE would also discard probes that arrive on another interface, which is not loss.
+    """
+    for udp in sockets:
+        level, traffic_class, interface = (
+            (socket.IPPROTO_IPV6, socket.IPV6_TCLASS, _IPV6_UNICAST_IF)
+            if udp.family == socket.AF_INET6
+            else (socket.IPPROTO_IP, socket.IP_TOS, _IP_UNICAST_IF)
+        )
+        if network.traffic_class:
+            udp.setsockopt(level, traffic_class, network.traffic_class)
+        if network.name and network.interface:
+            udp.setsockopt(level, interface, socket.if_nametoindex(network.interface).to_bytes(4, "big"))
 
 
 def count_drops(sockets: Sequence[socket.socket]) -> int | None:

@@ -76,6 +76,7 @@ class Timestamps:
     def received_ns(self, ancillary: Ancillary) -> int | None:
         """Return when a datagram arrived, or None if that is unknown."""
         software_ns, hardware_ns = self.parse(ancillary)
+        software_ns = software_ns or hardware_ns
         if software_ns is None:
             # The kernel starts stamping shortly after the first socket asks for it.
             was_prompt = self.receives_in_user_time
